@@ -4,7 +4,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 
 from demo.results import ChurnEvent, Outcome, Results, mean
-from demo.settings import OUTER_OPTIMIZER, Settings
+from demo.settings import Settings
+from gradientmail_core.algorithms.diloco import DEFAULT_OUTER
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +31,7 @@ def as_json(setup: Setup, results: Results) -> dict[str, object]:
         "nodes": setup.nodes,
         "parameters": setup.parameters,
         "settings": asdict(setup.settings),
-        "outer": OUTER_OPTIMIZER.settings(),
+        "outer": DEFAULT_OUTER.settings(),
         "mailbox": setup.mailbox,
         "seconds": results.seconds,
         "joins": [asdict(event) for event in results.churn.events if event.what == "join"],
@@ -85,13 +86,13 @@ def _format_costs(setup: Setup, results: Results) -> list[str]:
 
 
 def _format_setup(setup: Setup) -> list[str]:
-    settings, outer = setup.settings, OUTER_OPTIMIZER
+    settings = setup.settings
     fragments = "the whole model" if settings.fragments == 1 else f"{settings.fragments} fragments in turn"
     return [
         f"  model    {setup.parameters:,} parameters: {settings.layers} layers of width {settings.width}",
         f"  node     {settings.steps} steps of {settings.batch} x {settings.context} bytes, AdamW at {settings.lr:g}",
         f"  merge    {fragments}, every {settings.sync_every} steps, waiting for all live nodes",
-        f"  outer    Nesterov, lr {outer.lr:g}, momentum min({outer.momentum:g}, k/(k + {outer.warmup:g})) in round k",
+        f"  outer    {type(DEFAULT_OUTER).__name__}, the default",
         f"  mailbox  {setup.mailbox}",
     ]
 

@@ -5,11 +5,7 @@ from dataclasses import dataclass, fields
 
 from demo.model import LanguageModel, ModelSize
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.outer_optimizers import Nesterov
 
-# The momentum warms up because the loss falls fastest in the first steps. A constant momentum would carry that speed
-# into later rounds and overshoot, and the demo ends before it recovers.
-OUTER_OPTIMIZER = Nesterov(lr=0.7, momentum=0.9, warmup=10.0)
 LEASE_TIMEOUT_SECONDS = 6.0
 
 HELP = {
@@ -31,8 +27,7 @@ HELP = {
 class Settings:
     """Settings of every node, whether it trains alone or with others.
 
-    The defaults were tuned on two processor cores: first ``lr`` for one node alone, then ``sync_every`` and the outer
-    optimizer for two nodes.
+    ``lr`` was tuned for one node alone.
     """
 
     steps: int = 240
@@ -63,7 +58,6 @@ class Settings:
             overlap_steps=0,
             follow=False,
             quorum_size=nodes + 1,  # one more node joins late
-            outer=OUTER_OPTIMIZER,
         )
 
     def model(self) -> LanguageModel:

@@ -105,4 +105,4 @@ def test_demo_table_is_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     text = update_figures.render("demo")
     assert "| 3 | 2.250 | 2.125 |" in text
     assert "2 nodes merged" in text
-    assert "Nesterov (lr 0.7, momentum 0.9, warmup 10, inner_memory 10)" in text
+    assert "Isotropic (lr 1.25, momentum 0.85)" in text

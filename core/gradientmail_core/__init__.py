@@ -7,7 +7,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.merge import Median, Rda, TrimmedMean, WeightedMean
 from gradientmail_core.algorithms.mixing import All, Nothing, Pair, Peers
-from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Nesterov
+from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Isotropic, Nesterov
 from gradientmail_core.algorithms.partition import ByBytes, Strided
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import (
@@ -50,6 +50,7 @@ __all__ = [
     "FactoredGossip",
     "GradientMailError",
     "HeavyBall",
+    "Isotropic",
     "Mailbox",
     "MailboxDenied",
     "MailboxError",

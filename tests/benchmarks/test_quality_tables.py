@@ -6,7 +6,7 @@ from typing import Any
 from benchmarks.quality.plans import ALONE, NODES, OUTERS, READ_AT
 from benchmarks.quality.tables import group_cells, outer_table
 from benchmarks.quality.trial_log import log_path, read_rows
-from gradientmail_core.algorithms.diloco import DEFAULT_OUTER
+from gradientmail_core.algorithms.outer_optimizers import Nesterov
 
 Rows = list[Mapping[str, Any]]
 
@@ -61,7 +61,7 @@ def test_table_of_one_seed() -> None:
 
 def test_results_support_the_default_warmup() -> None:
     """In the committed log, it is never worse than one node alone and most often the best or close to it."""
-    default = f"warm-up {DEFAULT_OUTER.warmup:g}"
+    default = f"warm-up {Nesterov().warmup:g}"
     cells = list(group_cells(read_rows(log_path("outer"))))
     assert not any(cell.is_worse_than_alone(default) for cell in cells)
     good_cells = {name: sum(cell.is_within_noise(name) for cell in cells) for name in OUTERS}

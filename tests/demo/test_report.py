@@ -16,7 +16,7 @@ def test_json_has_means_and_seeds() -> None:
     assert figures["single_loss"] == pytest.approx(2.6) and figures["merged_loss"] == pytest.approx(2.1)
     assert [row["merged_loss"] for row in figures["per_seed"]] == [2.0, 2.2]
     assert figures["kills"][0]["pid"] == 102 and figures["joins"][0]["node"] == "c"
-    assert figures["outer"]["warmup"] == 10.0
+    assert figures["outer"]["name"] == "Isotropic"
 
 
 def test_table_shows_losses_settings_and_events() -> None:

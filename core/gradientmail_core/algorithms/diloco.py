@@ -10,6 +10,7 @@ from gradientmail_core.algorithms.alignment import Alignment, Anticipate, Blend,
 from gradientmail_core.algorithms.merge import Merge, Rda, WeightedMean, parse_merge
 from gradientmail_core.algorithms.outer_optimizers import (
     SGD,
+    Isotropic,
     Nesterov,
     OuterOptimizer,
     parse_outer_optimizer,
@@ -44,7 +45,7 @@ MAX_AUTOMATIC_FRAGMENTS = 100
 LARGE_MODEL_PARAMETERS = 4 * 10**6
 FULL_EVERY = 10
 LONGEST_BUDGET_INTERVAL = 30_000
-DEFAULT_OUTER = Nesterov(lr=0.6, scale_with_participants=0.25)
+DEFAULT_OUTER = Isotropic()
 
 _BUDGET = re.compile(r"\$?([0-9]+(?:\.[0-9]+)?(?:e[+-]?[0-9]+)?)(?: *(?:/|per) *(day|hour|week|month))?")
 _UNITS_PER_DAY = {"hour": 24.0, "day": 1.0, "week": 1 / 7, "month": 12 / 365}
@@ -101,7 +102,8 @@ class DiLoCo:
     How the result is computed:
 
     * ``merge``: how deltas are averaged.
-    * ``outer``: the optimizer that applies the average. ``outer_lr`` and ``outer_momentum`` change its settings.
+    * ``outer``: the optimizer that applies the average. ``outer_lr`` and ``outer_momentum`` change its settings. In
+      place of the default, they choose ``Nesterov``, as in the papers.
     * ``partition``: how the model is divided into fragments.
 
     What a node does while a round is in progress:
@@ -185,7 +187,9 @@ class DiLoCo:
             self._set_from_alias("alignment", Blend(mixing) if mixing else Overwrite(), Anticipate(), "mixing")
         for name, value in (("lr", outer_lr), ("momentum", outer_momentum)):
             if value is not None:
-                self._set("outer", _replace_setting(self.outer, name, value))
+                # Values from papers and other libraries are meant for Nesterov.
+                outer = Nesterov() if self.outer == DEFAULT_OUTER else self.outer
+                self._set("outer", _replace_setting(outer, name, value))
         if self.max_cost is not None:
             self._set("max_cost", parse_budget(self.max_cost))
         self._check_rounds()
@@ -404,7 +408,9 @@ class DiLoCo:
         paper merges 24 fragments in 24 steps and doesn't name the outer learning rate. Here it is four fragments in 100
         steps, with the outer optimizer of DiLoCo.
         """
-        return cls._preset(settings, sync_every=100, fragments=4, merge=Rda(), alignment=Overwrite(), stale="reject")
+        return cls._preset(
+            settings, sync_every=100, fragments=4, merge=Rda(), outer=Nesterov(), alignment=Overwrite(), stale="reject"
+        )
 
     @classmethod
     def eager(cls, **settings: object) -> Self:

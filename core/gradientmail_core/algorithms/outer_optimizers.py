@@ -1,32 +1,54 @@
 """Outer optimizers: how the merged delta changes the parameters.
 
 A delta is the old parameters minus the trained ones. It points in the direction of a gradient, so optimizers subtract
-it. They work like the ones in ``torch.optim`` with the same name. Equal inputs give equal results on every CPU, down to
-the last bit.
+it. :class:`Isotropic` is the default. The others work like the ones in ``torch.optim`` with the same name. Equal inputs
+give equal results on every CPU, down to the last bit.
 
-Every optimizer has a setting ``scale_with_participants``, an exponent: with ``n`` participants, the learning rate is
+The others have a setting ``scale_with_participants``, an exponent: with ``n`` participants, the learning rate is
 ``lr * n**exponent``. More nodes allow a higher outer learning rate, because the mean of their deltas is less noisy and
 smaller: about 0.6 for one or two and about 1.0 for eight (arXiv 2503.09799), which corresponds to an exponent of 0.25
-to 0.35. Runs use 0.25 by default. With 0, the learning rate is constant, as it should be for
+to 0.35. With 0, the learning rate is constant, as it should be for
 :class:`~gradientmail_core.algorithms.merge.Rda`, which keeps the size of the delta.
 """
 
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol, cast
 
 import numpy as np
 
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.settings import NamedAlgorithm, Settings, check_range, parse_algorithm
+from gradientmail_core.algorithms.whitening import (
+    Tile,
+    divide_each,
+    dot_each,
+    group_tiles,
+    measure_norms,
+    read_tiles,
+    whiten,
+    write_tiles,
+)
 from gradientmail_core.tensors.codecs import Codec
 from gradientmail_core.tensors.kernels import SPAN, for_blocks, for_each, scratch
 from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 add, subtract, multiply = np.add, np.subtract, np.multiply
 
 TASK_ELEMENTS = 4 * SPAN
+
+
+@dataclass(frozen=True, slots=True)
+class MeasuredMerge:
+    """The tensors in a merged delta, and by how much merging has reduced the squared norm of the nodes' deltas.
+
+    ``noise_reduction`` is 1 if the deltas were equal, and the number of nodes if they had nothing in common.
+    """
+
+    layout: FragmentLayout
+    noise_reduction: float = 1.0
 
 
 class OuterOptimizer(Protocol):
@@ -53,7 +75,9 @@ class OuterOptimizer(Protocol):
         """
         ...
 
-    def for_round(self, steps: int, run_step: int = 0, last_step: int | None = None) -> "OuterOptimizer":
+    def for_round(
+        self, steps: int, run_step: int = 0, last_step: int | None = None, merge: MeasuredMerge | None = None
+    ) -> "OuterOptimizer":
         """Return the optimizer for a round of so many steps of each node, after ``run_step`` steps of the run.
 
         ``last_step`` is the step at which training ends, if that is known.
@@ -77,6 +101,108 @@ class CommittedState:
 
     parameters: FlatArray
     state: tuple[FlatArray, ...]
+
+
+@dataclass(frozen=True)
+class Isotropic(NamedAlgorithm):
+    """Goes further than the mean of the nodes where that is safe, and measures how far. This is the default.
+
+    The delta of each weight matrix is whitened, as in IsoLoCo (arXiv 2607.03011): its few dominant directions become
+    shorter, and the many others longer. The step then goes ``lr`` times as far along the delta as averaging would, with
+    these changes:
+
+    * The less the nodes agree, the more noise their mean has lost, and the longer is the step: up to twice as long.
+    * If the delta continues the earlier ones, the part that does so counts more. ``momentum`` is the factor by which an
+      earlier delta fades in each round.
+    * If the delta goes back on the earlier ones, the last step was too long. The more it does, the closer this step is
+      to plain averaging. The first round averages, too.
+    * In the last fifth of a training whose end is known, steps approach averaging, which leaves the least noise.
+
+    Earlier deltas only give a direction. The length of a step is always proportional to that of the current delta. So
+    steps can't build up, and they follow the schedule of the inner learning rate.
+    """
+
+    lr: float = 1.25
+    momentum: float = 0.85
+
+    def __post_init__(self) -> None:
+        check_range("lr", self.lr, 0.0)
+        check_range("momentum", self.momentum, 0.0, _BELOW_ONE)
+
+    def state_names(self) -> tuple[str, ...]:
+        return ("momentum",)
+
+    def for_round(
+        self, steps: int, run_step: int = 0, last_step: int | None = None, merge: MeasuredMerge | None = None
+    ) -> "Isotropic":
+        if merge is None:
+            return self
+        lr = self.lr * math.sqrt(math.sqrt(min(max(merge.noise_reduction, 1.0), MAX_NOISE_REDUCTION)))
+        # If the run continues long after the expected end, that was not the end.
+        left = abs(last_step - run_step) / (COOLDOWN_SHARE * last_step) if last_step else 1.0
+        return _IsotropicRound(lr, self.momentum, layout=merge.layout, boost=min(left, 1.0))
+
+    def step(
+        self,
+        parameters: FlatArray,
+        delta: FlatArray,
+        state: tuple[FlatArray, ...],
+        version: int,
+        participants: int = 1,
+        out: "CommittedState | None" = None,
+    ) -> None:
+        # Without a measured merge, shapes are unknown, and nothing can be whitened.
+        vector = FragmentLayout(0, (Piece("", (delta.size,), 0),))
+        self.for_round(1, merge=MeasuredMerge(vector)).step(parameters, delta, state, version, participants, out)
+
+    def delta_between(
+        self, before: CommittedState, after: CommittedState, version: int, participants: int = 1
+    ) -> FlatArray:
+        return _recover_delta(before, after, self.momentum)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _IsotropicRound(Isotropic):
+    """The optimizer for one round. With a ``boost`` of 0 instead of 1, it only averages."""
+
+    layout: FragmentLayout = field(repr=False)
+    boost: float
+
+    def step(
+        self,
+        parameters: FlatArray,
+        delta: FlatArray,
+        state: tuple[FlatArray, ...],
+        version: int,
+        participants: int = 1,
+        out: "CommittedState | None" = None,
+    ) -> None:
+        before, groups = CommittedState(parameters, state), group_tiles(self.layout)
+        inline = len(groups) if delta.size <= TASK_ELEMENTS else 1
+        for_each(len(groups), lambda index: self._step_tiles(groups[index], delta, before, out or before), inline)
+
+    def _step_tiles(
+        self, tiles: tuple[Tile, ...], delta: FlatArray, before: CommittedState, after: CommittedState
+    ) -> None:
+        deltas = read_tiles("outer.deltas", tiles, delta)
+        earlier = read_tiles("outer.earlier", tiles, before.state[0])
+        parameters = read_tiles("outer.parameters", tiles, before.parameters)
+        is_pruned = (parameters == 0.0) & (deltas == 0.0)
+        norms, earlier_norms = measure_norms(deltas), measure_norms(earlier)
+        cosines = divide_each(dot_each(deltas, earlier), norms * earlier_norms)
+        # Without earlier deltas, nothing says that a longer step is safe.
+        trust = self.boost * np.clip(1.0 + cosines / OVERSHOOT_COSINE, 0.0, 1.0) * (earlier_norms > 0.0)
+        continued = np.maximum(cosines, 0.0) * divide_each(norms, earlier_norms)
+        change = scratch("outer.change", deltas.size, np.float32).reshape(deltas.shape)
+        parameters -= multiply(deltas, 1.0 - trust, change)
+        kept = np.maximum(whiten(deltas, norms), MIN_KEPT_COSINE)
+        parameters -= multiply(deltas, trust * self.lr / kept, change)
+        parameters -= multiply(earlier, trust * CONTINUED_SHARE * continued, change)
+        parameters[is_pruned] = 0.0
+        earlier *= np.float32(self.momentum)
+        earlier += deltas
+        write_tiles(parameters, tiles, after.parameters)
+        write_tiles(earlier, tiles, after.state[0])
 
 
 @dataclass(frozen=True)
@@ -113,7 +239,9 @@ class Nesterov(NamedAlgorithm):
     def state_names(self) -> tuple[str, ...]:
         return ("momentum",)
 
-    def for_round(self, steps: int, run_step: int = 0, last_step: int | None = None) -> "Nesterov":
+    def for_round(
+        self, steps: int, run_step: int = 0, last_step: int | None = None, merge: MeasuredMerge | None = None
+    ) -> "Nesterov":
         if self.inner_memory == 0.0:
             return self
         memory = max(steps, run_step // PROGRESS_PER_MEMORY)
@@ -184,7 +312,9 @@ class HeavyBall(NamedAlgorithm):
     def state_names(self) -> tuple[str, ...]:
         return ("momentum",)
 
-    def for_round(self, steps: int, run_step: int = 0, last_step: int | None = None) -> "HeavyBall":
+    def for_round(
+        self, steps: int, run_step: int = 0, last_step: int | None = None, merge: MeasuredMerge | None = None
+    ) -> "HeavyBall":
         return self
 
     def step(
@@ -229,7 +359,9 @@ class SGD(NamedAlgorithm):
     def state_names(self) -> tuple[str, ...]:
         return ()
 
-    def for_round(self, steps: int, run_step: int = 0, last_step: int | None = None) -> "SGD":
+    def for_round(
+        self, steps: int, run_step: int = 0, last_step: int | None = None, merge: MeasuredMerge | None = None
+    ) -> "SGD":
         return self
 
     def step(
@@ -282,7 +414,9 @@ class Adam(NamedAlgorithm):
     def state_names(self) -> tuple[str, ...]:
         return ("momentum", "variance")
 
-    def for_round(self, steps: int, run_step: int = 0, last_step: int | None = None) -> "Adam":
+    def for_round(
+        self, steps: int, run_step: int = 0, last_step: int | None = None, merge: MeasuredMerge | None = None
+    ) -> "Adam":
         return self
 
     def step(
@@ -329,6 +463,15 @@ class Adam(NamedAlgorithm):
         return change
 
 
+MAX_NOISE_REDUCTION = 16.0
+COOLDOWN_SHARE = 0.2
+CONTINUED_SHARE = 0.6
+"""How much of the part of a delta that continues the earlier ones is added to the step."""
+OVERSHOOT_COSINE = 0.3
+"""At minus this cosine between a delta and the earlier ones, the step only averages."""
+MIN_KEPT_COSINE = 0.5
+"""Whitening turns a delta. A longer step makes up for that, down to this cosine."""
+
 PROGRESS_PER_MEMORY = 2
 """The outer momentum averages over the run's steps so far, divided by this."""
 SHORT_TRAINING_STEPS = 50
@@ -336,7 +479,7 @@ SHORT_ROUND_DAMPING, SHORT_ROUND_STEPS = 0.45, 30
 """By how much the learning rate is smaller for the shortest rounds, and the length where half of that is left."""
 
 _BELOW_ONE = math.nextafter(1.0, 0.0)
-_CLASSES: tuple[type[OuterOptimizer], ...] = (Nesterov, HeavyBall, SGD, Adam)
+_CLASSES: tuple[type[OuterOptimizer], ...] = (Isotropic, Nesterov, HeavyBall, SGD, Adam)
 
 
 def parse_outer_optimizer(settings: Mapping[str, object]) -> OuterOptimizer:

@@ -336,8 +336,7 @@ class Aligner:
 def anticipate(base: FlatArray, trained: ModelArray, earlier_base: FlatArray | None) -> FlatArray:
     """Return from where to train on after a snapshot of the ``trained`` parameters, see :class:`Anticipate`.
 
-    ``earlier_base`` is the commit before ``base``. Without it, return the middle of ``base`` and the snapshot, because
-    the first merges apply only a part of what the nodes have trained.
+    ``earlier_base`` is the commit before ``base``. Without it, return the middle of ``base`` and the snapshot.
     """
     start = copy_as_fp32(trained)
     share = np.float32(0.5 if earlier_base is None else ANTICIPATED_SHARE)

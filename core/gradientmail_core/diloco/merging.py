@@ -5,6 +5,7 @@ aggregates a round.
 """
 
 import asyncio
+import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, partial
@@ -16,7 +17,7 @@ from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.batch_shares import update_shares
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import Contribution, Rda, WeightedMean
-from gradientmail_core.algorithms.outer_optimizers import CommittedState, round_trip
+from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge, round_trip
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.quorum import (
     AcceptedSnapshot,
@@ -32,7 +33,7 @@ from gradientmail_core.protocol.records import BatchShare, Estimates, Participan
 from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codecs import get_codec
-from gradientmail_core.tensors.kernels import add, is_finite, subtract
+from gradientmail_core.tensors.kernels import add, is_finite, subtract, sum_of_squares
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
@@ -115,7 +116,8 @@ def merge_snapshots(
     else:
         state = tuple(large_arrays.empty(array.size) for array in outer_state.arrays)
         steps = median_low(snapshot.record.steps for snapshot in accepted)
-        outer = settings.outer.for_round(steps, latest.newest_step, last_step)
+        measured = _measure_merge(layout, accepted, weights, merged.delta)
+        outer = settings.outer.for_round(steps, latest.newest_step, last_step, measured)
         result_state = CommittedState(stepped, state)
         outer.step(exact, merged.delta, outer_state.arrays, latest.version + 1, len(accepted), out=result_state)
         for array in state:
@@ -126,6 +128,21 @@ def merge_snapshots(
         stepped[span] = mean
     result = quantize_result(settings, parameters, stepped, state, merged.cosine, full=has_buffers(layout))
     return result if all(map(is_finite, (result.parameters, *state))) else None
+
+
+def _measure_merge(
+    layout: FragmentLayout, accepted: Sequence[AcceptedSnapshot], weights: Sequence[float], delta: FlatArray
+) -> MeasuredMerge:
+    """Compare the merged ``delta`` with those of the nodes. Buffers don't count: they have other units."""
+    before = math.fsum(
+        weight * square
+        for snapshot, weight in zip(accepted, weights, strict=True)
+        for piece, square in zip(layout.pieces, snapshot.squares, strict=True)
+        if piece.role != "buffer"
+    )
+    after = sum_of_squares(delta) - math.fsum(sum_of_squares(delta[span]) for span in buffer_spans(layout))
+    # More than the number of nodes isn't noise: the nodes pull in opposite directions.
+    return MeasuredMerge(layout, min(before / after, len(accepted)) if after > 0 else 1.0)
 
 
 def quantize_result(

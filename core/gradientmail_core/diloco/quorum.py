@@ -17,6 +17,7 @@ from gradientmail_core.tensors.encoded_fragment import EncodedFragment
 
 GRACE_FRACTION = 0.5
 MIN_GRACE_SECONDS = 0.25
+LEAST_SLACK_SHARE = 0.2
 FIRST_GRACE_SECONDS = 30.0
 USUAL_FACTOR = 10.0
 OUTLIER_FACTOR = 1000.0
@@ -127,8 +128,7 @@ def compute_merge_time(
         return -math.inf
     if collected.quorum_at is None:
         return math.inf
-    # A node that starts a moment later would otherwise be left out. Its first steps take long, and a first merge of all
-    # nodes improves the whole training: it applies less of the large and noisy first deltas, like a warmup.
+    # A node that starts a moment later would otherwise be left out. Its first steps take long, and change the most.
     least = FIRST_GRACE_SECONDS if is_first and settings.grace_seconds is None else 0.0
     grace = compute_grace(settings, estimates, median_step_seconds(collected, estimates))
     return collected.quorum_at + max(grace, least)
@@ -149,8 +149,11 @@ def compute_grace(settings: DiLoCo, estimates: Estimates, step_seconds: float) -
         steps_ahead = min(steps_ahead, settings.overlap_steps)
     slack = max(steps_ahead * step_seconds - (estimates.quorum_seconds + estimates.commit_seconds), 0.0)
     seconds_between_rounds = steps_between_rounds * step_seconds
-    if settings.overlap_steps is None and seconds_between_rounds < MIN_GRACE_SECONDS:
+    if seconds_between_rounds < MIN_GRACE_SECONDS:
         return MIN_GRACE_SECONDS
+    if settings.overlap_steps is not None:
+        # Even nodes of equal speed never publish at the same moment. Without any grace, only the first one is merged.
+        slack = max(slack, MIN_GRACE_SECONDS / GRACE_FRACTION, LEAST_SLACK_SHARE * seconds_between_rounds)
     return min(GRACE_FRACTION * slack, seconds_between_rounds)
 
 

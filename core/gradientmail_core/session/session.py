@@ -705,7 +705,7 @@ class Session:
     def expect_last_step(self, step: int | None) -> None:
         """Tell the session at which step training ends, or None if that is open.
 
-        If training is shorter than 50 steps, this makes the merged model better.
+        The last merges then leave less noise in the model. This helps most if the learning rate is constant.
         """
         self._engine.run_view.last_step = step
 

@@ -10,7 +10,7 @@ from typing import TypeAlias
 from gradientmail_core.algorithms.alignment import Adaptive, Anticipate, Blend, Eager, Overwrite
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import Median, Rda, TrimmedMean, WeightedMean
-from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Nesterov
+from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, Isotropic, Nesterov
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.sim.store import NetworkConditions
 
@@ -227,7 +227,7 @@ def _randomize_merging(settings: DiLoCo, rng: random.Random) -> DiLoCo:
         merge_memory=rng.choice((0, 1000, 2**31)),
         stale=rng.choice(("reject", "rebase")),
         merge=rng.choice((Rda(), WeightedMean(), WeightedMean(clip=1.0), TrimmedMean(), Median())),
-        outer=rng.choice((Nesterov(), SGD(), HeavyBall(), Adam())),
+        outer=rng.choice((Nesterov(), SGD(), Isotropic(), Adam())),
     )
 
 

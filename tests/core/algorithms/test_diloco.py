@@ -171,7 +171,7 @@ def test_run_keeps_its_settings_when_defaults_change() -> None:
     assert parse_diloco(stored) == original
     assert settings_difference(DiLoCo(outer=Nesterov(warmup=10.0)).shared_settings(), stored) == []
     (line,) = settings_difference(DiLoCo().shared_settings(), stored)
-    assert "'warmup': 3.0" in line.split(" here, ")[0] and "'warmup': 10.0" in line.split(" here, ")[1]
+    assert "Isotropic" in line.split(" here, ")[0] and "'warmup': 10.0" in line.split(" here, ")[1]
 
 
 def test_settings_round_trip_through_manifest() -> None:
@@ -199,7 +199,7 @@ def test_invalid_manifest_settings_are_rejected(changes: dict[str, Any]) -> None
 def test_common_names_of_settings_are_accepted() -> None:
     settings = DiLoCo(delta_dtype="F4", commit_dtype="BF16", mixing=0.25, outer_lr=0.4, outer_momentum=0.8)
     assert (settings.delta_codec, settings.commit_codec, settings.alignment) == ("F4", "BF16", Blend(0.25))
-    outer = dataclasses.replace(DEFAULT_OUTER, lr=0.4, momentum=0.8)
+    outer = Nesterov(lr=0.4, momentum=0.8)
     assert settings.outer == outer
     assert DiLoCo(mixing=0.0).alignment == Overwrite()
     assert dataclasses.replace(settings, fragments=2) == DiLoCo(

@@ -8,7 +8,6 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gradientmail_core.algorithms.diloco import DEFAULT_OUTER
 from gradientmail_core.algorithms.outer_optimizers import (
     SGD,
     TASK_ELEMENTS,
@@ -194,16 +193,16 @@ def test_merges_of_short_trainings_apply_all_that_the_nodes_have_trained(last_st
     """Otherwise they would end with a worse model than that of one node alone."""
     parameters, state, trained = np.zeros(SIZE, np.float32), (np.zeros(SIZE, np.float32),), np.ones(SIZE, np.float32)
     for version in range(1, 21):
-        DEFAULT_OUTER.for_round(5, 5 * (version - 1), last_step).step(parameters, -trained, state, version, 2)
+        Nesterov().for_round(5, 5 * (version - 1), last_step).step(parameters, -trained, state, version, 2)
         assert 0.95 * version <= parameters[0] <= 2 * version
 
 
 @pytest.mark.parametrize("last_step", [None, 50, 1000])
 def test_first_merges_of_other_trainings_apply_a_part_of_it(last_step: int | None) -> None:
     """This acts like a warmup. It isn't always known when training ends."""
-    assert DEFAULT_OUTER.for_round(5, 0, last_step) == DEFAULT_OUTER.for_round(5)
+    assert Nesterov().for_round(5, 0, last_step) == DEFAULT_OUTER.for_round(5)
     parameters, state, trained = np.zeros(SIZE, np.float32), (np.zeros(SIZE, np.float32),), np.ones(SIZE, np.float32)
-    DEFAULT_OUTER.for_round(5, 0, last_step).step(parameters, -trained, state, 1, 2)
+    Nesterov().for_round(5, 0, last_step).step(parameters, -trained, state, 1, 2)
     assert 0.3 < parameters[0] < 0.5
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.merge import WeightedMean
-from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, Nesterov
+from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, Isotropic, Nesterov
 from gradientmail_core.algorithms.schedule import is_due
 from gradientmail_core.algorithms.spool import Spool
 from gradientmail_core.diloco.latest_commit import LatestCommit
@@ -60,6 +60,20 @@ def test_outer_step_applies_weighted_mean() -> None:
     assert (parameters == 10.0).all(), "inputs stay as they are"
     assert result.cosine == pytest.approx(1.0)
     assert result.outer_state == OuterState(())
+
+
+def test_default_goes_further_if_the_mean_removed_noise() -> None:
+    run = make_run(replace(PLAIN, outer=Isotropic()))
+    signs = np.resize(np.array([1.0, -1.0], np.float32), SIZE)
+
+    def measure_step(noise: float) -> float:
+        two = [accept("a", 1.0 + noise * signs), accept("b", 1.0 - noise * signs)]
+        result = merge_snapshots(run, LATEST, np.zeros(SIZE, np.float32), OuterState((np.abs(signs),)), two)
+        assert result is not None
+        return -float(result.parameters.mean())
+
+    assert 1.0 < measure_step(0.0) < measure_step(0.5) < measure_step(1.0)
+    assert measure_step(8.0) == pytest.approx(measure_step(1.0)), "two nodes remove at most half of the noise"
 
 
 def test_buffers_become_their_mean() -> None:
