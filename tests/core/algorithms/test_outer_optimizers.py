@@ -200,7 +200,7 @@ def test_merges_of_short_trainings_apply_all_that_the_nodes_have_trained(last_st
 @pytest.mark.parametrize("last_step", [None, 50, 1000])
 def test_first_merges_of_other_trainings_apply_a_part_of_it(last_step: int | None) -> None:
     """This acts like a warmup. It isn't always known when training ends."""
-    assert Nesterov().for_round(5, 0, last_step) == DEFAULT_OUTER.for_round(5)
+    assert Nesterov().for_round(5, 0, last_step) == Nesterov().for_round(5)
     parameters, state, trained = np.zeros(SIZE, np.float32), (np.zeros(SIZE, np.float32),), np.ones(SIZE, np.float32)
     Nesterov().for_round(5, 0, last_step).step(parameters, -trained, state, 1, 2)
     assert 0.3 < parameters[0] < 0.5

@@ -190,7 +190,7 @@ def test_clock_stops_without_step_times() -> None:
         (4, None, 0.5, 2.0, 5.0),  # half of 18 s is more than one gap of 5 s
         (2, 10, 0.5, 2.0, 1.5),  # overlap bounds what is ahead
         (2, None, 0.5, 30.0, 0.0),  # closing takes longer than what is ahead
-        (2, 0, 0.5, 0.0, 0.5),  # a barrier leaves no slack
+        (2, 0, 0.5, 0.0, 0.5),  # even a barrier waits for a tenth of the round
         (2, None, 0.0, 0.0, MIN_GRACE_SECONDS),  # no step was timed
         (4, None, 0.01, 0.1, MIN_GRACE_SECONDS),  # steps are very short
         (4, 0, 0.01, 0.0, MIN_GRACE_SECONDS),  # training waits, but other nodes still get a chance
