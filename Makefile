@@ -38,7 +38,7 @@ bench-step: venv-dev  ## Measure the time that a session adds to an optimizer st
 	$(RUN) benchmarks/session_step.py $(json)
 
 bench-gain: venv-dev  ## Measure how much a second machine is worth, and print the table.
-	$(RUN) -m benchmarks.gain run
+	$(RUN) -m benchmarks.gain
 
 bench-hf: venv-dev  ## Measure the time that the callback adds to a step of the Hugging Face Trainer. Options: JSON=FILE.
 	$(RUN) benchmarks/hf_overhead.py $(json) $(ARGS)

@@ -360,41 +360,6 @@ def render_gossip(rows: Sequence[Figures]) -> str:
     return gossip_table(rows) + "\n"
 
 
-def render_gain(rows: Sequence[Figures]) -> str:
-    """The gain of merging with each outer optimizer and interval."""
-    from benchmarks.gain.__main__ import format_table as gain_table
-
-    return gain_table(rows) + "\n"
-
-
-def render_gain_study(rows: Sequence[Figures]) -> str:
-    """The gain of the defaults in many trainings, the worst first."""
-    from benchmarks.gain.__main__ import format_study
-
-    return format_study(rows) + "\n"
-
-
-def render_trainers(rows: Sequence[Figures]) -> str:
-    """The gain of a second node with real trainers."""
-    from benchmarks.gain.trainers import format_trainers
-
-    return format_trainers(rows) + "\n"
-
-
-def render_delays(rows: Sequence[Figures]) -> str:
-    """The gain of a second node if merges arrive late."""
-    from benchmarks.gain.__main__ import format_delays
-
-    return format_delays(rows) + "\n"
-
-
-def render_lora(rows: Sequence[Figures]) -> str:
-    """Losses of LoRA on several nodes, compared with synchronous training."""
-    from benchmarks.gain.__main__ import format_lora
-
-    return format_lora(rows) + "\n"
-
-
 def render_defaults(rows: Sequence[Figures]) -> str:
     """What runs choose without settings, the worst first."""
     from benchmarks.defaults import format_table as defaults_table
@@ -407,17 +372,16 @@ STUDIES: dict[str, Callable[[Sequence[Figures]], str]] = {
     "outer": render_outer,
     "carry": render_carry,
     "gossip": render_gossip,
-    "gain": render_gain,
-    "gain_study": render_gain_study,
-    "gain_delays": render_delays,
-    "gain_lora": render_lora,
-    "gain_trainers": render_trainers,
     "defaults": render_defaults,
 }
 
 
 def render(name: str) -> str:
     """The text for the place called ``name``."""
+    if name.startswith("gain_"):
+        from benchmarks.gain.studies import TABLES, average_seeds, read_losses
+
+        return TABLES[name.removeprefix("gain_")](average_seeds(read_losses())) + "\n"
     if name in STUDIES:
         log = STUDY_LOGS / f"{name}.jsonl"
         lines = log.read_text(encoding="utf-8").splitlines() if log.exists() else []

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from benchmarks.quality.trial import Node, Training, Trial, inner_optimizer
-from demo.model import BYTES, ByteGPT, apply_rotary
+from demo.model import ByteGPT, apply_rotary
 
 NODES_AT_ONCE = 16  # more nodes don't make it faster
 EPSILON = torch.finfo(torch.float32).eps  # that of nn.RMSNorm
@@ -107,7 +107,7 @@ def compute_logits(weights: Weights, example: ByteGPT, text: Tensor) -> Tensor:
     """Logits (nodes, batch * time, 256) of :class:`ByteGPT` for each node's text (nodes, batch, time)."""
     nodes, _, time = text.shape
     embedding = weights["embedding.weight"]
-    rows = text.flatten(1) + BYTES * torch.arange(nodes)[:, None]
+    rows = text.flatten(1) + embedding.shape[1] * torch.arange(nodes)[:, None]
     x = F.embedding(rows, embedding.flatten(0, 1))
     for number, block in enumerate(example.blocks):
         own = {name: weights[f"blocks.{number}.{name}"] for name, _ in block.named_parameters()}

@@ -1,44 +1,46 @@
 """The gain of merging."""
 
+from dataclasses import replace
+from statistics import mean
+
 import pytest
 
-from benchmarks.gain.__main__ import (
-    INTERVALS,
-    STUDY_LOG,
-    VARIANTS,
-    compute_gains,
-    format_table,
-    measure_worth,
-    read_rows,
+from benchmarks.gain.merges import CONSTANT_METHODS, Merges
+from benchmarks.gain.studies import (
+    COMBINATIONS, INTERVALS, LONG, NODES, REAL, average_seeds, compute_gain, compute_worth, pair, read_losses,
 )
-from benchmarks.gain.training import Group, Setting, train
-from gradientmail_core.algorithms.outer_optimizers import SGD
-from gradientmail_core.sim.planning import MEASURED_WORTH
+from benchmarks.gain.training import train_all
+
+LOSS = average_seeds(read_losses())
 
 
-def test_gain_compares_with_longer_training() -> None:
-    losses = {"alone": 3.0, "alone, N times the steps": 2.0, "synchronous": 2.25, "default, H 5": 3.5}
-    assert compute_gains(losses) == {"synchronous": 0.75, "default, H 5": -0.5}
+def test_gain_and_worth_compare_with_longer_training() -> None:
+    two = pair("text", 100)
+    losses = {two.alone: 3.0, two.longer: 2.0, replace(two, nodes=4).longer: 1.5, two: 1.75, two.synchronous: 4.0}
+    trainings = two, two.synchronous
+    assert [compute_gain(losses.__getitem__, each) for each in trainings] == [1.25, -1.0]
+    assert [compute_worth(losses.__getitem__, each) for each in trainings] == pytest.approx([8**0.5, 0.5])
 
 
-def test_merging_every_step_is_synchronous_at_first() -> None:
-    setting = Setting(nodes=2, steps=1, schedule="constant", seed=0, batch=1)
-    groups = [Group("alone", 1), Group("merged", 2, 1, SGD()), Group("synchronous", 2, synchronous=True)]
-    losses = train(setting, groups, 1)
-    assert losses["merged"] == pytest.approx(losses["synchronous"], rel=0.05) and losses["merged"] != losses["alone"]
-
-
-def test_plans_promise_what_was_measured() -> None:
-    worth = measure_worth(read_rows(STUDY_LOG))
-    assert {1: 1.0, **worth} == pytest.approx(dict(MEASURED_WORTH), abs=0.1)
+def test_second_node_helps_as_the_log_says() -> None:
+    two = pair("table", 100)
+    losses = dict(train_all([two, two.alone, two.longer, two.synchronous], Merges))
+    assert compute_gain(losses.__getitem__, two) > compute_gain(losses.__getitem__, two.synchronous) > 0.3
+    assert losses[two] == pytest.approx(read_losses()[two], rel=0.01)
 
 
 def test_results_support_the_default() -> None:
-    """In the committed log, no other outer optimizer is clearly better in rounds of five steps or more."""
-    rows = read_rows()
-    assert len(rows) >= 3 and format_table(rows).count("\n") >= 2 + len(rows)
-    for row in rows:
-        gains = compute_gains(row["losses"])  # type: ignore[arg-type]  # as the log has it
-        for interval in INTERVALS[1:]:
-            best = max(gains[f"{name}, H {interval}"] for name in VARIANTS)
-            assert gains[f"default, H {interval}"] >= best - 0.05
+    gains = [compute_gain(LOSS, training) for training in (*COMBINATIONS, *REAL)]
+    assert mean(gains) >= 0.6 and min(gains) >= 0.3
+
+
+def test_more_nodes_reach_a_lower_loss() -> None:
+    for training in COMBINATIONS:
+        losses = [LOSS(replace(training, nodes=nodes)) for nodes in NODES]
+        assert losses == sorted(losses, reverse=True), training
+
+
+@pytest.mark.parametrize("interval", INTERVALS)
+def test_no_constant_outer_step_is_clearly_better(interval: int) -> None:
+    for training in (replace(long, interval=interval) for long in LONG):
+        assert LOSS(training) <= 1.01 * min(LOSS(replace(training, method=name)) for name in CONSTANT_METHODS)
