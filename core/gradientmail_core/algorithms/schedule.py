@@ -10,7 +10,6 @@ import math
 from gradientmail_core.errors import ConfigurationError
 
 SHORTEST_INTERVAL = 5
-LONGEST_GROWN_INTERVAL = 100
 LAG_FACTOR = 2
 LONGEST_INTERVAL = 500
 """Published studies found little loss up to this number of steps."""
@@ -47,7 +46,7 @@ def choose_interval(
     """Return after how many steps to merge again, if the run chooses the interval itself.
 
     * Early in a training, nodes learn most from each other if they merge often. So the interval is a hundredth of the
-      ``step`` that the run has reached, between ``shortest`` and :data:`LONGEST_GROWN_INTERVAL`.
+      ``step`` that the run has reached, and at least ``shortest``.
     * A merge is worth less if nodes have trained on in the meantime. So the interval is at least :data:`LAG_FACTOR`
       times as long as the usual ``lag_steps`` until a commit arrives.
     * It is longer if merging all fragments takes a large part of that time (``cycle_seconds``), because the model is
@@ -55,7 +54,7 @@ def choose_interval(
 
     ``step_seconds`` is the usual time of an optimizer step; 0 if it was not measured yet.
     """
-    interval = max(min(step // 100, LONGEST_GROWN_INTERVAL), math.ceil(LAG_FACTOR * lag_steps), shortest)
+    interval = max(step // 100, math.ceil(LAG_FACTOR * lag_steps), shortest)
     if step_seconds > 0:
         # Short merges may follow each other closely, because they cost little. Long ones occupy the connection.
         least_seconds = cycle_seconds * min(max(10.0 * cycle_seconds, 2.0), 10.0)

@@ -235,7 +235,8 @@ class Aggregator:
 
     def _find_least_interval(self, collected: CollectedSnapshots) -> float:
         """Return how many seconds must pass until the next merge, because of its price or because nobody needs it."""
-        affordable = find_affordable_interval(self._run, len(collected.accepted), self._host.mailbox.url)
+        nodes = max(len(collected.accepted), len(self._run_view.nodes.live_learners()))  # absent ones download too
+        affordable = find_affordable_interval(self._run, nodes, self._host.prices, self._host.timeouts)
         is_alone = {self._host.node}.issuperset(self._run_view.nodes.live_learners() or self._state.reported_nodes)
         if self._run.settings.sync_every or not is_alone:
             return affordable

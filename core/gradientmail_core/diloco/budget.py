@@ -1,34 +1,53 @@
 """How often a run can merge within its budget (``max_cost``)."""
 
+from gradientmail_core.diloco.merging import has_buffers
 from gradientmail_core.engine.run import Run
-from gradientmail_core.mailbox.prices import Prices, find_prices
+from gradientmail_core.mailbox.prices import Prices
+from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.tensors.codecs import get_codec
 
 SECONDS_PER_DAY = 86_400
-READS_PER_ROUND = 3
-AGGREGATOR_WRITES = 5
+READS_PER_ROUND = 12
+"""Of each node. Most of them ask for an object that isn't there yet."""
+AGGREGATOR_WRITES = 8
+PLANNED_SHARE = 0.9
+"""The rest of a budget is for repeated requests, and for nodes that join or take over a fragment."""
+LEAST_MERGING_SHARE = 0.1
 
 
-def find_affordable_interval(run: Run, nodes: int, url: str) -> float:
+def find_affordable_interval(run: Run, nodes: int, prices: Prices, timeouts: Timeouts) -> float:
     """Return how many seconds must pass between two merges of the model so that its nodes keep within their budget.
 
-    ``url`` is that of the mailbox, whose prices count. Returns 0 if the run has no budget, or if merging costs nothing.
+    Returns 0 if the run has no budget, or if merging costs nothing.
     """
-    budget = run.settings.max_cost
-    if budget is None:
+    if run.settings.max_cost is None:
         return 0.0
-    return SECONDS_PER_DAY * estimate_merge_cost(run, nodes, find_prices(url)) / float(budget)
+    budget = float(run.settings.max_cost)
+    for_merges = max(PLANNED_SHARE * budget - estimate_idle_cost(prices, timeouts), LEAST_MERGING_SHARE * budget)
+    return SECONDS_PER_DAY * estimate_merge_cost(run, nodes, prices) / for_merges
+
+
+def estimate_idle_cost(prices: Prices, timeouts: Timeouts) -> float:
+    """Return the dollars per day for which a node writes its heartbeats and lists those of the others."""
+    return prices.cost(2 * SECONDS_PER_DAY / timeouts.heartbeat_interval, 0, 0)
 
 
 def estimate_merge_cost(run: Run, nodes: int, prices: Prices) -> float:
     """Return what it costs each of the ``nodes``, on average, to merge the whole model once, in dollars."""
-    nodes = max(nodes, 1)  # a round may merge none
-    settings, size = run.settings, sum(layout.size for layout in run.layouts)
-    delta_bytes, commit_bytes = (
-        sum(part.nbytes for part in get_codec(codec).parts(size))
-        for codec in (settings.delta_codec, settings.commit_codec or settings.master_dtype)
+    settings, nodes = run.settings, max(nodes, 1)  # a round may merge none
+    commit_codec = settings.commit_codec or settings.master_dtype
+    bytes_down = sum(
+        estimate_download(
+            layout.size, nodes, settings.delta_codec, settings.master_dtype if has_buffers(layout) else commit_codec
+        )
+        for layout in run.layouts
     )
-    # The aggregator downloads the other nodes' deltas, and they download the result.
-    bytes_down = (delta_bytes + commit_bytes) * (nodes - 1) / nodes
     writes = run.fragment_count * (1 + AGGREGATOR_WRITES / nodes)
     return prices.cost(writes, run.fragment_count * READS_PER_ROUND, bytes_down)
+
+
+def estimate_download(parameters: int, nodes: int, delta_codec: str, commit_codec: str) -> float:
+    """Return the bytes that each of the ``nodes`` downloads, on average, to merge so many parameters once."""
+    # The aggregator downloads the other nodes' deltas, and they download the result.
+    size = sum(part.nbytes for codec in (delta_codec, commit_codec) for part in get_codec(codec).parts(parameters))
+    return size * (nodes - 1) / nodes

@@ -10,6 +10,8 @@ from gradientmail_core.diloco.aggregator import Aggregator, RoundOutcome
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
 from gradientmail_core.diloco.timing import (
     LONGEST_POLL_INTERVALS,
+    MAX_TRANSFER_SECONDS,
+    allow_for_transfers,
     commit_expected_at,
     commit_poll_delay,
     estimate_commit_time,
@@ -140,7 +142,12 @@ class Follower:
             return NEVER
         if round.quorum_known_at is None:
             round.quorum_known_at = now
-        return round.quorum_known_at + overdue_after(latest, self._host.timeouts.lease)
+        overdue_at = round.quorum_known_at + overdue_after(latest, self._host.timeouts.lease)
+        # Taking over a large fragment repeats its transfers. So an aggregator that is busy with them gets their time.
+        if transfers := allow_for_transfers(latest.estimates, len(self._run_view.nodes.live_learners())):
+            due_at = min(max(round.quorum_known_at, latest.next_expected_at), overdue_at + MAX_TRANSFER_SECONDS)
+            return max(overdue_at, due_at + 2 * transfers)
+        return overdue_at
 
     def _seconds_before_turn(self) -> float:
         """Return how long the candidates before this node have for taking over."""

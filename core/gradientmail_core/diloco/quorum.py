@@ -9,8 +9,10 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Protocol, TypeVar
 
+from gradientmail_core.algorithms.alignment import Overwrite
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import smooth
+from gradientmail_core.diloco.timing import allow_for_transfers
 from gradientmail_core.protocol.limits import limit_training
 from gradientmail_core.protocol.records import Estimates, Refusal, RefusalReason, SnapshotRecord
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment
@@ -130,6 +132,10 @@ def compute_merge_time(
     # A node that starts a moment later would otherwise be left out. Its first steps take long, and a first merge of all
     # nodes improves the whole training: it applies less of the large and noisy first deltas, like a warmup.
     least = FIRST_GRACE_SECONDS if is_first and settings.grace_seconds is None else 0.0
+    is_waiting_free = settings.overlap_steps is None and not isinstance(settings.alignment, Overwrite)
+    if settings.grace_seconds is None and is_waiting_free:
+        # The aggregator's own snapshot is there at once. On a slow connection, it would always merge that one alone.
+        least = max(least, allow_for_transfers(estimates, len(live_learners)))
     grace = compute_grace(settings, estimates, median_step_seconds(collected, estimates))
     return collected.quorum_at + max(grace, least)
 

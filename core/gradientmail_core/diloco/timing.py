@@ -6,6 +6,7 @@ object grows with the logarithm of the delay. All times are in seconds on this n
 
 from gradientmail_core.clock import smooth
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.protocol.records import Estimates
 
 FIRST_POLL_SECONDS = 0.25
 FIRST_POLL_FRACTION = 1 / 16
@@ -22,6 +23,10 @@ MIN_OVERDUE_SECONDS = 5.0
 OWN_UPLOAD_DELAY_FACTOR = 1.5
 MIN_LONE_SECONDS, MAX_LONE_SECONDS = 1.0, 10.0
 MIN_OWN_UPLOAD_DELAY_SECONDS = 2.0
+QUICK_COMMIT_SECONDS = 1.0
+"""A commit that takes longer is limited by the connection, and not by the latency of requests."""
+QUEUED_COMMITS, SNAPSHOTS_PER_COMMIT = 6, 4
+MAX_TRANSFER_SECONDS = 3600.0
 
 
 # -- commits -----------------------------------------------------------------------------------------------
@@ -104,6 +109,16 @@ def overdue_after(latest: LatestCommit, lease_timeout: float) -> float:
         return lease_timeout
     usual = 3 * (estimates.quorum_seconds + estimates.grace_seconds + estimates.commit_seconds)
     return min(max(usual, MIN_OVERDUE_SECONDS), lease_timeout / 2)
+
+
+def allow_for_transfers(estimates: Estimates, nodes: int) -> float:
+    """Return how many seconds the snapshots of so many nodes may need to reach the aggregator; 0 for small models.
+
+    The usual upload of a commit shows how slow connections are for this fragment. A snapshot may wait behind a few such
+    uploads, and the aggregator downloads all snapshots over one connection.
+    """
+    upload_seconds = max(estimates.commit_seconds - QUICK_COMMIT_SECONDS, 0.0)
+    return min(upload_seconds * (QUEUED_COMMITS + nodes / SNAPSHOTS_PER_COMMIT), MAX_TRANSFER_SECONDS)
 
 
 def lone_interval(seconds_since_join: float) -> float:

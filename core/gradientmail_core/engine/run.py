@@ -9,6 +9,7 @@ from gradientmail_core.clock import Clock
 from gradientmail_core.engine.training_loss import TrainingLoss
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import PayloadUploader
 from gradientmail_core.protocol.records import Manifest
@@ -47,6 +48,7 @@ class Host:
     """What the node trains with, for people who look at the run."""
     loss: TrainingLoss = field(default_factory=TrainingLoss)
     has_free_requests: bool = False
+    prices: Prices = OWN_STORE
     """Whether the store charges nothing for requests, so that nodes can ask more often."""
 
     def can_commit(self, node: str) -> bool:

@@ -87,8 +87,9 @@ class RunView:
 
     def update_from_listing(self, keys: Iterable[LiveKey]) -> None:
         """Update from one listing of the live objects."""
-        for fragment in range(len(self.open_rounds)):
-            self.forget_committed_rounds(fragment)
+        for round in self.snapshot_nodes.keys() | self.claims.keys():
+            if self.open_rounds and not self.is_open(round):
+                self.forget_round(round)
         self.hint_keys, self.missing_payload_rounds = [], set()
         heartbeats: list[HeartbeatKey] = []
         snapshots: defaultdict[int, set[str]] = defaultdict(set)
@@ -176,11 +177,6 @@ class RunView:
         """Forget the objects of a committed round."""
         self.snapshot_nodes.pop(round, None)
         self.claims.pop(round, None)
-
-    def forget_committed_rounds(self, fragment: int) -> None:
-        """Forget the objects of the fragment's committed rounds, which only its aggregator deletes."""
-        for round in self.committed_rounds(fragment):
-            self.forget_round(round)
 
     # -- nodes ---------------------------------------------------------------------------------------------
 

@@ -9,10 +9,11 @@ Other errors pass through. A repeated create may report this node's own object a
 """
 
 import asyncio
+import asyncio
 import itertools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -34,6 +35,8 @@ T = TypeVar("T")
 UNBOUNDED_READ_BYTES = 1 << 30  # expected at most in a get without a limit, for its deadline
 MAX_REPORT_INTERVAL_SECONDS = 60.0
 CLOSE_SECONDS = 10.0
+LARGE_BODY_BYTES = 16 * 2**20
+PARALLEL_LARGE_TRANSFERS = 4
 MAX_DEADLINE_DOUBLINGS = 4
 CONNECT_SECONDS = 30.0
 """Time until a store that has never responded counts as a wrong address, for nodes."""
@@ -143,6 +146,7 @@ class RetryingMailbox:
         self._clock = clock
         self._policy = policy or RetryPolicy()
         self._budget = RetryBudget(clock, random, self._policy, emit)
+        self._downloads, self._uploads = (asyncio.Semaphore(PARALLEL_LARGE_TRANSFERS) for _ in range(2))
         self._first_request_at: float | None = None
         self._has_responded = False
 
@@ -157,15 +161,16 @@ class RetryingMailbox:
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """See :meth:`Mailbox.get`."""
         size = UNBOUNDED_READ_BYTES if limit is None else limit
-        return await self._retry_with_deadline(size, lambda: self._inner.get(key, limit=limit))
+        slots = None if limit is None else self._downloads
+        return await self._retry_with_deadline(size, lambda: self._inner.get(key, limit=limit), slots)
 
     async def put(self, key: str, body: Body) -> None:
         """See :meth:`Mailbox.put`."""
-        await self._retry_with_deadline(memoryview(body).nbytes, lambda: self._inner.put(key, body))
+        await self._retry_with_deadline(memoryview(body).nbytes, lambda: self._inner.put(key, body), self._uploads)
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
         """See :meth:`Mailbox.create`."""
-        return await self._retry_with_deadline(memoryview(body).nbytes, lambda: self._inner.create(key, body))
+        return await self._retry_with_deadline(memoryview(body).nbytes, lambda: self._inner.create(key, body), self._uploads)
 
     async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:
         """See :meth:`Mailbox.list`. Reads the whole listing before it returns the first entry."""
@@ -181,10 +186,12 @@ class RetryingMailbox:
         with suppress(DeadlineExceeded):
             await self._clock.within(CLOSE_SECONDS, self._inner.close())
 
-    async def _retry_with_deadline(self, size: int, request: Callable[[], Awaitable[T]]) -> T:
-        """The result of ``request``, which transfers at most ``size`` bytes."""
+    async def _retry_with_deadline(self, size: int, request: Callable[[], Awaitable[T]], slots: asyncio.Semaphore | None = None) -> T:
+        """The result of ``request``, which transfers at most ``size`` bytes. A large one takes one of ``slots``."""
         deadline = self._policy.deadline + size / self._policy.min_bytes_per_second
-        return await self._retry(lambda missed: await_request(self._clock, deadline * 2.0**missed, request()))
+        # Many large transfers would share the connection, so that all miss their deadline and start again.
+        async with slots if slots is not None and size >= LARGE_BODY_BYTES else nullcontext():
+            return await self._retry(lambda missed: await_request(self._clock, deadline * 2.0**missed, request()))
 
     async def _retry(self, attempt: Callable[[int], Awaitable[T]]) -> T:
         """Repeat ``attempt`` until it succeeds. Its argument is the number of missed deadlines."""

@@ -210,7 +210,7 @@ class Session:
         entropy = random.Random(secrets.randbits(64))
         emit = _serialize_calls(combine_callbacks((self._statistics.add_event, *callbacks)))
         store = protect_mailbox(self._meter, secret, self._clock, emit, encrypt=encrypt)
-        is_own_store = find_prices(self._meter.url) == OWN_STORE
+        prices = find_prices(self._meter.url)
         self._host = Host(
             node=self.node,
             incarnation=secrets.token_hex(8),
@@ -221,8 +221,9 @@ class Session:
             timeouts=Timeouts(lease_timeout, progress_timeout),
             emit=emit,
             framework=framework_of(self._model),
-            has_free_requests=is_own_store,
-            uploader=PayloadUploader(OWN_STORE_SPEED if is_own_store else None),
+            has_free_requests=prices == OWN_STORE,
+            prices=prices,
+            uploader=PayloadUploader(OWN_STORE_SPEED if prices == OWN_STORE else None),
         )
         self._engine: NodeBase[LearnerInterface] = create_node(
             algorithm,
@@ -886,7 +887,7 @@ class Session:
         self._clock.close()
 
     def _summarize(self, learner: LearnerInterface) -> SessionSummary:
-        statistics, usage, prices = self._statistics, self._meter.usage, find_prices(self._host.mailbox.url)
+        statistics, usage, prices = self._statistics, self._meter.usage, self._host.prices
         return SessionSummary(
             node=self.node,
             url=self._host.mailbox.url,

@@ -46,7 +46,7 @@ async def run_syncer(
     store = protect_mailbox(mailbox, None, clock, emit)
     retrying = RetryingMailbox(store, clock, rng, emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
     signer = store if isinstance(store, ProtectedMailbox) else None
-    is_own_store = find_prices(retrying.url) == OWN_STORE
+    prices = find_prices(retrying.url)
     host = Host(
         node,
         secrets.token_hex(8),
@@ -56,8 +56,9 @@ async def run_syncer(
         timeouts,
         emit,
         signer=signer,
-        has_free_requests=is_own_store,
-        uploader=PayloadUploader(OWN_STORE_SPEED if is_own_store else None),
+        has_free_requests=prices == OWN_STORE,
+        prices=prices,
+        uploader=PayloadUploader(OWN_STORE_SPEED if prices == OWN_STORE else None),
     )
     syncer = Node(host, None, role="syncer")
     try:

@@ -7,6 +7,7 @@ of the given size.
 import asyncio
 import contextlib
 import gc
+import math
 import random
 import re
 from collections import Counter
@@ -19,8 +20,9 @@ import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.mailbox.base import Body
+from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.mailbox.retrying import RetryPolicy
-from gradientmail_core.protocol.keys import MANIFEST
+from gradientmail_core.protocol.keys import MANIFEST, parse_blob_round, parse_commit_round
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import PayloadUploader
 from gradientmail_core.protocol.records import RoundRecord
@@ -37,6 +39,7 @@ POLL_SECONDS = 0.5
 CLOCK_OFFSET_SECONDS = 1e4
 PROGRESS_REPORTS = 100
 SCALED_ELEMENTS = 1024
+WARMUP_CYCLES = 3
 DEFAULT_NETWORK = NetworkConditions(latency=0.03, ordered=True)
 Schedule: TypeAlias = tuple[Fault, ...]
 
@@ -47,7 +50,10 @@ class Fleet:
 
     ``tokens`` is the number per training step. Step times vary by ``jitter``, as a fraction of ``step_seconds``.
     Payloads count as many bytes as those of a model with so many ``parameters``; 0 is the tiny model itself.
-    Measurements start after ``warmup_seconds`` of training.
+    ``stride`` steps are simulated at once. A budget is spent at these ``prices``.
+
+    With ``cycles``, the steady state is measured: the initial parameters take no time to load, and after a warm-up the
+    whole model is merged so many times. ``seconds`` is then only a limit.
     """
 
     nodes: int
@@ -59,7 +65,9 @@ class Fleet:
     network: NetworkConditions = DEFAULT_NETWORK
     lease: float = 30.0
     parameters: int = 0
-    warmup_seconds: float = 0.0
+    cycles: int = 0
+    stride: int = 1
+    prices: Prices = OWN_STORE
     faults: Schedule = ()
     seed: int = 0
 
@@ -71,8 +79,7 @@ class FleetResult:
     ``trained_seconds``, ``stalled_seconds`` and tokens are sums over all nodes. ``tokens_lost`` were dropped, or
     trained by a node that crashed and never merged. ``repeated_steps`` is the most that a replacement of a preempted
     node had to train again; None if one found nothing to continue from. ``rounds`` counts commits with participants,
-    ``due_rounds`` those that were due by the run's schedule. ``interval`` is the number of steps between two merges of
-    a fragment at the end, and ``merge_seconds`` the usual time of a merge. Tokens and rounds count from the beginning.
+    ``due_rounds`` those that were due by the run's schedule.
     """
 
     fleet: Fleet
@@ -82,8 +89,6 @@ class FleetResult:
     tokens_trained: int
     tokens_merged: float
     tokens_lost: float
-    interval: float
-    merge_seconds: float
     rounds: int
     due_rounds: int
     participants: float
@@ -105,6 +110,12 @@ class FleetResult:
     def merged_share(self) -> float:
         """Share of the tokens that were merged, of all that are no longer on their way."""
         return self.tokens_merged / max(self.tokens_merged + self.tokens_lost, 1)
+
+    @property
+    def interval(self) -> float:
+        """Mean number of steps that a node trained between two merges of a fragment."""
+        steps = self.trained_seconds / self.fleet.nodes / self.fleet.step_seconds
+        return steps * self.fleet.settings.fragments / max(self.rounds, 1)
 
     @property
     def committed_share(self) -> float:
@@ -174,42 +185,92 @@ def _without_garbage_collector() -> Iterator[None]:
             gc.enable()
 
 
+@dataclass(frozen=True, slots=True)
+class _Totals:
+    """Sums over all processes since the simulation began, and the run's step."""
+
+    traffic: Traffic
+    trained_seconds: float = 0.0
+    stalled_seconds: float = 0.0
+    tokens_trained: int = 0
+    tokens_merged: float = 0.0
+    tokens_lost: float = 0.0
+    step: int = 0
+
+
 class FleetRun(SimulatedCluster):
     """A running simulation of a fleet."""
 
     def __init__(self, loop: VirtualLoop, fleet: Fleet, progress: Callable[[float], None] = lambda share: None) -> None:
         # Formats depend on the size of the real model.
         fleet = replace(fleet, settings=fleet.settings.for_size(fleet.parameters))
-        super().__init__(loop, SharedStore("fleet"), fleet.settings.fragments)
+        super().__init__(loop, SharedStore("fleet", self._note_commit), fleet.settings.fragments)
         self._fleet = fleet
         self._progress = progress
         self._random = random.Random(f"fleet {fleet.seed}")
         self._step_seconds = [self._draw_step_seconds() for _ in range(fleet.nodes)]
         self._launched: list[SimulatedNode] = []
-        self._seconds = 0.0
+        self._committed: set[int] = set()
+        self._has_new_commit = asyncio.Event()
 
     async def run(self) -> FleetResult:
         """Start all nodes, inject the faults and return the measurements."""
         for number in range(self._fleet.nodes):
             self.launch(number)
         began = await self._wait_until_training()
-        if self._fleet.warmup_seconds:
-            await asyncio.sleep(self._fleet.warmup_seconds)
+        if self._fleet.cycles:
+            await self.wait_for_cycles(WARMUP_CYCLES)
             began = self.loop.time()
-        self._before = self.traffic, *self._measure_times()
-        injections = [asyncio.ensure_future(self.inject_fault(fault)) for fault in self._fleet.faults]
-        for part in range(PROGRESS_REPORTS):
-            await asyncio.sleep(self._fleet.seconds / PROGRESS_REPORTS)
-            self._progress((part + 1) / PROGRESS_REPORTS)
-        self._seconds = self.loop.time() - began
-        for injection in injections:
-            injection.cancel()
-        failed = [node for node in self._launched if node.failure is not None]
-        records = await read_commit_log(self.shared) if await self.shared.get(MANIFEST) is not None else []
-        result = self._make_result(records, len(failed))
+        result = await self.measure(began)
         for node in self.live_nodes():
             await node.kill()
         return result
+
+    async def measure(self, began: float) -> FleetResult:
+        """Inject the faults into the running nodes, and return what happens from the time ``began`` on."""
+        earlier = await self._read_merges() if self._fleet.cycles else []
+        before = self._count_totals(earlier) if self._fleet.cycles else _Totals(self.traffic)
+        injections = [asyncio.ensure_future(self.inject_fault(fault)) for fault in self._fleet.faults]
+        if self._fleet.cycles:
+            await self.wait_for_cycles(self._fleet.cycles)
+        else:
+            for part in range(PROGRESS_REPORTS):
+                await asyncio.sleep(self._fleet.seconds / PROGRESS_REPORTS)
+                self._progress((part + 1) / PROGRESS_REPORTS)
+        for injection in injections:
+            injection.cancel()
+        merges, known = await self._read_merges(), {record.round for record in earlier}
+        after = self._count_totals(merges)
+        counts = [record.participant_count for record in merges if record.round not in known]
+        return FleetResult(
+            fleet=self._fleet,
+            seconds=self.loop.time() - began,
+            trained_seconds=after.trained_seconds - before.trained_seconds,
+            stalled_seconds=after.stalled_seconds - before.stalled_seconds,
+            tokens_trained=after.tokens_trained - before.tokens_trained,
+            tokens_merged=after.tokens_merged - before.tokens_merged,
+            tokens_lost=after.tokens_lost - before.tokens_lost,
+            rounds=len(counts),
+            due_rounds=_count_due_rounds(self._fleet.settings, after.step - before.step, len(counts)),
+            participants=fmean(counts or [0]),
+            repeated_steps=self._find_repeated_steps(),
+            failed=sum(node.failure is not None for node in self._launched),
+            traffic=after.traffic - before.traffic,
+        )
+
+    async def wait_for_cycles(self, cycles: int) -> None:
+        """Wait until the whole model was merged so many more times, at most the fleet's ``seconds``."""
+        commits = len(self._committed) + cycles * self._fragments
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._fleet.seconds):
+                while len(self._committed) < commits:
+                    self._has_new_commit.clear()
+                    await self._has_new_commit.wait()
+
+    def _note_commit(self, key: str, body: bytes) -> None:
+        if (round := parse_commit_round(key)) is not None:
+            self._committed.add(round)
+            self._has_new_commit.set()
 
     async def _wait_until_training(self) -> float:
         """Wait until all nodes train, and return their mean start time."""
@@ -227,7 +288,9 @@ class FleetRun(SimulatedCluster):
         clock = VirtualClock(self.loop, offset=number * CLOCK_OFFSET_SECONDS)
         store = SimulatedStore(self.shared, clock, seed, fleet.network, self._simulated_bytes)
         self.set_connection(number, store)
-        deadline = DEADLINE_SECONDS + 16 * fleet.parameters / fleet.settings.fragments / fleet.network.bandwidth
+        # Deadlines grow with the size of a body, which is tiny here. Real transfers meet theirs from 32 Mbit/s on.
+        deadline = math.inf if fleet.parameters else DEADLINE_SECONDS
+        scale = fleet.parameters / (self._fragments * SCALED_ELEMENTS) or 1.0
         node = SimulatedNode(
             self.name_of(number),
             store,
@@ -237,6 +300,8 @@ class FleetRun(SimulatedCluster):
             steps=10**9,
             step_seconds=self._step_seconds[number],
             tokens=fleet.tokens,
+            stride=fleet.stride,
+            prices=replace(fleet.prices, egress_byte=scale * fleet.prices.egress_byte),
             timeouts=Timeouts(lease=fleet.lease),
             model=self._make_model(),
             policy=RetryPolicy(deadline=deadline),
@@ -260,6 +325,8 @@ class FleetRun(SimulatedCluster):
         is_scaled = key.startswith(("live/deltas/", "blobs/")) or re.fullmatch(r"handovers/[^/]+/\d+", key)
         if not self._fleet.parameters or not is_scaled:
             return len(body)
+        if self._fleet.cycles and not self._committed and parse_blob_round(key) in range(self._fragments):
+            return len(body)
         data = len(body) - 8 - int.from_bytes(body[:8], "little")
         return data * self._fleet.parameters // (self._fleet.settings.fragments * SCALED_ELEMENTS)
 
@@ -275,38 +342,22 @@ class FleetRun(SimulatedCluster):
                 repeated.append(nodes[node.handover.node].data_position - start)
         return max(repeated)
 
-    def _measure_times(self) -> tuple[float, float]:
-        """Return for how long all nodes have trained and stood still, in seconds."""
-        return (
-            sum(node.trained_seconds for node in self._launched),
-            sum(node.stall_seconds for node in self._launched),
-        )
+    async def _read_merges(self) -> list[RoundRecord]:
+        records = await read_commit_log(self.shared) if await self.shared.get(MANIFEST) is not None else []
+        return [record for record in records if not record.is_void]
 
-    def _make_result(self, records: Sequence[RoundRecord], failed: int) -> FleetResult:
-        fleet, merged = self._fleet, [record for record in records if not record.is_void]
+    def _count_totals(self, merges: Sequence[RoundRecord]) -> _Totals:
         learners = [node.learner.state for node in self._launched if node.learner is not None]
-        traffic, trained_before, stalled_before = self._before
-        trained_seconds, stalled_seconds = self._measure_times()
-        merged_tokens_of = count_merged_tokens(merged)
-        newest = merged[-fleet.settings.fragments :]
-        merged_tokens = {record.round % fleet.settings.fragments: record.merged_tokens for record in merged}
-        global_step = max((state.global_step for state in learners), default=0)
-        return FleetResult(
-            fleet=fleet,
-            seconds=self._seconds,
-            trained_seconds=trained_seconds - trained_before,
-            stalled_seconds=stalled_seconds - stalled_before,
+        by_process = count_merged_tokens(merges)
+        by_fragment = {record.round % self._fragments: record.merged_tokens for record in merges}
+        return _Totals(
+            trained_seconds=sum(node.trained_seconds for node in self._launched),
+            stalled_seconds=sum(node.stall_seconds for node in self._launched),
             tokens_trained=sum(state.tokens for state in learners),
-            tokens_merged=sum(merged_tokens.values()) / fleet.settings.fragments,
-            tokens_lost=sum(count_lost_tokens(node, merged_tokens_of) for node in self._launched),
-            interval=fmean(record.next_step - record.newest_step for record in newest) if newest else 0.0,
-            merge_seconds=fmean(record.estimates.commit_seconds for record in newest) if newest else 0.0,
-            rounds=len(merged),
-            due_rounds=_count_due_rounds(fleet.settings, global_step, len(merged)),
-            participants=sum(record.participant_count for record in merged) / max(len(merged), 1),
-            repeated_steps=self._find_repeated_steps(),
-            failed=failed,
-            traffic=self.traffic - traffic,
+            tokens_merged=sum(by_fragment.values()) / self._fragments,
+            tokens_lost=sum(count_lost_tokens(node, by_process) for node in self._launched),
+            step=max((state.global_step for state in learners), default=0),
+            traffic=self.traffic,
         )
 
 

@@ -6,19 +6,20 @@ Each node changes its parameters in a different direction, so every commit depen
 import asyncio
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.alignment import AlignmentPolicy
-from gradientmail_core.diloco.learner import Learner, LoadedCommit, Snapshot
+from gradientmail_core.diloco.learner import STEP_TIMES_KEPT, Learner, LoadedCommit, Snapshot
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.handover import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import Event
 from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retrying import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.liveness import Timeouts
@@ -69,6 +70,17 @@ class ToyModel:
         self._flat -= 1e-3 + 1e-3 * noise.standard_normal(self._flat.size, np.float32)
 
 
+class StridingLearner(Learner):
+    """A learner that can count many steps at once, which saves most of the time of a long simulation."""
+
+    def skip(self, steps: int, tokens: int, step_seconds: float) -> None:
+        """Count the steps before the one that ends now. Nothing is published or loaded in them."""
+        state, now = self.state, self._now()
+        self.state = replace(state, local_step=state.local_step + steps, tokens=state.tokens + steps * tokens)
+        self._step_ends.extend(now - ago * step_seconds for ago in range(min(steps, STEP_TIMES_KEPT), 0, -1))
+        self._last_step_at = now - step_seconds
+
+
 @dataclass(frozen=True, slots=True)
 class NodeProcess:
     """Identifies one process of a node. A node that restarts has a new incarnation."""
@@ -82,6 +94,7 @@ class SimulatedNode:
     """A node in a simulation. ``step_seconds`` and ``paused`` may be changed while it runs.
 
     ``ends_at`` is when its machine is taken away, if it knows that. ``handover`` is what it continues from.
+    ``stride`` steps are simulated at once.
     """
 
     name: str
@@ -92,6 +105,8 @@ class SimulatedNode:
     steps: int
     step_seconds: float = 0.1
     tokens: int = 8
+    stride: int = 1
+    prices: Prices = OWN_STORE
     min_nodes: int = 1
     role: Role = "both"
     syncer: str | None = None
@@ -108,12 +123,19 @@ class SimulatedNode:
     handover: Handover | None = None
     records_events: bool = True
     stall_seconds: float = 0.0
-    trained_seconds: float = 0.0
     started_at: float | None = None
     engine: Node | None = None
     learner: Learner | None = None
     task: asyncio.Task[None] | None = None
     _writer: HandoverWriter | None = None
+    _finished_step_seconds: float = 0.0
+    _running_step: tuple[float, float] = (0.0, 0.0)  # its start and its duration
+
+    @property
+    def trained_seconds(self) -> float:
+        """For how long the process has trained, including the step that it is in."""
+        started_at, seconds = self._running_step
+        return self._finished_step_seconds + min(max(self.clock.now() - started_at, 0.0), seconds)
 
     @property
     def incarnation(self) -> str:
@@ -172,6 +194,7 @@ class SimulatedNode:
             timeouts=self.timeouts,
             emit=self._emit,
             uploader=self.uploader,
+            prices=self.prices,
             signer=self.mailbox if isinstance(self.mailbox, ProtectedMailbox) else None,
         )
         self.settings = self.settings.for_model(self.model.schema)
@@ -182,14 +205,14 @@ class SimulatedNode:
             await engine.stop()
             raise
 
-    async def _join(self, engine: Node) -> Learner:
+    async def _join(self, engine: Node) -> StridingLearner:
         run = await engine.find_run()
         layouts = self.settings.partition.layouts(self.model.schema, self.settings.fragments)
         parameters = [self._read_fragment(layout) for layout in layouts] if run is None else []
         commits = await engine.join(run, self.model.schema, None, layouts, parameters)
         await engine.wait_for_nodes()
         self.handover = await take_handover(engine.host, engine.run_id)
-        self.learner = Learner(
+        self.learner = StridingLearner(
             self.model,
             engine.layouts,
             commits,
@@ -208,11 +231,13 @@ class SimulatedNode:
         engine.add_background_task(self._writer.keep_up_to_date(GRACE_SECONDS))
         return self.learner
 
-    async def _train(self, engine: Node, learner: Learner) -> None:
+    async def _train(self, engine: Node, learner: StridingLearner) -> None:
         noise = np.random.default_rng(self.seed)
         self.started_at = self.clock.now()
         while learner.state.local_step < self.steps and self.ends_at is None:
-            await self._spend_step_time(self.step_seconds)
+            await self._spend_step_time(self.stride * self.step_seconds)
+            if self.stride > 1:
+                learner.skip(self.stride - 1, self.tokens, self.step_seconds)
             while self.paused:
                 await self.clock.sleep(WAIT_POLL_SECONDS)
             self.model.train(noise)
@@ -258,11 +283,11 @@ class SimulatedNode:
 
     async def _spend_step_time(self, seconds: float) -> None:
         """Wait for a training step and count its time, also if the node crashes during it."""
-        started = self.clock.now()
+        self._running_step = self.clock.now(), seconds
         try:
             await self.clock.sleep(seconds)
         finally:
-            self.trained_seconds += min(self.clock.now() - started, seconds)
+            self._finished_step_seconds, self._running_step = self.trained_seconds, (0.0, 0.0)
 
     async def _wait_until(self, engine: Node, done: Callable[[], bool]) -> None:
         assert self.learner is not None

@@ -1,4 +1,4 @@
-"""Plans a run: simulates what the run would choose, and compares it with alternatives.
+"""Plans a run: simulates what the run would choose, and searches for fixed settings that do better.
 
 Times and traffic come from the library's own nodes on simulated time. The expected speed-up comes from trainings of
 small models (``benchmarks/gain``).
@@ -6,13 +6,15 @@ small models (``benchmarks/gain``).
 
 import json
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from itertools import pairwise, product
 from pathlib import Path
+from typing import Any
 
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_budget
 from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL, choose_interval
+from gradientmail_core.diloco.budget import SECONDS_PER_DAY
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.prices import S3, Prices
 from gradientmail_core.protocol.liveness import Timeouts
@@ -20,14 +22,20 @@ from gradientmail_core.sim.fleet import Fleet, FleetResult, Schedule, draw_crash
 from gradientmail_core.sim.store import NetworkConditions
 
 PRESETS = ("default", "standard", "streaming", "decoupled", "eager", "sparse", "local_sgd")
-MEASURED_CYCLES = 3
-BYTES_MERGED = 2.0
-"""About how many bytes for each parameter a node transfers to merge it once."""
-MAX_SIMULATED_NODES, MAX_SIMULATED_FRAGMENTS = 32, 16
+CHOSEN = "no settings"
+MEASURED_CYCLES, LEAST_MEASURED_ROUNDS = 4, 12
+"""Work that misses its merges is dropped with the fourth one."""
+STRIDES_PER_CYCLE = 60
+BYTES_MERGED = 3.0
+"""About how many bytes for each parameter a connection carries while the model is merged once."""
+MAX_SIMULATED_NODES, MAX_SIMULATED_FRAGMENTS = 32, 8
 LEAST_USEFUL_SHARE = 0.95
-LONG_TRAINING_STEPS = 10**6
 LEASE_SECONDS = Timeouts().lease
-SECONDS_PER_DAY = 86_400
+
+SHORTER_INTERVALS = (200, 100, 50, 20)
+DELTA_CODECS = ("INT2", "INT4")
+"""The shortest formats that didn't raise the loss of small trainings."""
+INTERVAL_TOLERANCE = 1.25
 
 MEASURED_WORTH: Mapping[int, float] = {1: 1.0, 2: 2.0, 4: 2.5}
 """How many times the steps one machine would need for the same loss, by number of machines (``benchmarks/gain``)."""
@@ -37,7 +45,8 @@ MEASURED_WORTH: Mapping[int, float] = {1: 1.0, 2: 2.0, 4: 2.5}
 class PlanRequest:
     """The run to plan. ``bandwidth`` is in bytes per second, all times are in seconds.
 
-    ``max_cost`` is the budget in dollars for each node and day, at the store's ``prices``.
+    ``max_cost`` is the budget in dollars for each node and day, at the store's ``prices``. The middle of a training of
+    so many ``steps`` is simulated.
     """
 
     parameters: int
@@ -45,6 +54,7 @@ class PlanRequest:
     bandwidth: float
     latency: float = 0.03
     step_seconds: float = 1.0
+    steps: int = 20_000
     tokens: int = 1024
     mtbf: float | None = None
     down: float = 60.0
@@ -81,6 +91,16 @@ class Estimate:
     def dollars(self) -> float:
         """Price of requests and downloads per node and day."""
         return self.request_dollars + self.egress_dollars
+
+    @property
+    def bytes_down(self) -> float:
+        """Downloads per node and day."""
+        return self.outcome.traffic.bytes_down * self.per_node_day
+
+    @property
+    def interval(self) -> int:
+        """Steps between two merges, as measured. On a slow connection, they are more than the settings ask for."""
+        return round(self.outcome.interval)
 
     @property
     def useful_share(self) -> float:
@@ -124,77 +144,87 @@ def make_fleet(
 # -- simulations -------------------------------------------------------------------------------------------
 
 
-def simulate(request: PlanRequest, name: str, settings: DiLoCo) -> Estimate:
-    """Simulate ``settings`` for a few merges of the whole model, as they are once the training has run for long."""
-    outcome = _run(request, settings, 1 if settings.sync_every == 0 else MEASURED_CYCLES)
-    if not settings.sync_every:  # by now, the run knows how long a merge takes
-        settings = replace(settings, sync_every=_choose_interval(request, settings, outcome))
-        outcome = _run(request, settings, MEASURED_CYCLES)
-    simulated = outcome.fleet.settings
-    fragments = _count_fragments(replace(settings, sync_every=simulated.sync_every), request)
-    return Estimate(name, replace(simulated, fragments=fragments), outcome, request.prices)
+def simulate(request: PlanRequest, name: str, settings: DiLoCo, fragments: int = MAX_SIMULATED_FRAGMENTS) -> Estimate:
+    """Simulate the steady state of a run with ``settings``, with at most so many of its ``fragments``."""
+    settings = settings.for_size(request.parameters)
+    return Estimate(name, settings, run_fleet(make_steady_fleet(request, settings, fragments)), request.prices)
 
 
-def _count_fragments(settings: DiLoCo, request: PlanRequest) -> int:
-    return settings.for_size(request.parameters).fragments
-
-
-def _run(request: PlanRequest, settings: DiLoCo, cycles: int) -> FleetResult:
-    interval = settings.sync_every or LONGEST_INTERVAL
-    fixed = replace(settings, sync_every=interval)
-    # Fewer and larger fragments take the same time and traffic, but much less time to simulate.
-    fixed = replace(fixed, fragments=min(_count_fragments(fixed, request), MAX_SIMULATED_FRAGMENTS))
-    nodes = min(request.nodes, MAX_SIMULATED_NODES)
-    # On a slow connection, a merge of the whole model takes longer than the steps until the next one.
-    cycle_seconds = max(interval * request.step_seconds, BYTES_MERGED * request.parameters / request.bandwidth)
-    seconds = cycles * cycle_seconds
-    faults = draw_crashes(nodes, 2 * seconds, request.mtbf, request.down, seed=0) if request.mtbf is not None else ()
+def make_steady_fleet(request: PlanRequest, settings: DiLoCo, fragments: int = MAX_SIMULATED_FRAGMENTS) -> Fleet:
+    """Return the fleet that :func:`simulate` runs."""
+    settings = settings.for_size(request.parameters)
+    nodes, fragments = min(request.nodes, MAX_SIMULATED_NODES), min(settings.fragments, fragments)
+    # A tenth of the fragments, with steps that take a tenth of the time, has rounds of the same size at the same rate.
+    part = fragments / settings.fragments
+    cycle_seconds = BYTES_MERGED * request.parameters / request.bandwidth
+    interval = settings.sync_every or choose_interval(
+        request.steps // 2, settings.first_interval, request.step_seconds, cycle_seconds
+    )
+    cycle_steps = max(interval, cycle_seconds / request.step_seconds)
+    cycles = max(MEASURED_CYCLES, LEAST_MEASURED_ROUNDS // fragments)
+    time_limit = 20 * cycles * max(cycle_steps, settings.longest_interval) * request.step_seconds * part
+    faults: Schedule = ()
+    if request.mtbf is not None:
+        faults = draw_crashes(nodes, time_limit, request.mtbf * part, request.down * part, seed=0)
     fleet = make_fleet(
-        fixed,
+        _continue_from(request.steps // 2, replace(settings, fragments=fragments)),
         nodes=nodes,
-        parameters=request.parameters,
+        parameters=round(request.parameters * part),
         bandwidth=request.bandwidth,
         latency=request.latency,
-        step_seconds=request.step_seconds,
-        seconds=seconds,
+        step_seconds=request.step_seconds * part,
+        seconds=time_limit,
         tokens=request.tokens,
         faults=faults,
     )
-    return run_fleet(replace(fleet, warmup_seconds=cycle_seconds, jitter=0.02))
+    stride = max(int(cycle_steps / STRIDES_PER_CYCLE), 1) if settings.overlap_steps is None else 1
+    return replace(fleet, cycles=cycles, stride=stride, prices=request.prices, jitter=0.02)
 
 
-def _choose_interval(request: PlanRequest, settings: DiLoCo, outcome: FleetResult) -> int:
-    """Return the interval that the run itself would choose, from the measured times and its budget."""
-    resolved = outcome.fleet.settings
-    cycle_seconds = outcome.merge_seconds * resolved.fragments
-    interval = choose_interval(
-        LONG_TRAINING_STEPS, replace(settings, fragments=_count_fragments(settings, request)).first_interval,
-        request.step_seconds, cycle_seconds,
-    )  # fmt: skip
-    if request.max_cost is not None:
-        dollars = Estimate("", resolved, outcome, request.prices).dollars
-        interval = max(interval, math.ceil(resolved.sync_every * dollars / request.max_cost))
-    return interval
+def _continue_from(first_step: int, settings: DiLoCo) -> DiLoCo:
+    """Return settings with which a new run chooses its intervals like one that has reached ``first_step``."""
+
+    class Continued(DiLoCo):
+        def choose_due_step(self, step: int, *arguments: Any, **keywords: Any) -> int:
+            return super().choose_due_step(first_step + step, *arguments, **keywords) - first_step
+
+    return Continued(**{setting.name: getattr(settings, setting.name) for setting in fields(DiLoCo)})
 
 
-def list_candidates(chosen: Estimate) -> list[tuple[str, DiLoCo]]:
-    """Return alternatives to what the run chooses: each differs in one respect."""
-    settings, interval = chosen.settings, chosen.settings.sync_every
-    return [
-        ("merge twice as often", replace(settings, sync_every=max(interval // 2, settings.fragments, 1))),
-        ("merge half as often", replace(settings, sync_every=interval * 2)),
-        (
-            "full precision",
-            replace(
-                settings,
-                delta_codec="BF16",
-                commit_codec=None,
-                full_every=1,
-                momentum_dtype="F32",
-                residual_dtype="F32",
-            ),
-        ),
-    ]
+def simulate_default(request: PlanRequest) -> Estimate:
+    """Simulate a run that has no setting but its budget."""
+    return simulate(request, CHOSEN, DiLoCo(max_cost=request.max_cost))
+
+
+def search_settings(request: PlanRequest, chosen: Estimate) -> Iterator[Estimate]:
+    """Yield the best fixed settings for each interval, the cheapest first, until the connection can't keep up.
+
+    No interval is longer than studies support, unless that of the ``chosen`` settings had to be.
+    """
+    for interval in (max(LONGEST_INTERVAL, chosen.interval), *SHORTER_INTERVALS):
+        best = _search_interval(request, interval)
+        yield best
+        if best.interval > INTERVAL_TOLERANCE * min(interval, LONGEST_INTERVAL):
+            return
+
+
+def _search_interval(request: PlanRequest, interval: int) -> Estimate:
+    """Return the useful settings with the shortest formats. If there are none, the most useful ones."""
+    automatic, tried = DiLoCo().for_size(request.parameters), list[Estimate]()
+    for delta_codec, quorum_size in product(DELTA_CODECS, (1, request.nodes)):
+        values = {"sync_every": interval, "delta_codec": delta_codec, "quorum_size": quorum_size}
+        name = ", ".join(f"{key}={value!r}" for key, value in values.items() if value != getattr(automatic, key))
+        tried.append(simulate(request, name, DiLoCo(**values)))  # type: ignore[arg-type]  # DiLoCo checks the values
+        if tried[-1].useful_share >= LEAST_USEFUL_SHARE or request.mtbf is not None:  # no format prevents crashes
+            break
+    return max(tried, key=lambda estimate: estimate.useful_share)
+
+
+def recommend(request: PlanRequest, chosen: Estimate, found: Sequence[Estimate]) -> Estimate:
+    """Return what the run has ``chosen``, because that adapts, unless only fixed settings are useful enough."""
+    useful = [estimate for estimate in found if estimate.useful_share >= LEAST_USEFUL_SHARE]
+    affordable = [estimate for estimate in useful if estimate.dollars <= (request.max_cost or math.inf)]
+    return affordable[0] if affordable and chosen.useful_share < LEAST_USEFUL_SHARE else chosen
 
 
 def estimate_worth(nodes: int) -> float:

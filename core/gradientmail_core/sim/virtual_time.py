@@ -5,6 +5,7 @@ and the order of callbacks is the same in every run of a program.
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -141,7 +142,8 @@ class VirtualClock:
     async def within(self, seconds: float, work: Awaitable[T]) -> T:
         """Return the result of ``work``. Raises :class:`DeadlineExceeded` if it takes longer than ``seconds``."""
         timeout = _Timeout(asyncio.current_task(self._loop))
-        self._loop.wake_at(self._loop.time() + max(seconds, 0.0) / self._rate, timeout.fire)
+        if seconds < math.inf:
+            self._loop.wake_at(self._loop.time() + max(seconds, 0.0) / self._rate, timeout.fire)
         try:
             result = await work
         except asyncio.CancelledError:
