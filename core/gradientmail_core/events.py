@@ -137,6 +137,7 @@ class SessionSummary:
     ``waited_seconds`` is how long training stood still for the run. ``other_nodes`` are the nodes that were seen.
     ``refusals`` says why work of this node was not merged, each reason once. ``dollars`` is the price of its requests
     and downloads at the list prices of the ``store``, which is empty if the store is your own.
+    ``tokens_of_others`` is how much training of other nodes the merges brought into the model.
     """
 
     node: str
@@ -152,6 +153,7 @@ class SessionSummary:
     refusals: tuple[str, ...]
     dollars: float = 0.0
     store: str = ""
+    tokens_of_others: int = 0
 
     @property
     def trained_alone(self) -> bool:
@@ -170,6 +172,8 @@ class SessionSummary:
         )
         if self.store:
             text += f", for about ${self.dollars:,.2f} at the list prices of {self.store}"
+            if self.dollars and self.tokens_of_others:
+                text += f" ({self.tokens_of_others / self.dollars:,.0f} samples or tokens of other nodes per dollar)"
         return f"{text}. {self._explain_training_alone()}" if self.trained_alone else text
 
     def _explain_training_alone(self) -> str:
@@ -328,6 +332,35 @@ class FragmentAligned:
         return (
             f"updated fragment {self.fragment} to round {self.round} at step {self.step}: "
             f"{self.participants} snapshots merged, {own} this node's"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class RareMerges:
+    """The run chooses its interval, but merges less often than studies support. Emitted once."""
+
+    steps: int
+    has_budget: bool
+
+    def __str__(self) -> str:
+        cause = "max_cost or the connection" if self.has_budget else "the connection"
+        return (
+            f"the model is merged only every {self.steps:,} steps, because {cause} allows no more. Nodes may learn "
+            "little from each other. Accumulate gradients over more batches, or train fewer parameters, as with LoRA"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetTooSmall:
+    """The run costs more than ``max_cost`` even if it merges as rarely as it can. Both are dollars per day."""
+
+    max_cost: float
+    least_cost: float
+
+    def __str__(self) -> str:
+        return (
+            f"this run can't keep max_cost of ${self.max_cost:,.2f} a day: each node needs at least "
+            f"${self.least_cost:,.2f}. Use a cheaper store, or train fewer parameters, as with LoRA"
         )
 
 
@@ -662,6 +695,8 @@ Event: TypeAlias = (
     | RoundTakenOver
     | FragmentAligned
     | MixedUnits
+    | RareMerges
+    | BudgetTooSmall
     | IdenticalData
     | TokensAccounted
     | SyncerRoleChanged
@@ -702,6 +737,8 @@ def event_level(event: Event) -> int:
             | SessionSummary()
             | SnapshotRefused()
             | MixedUnits()
+            | RareMerges()
+            | BudgetTooSmall()
             | IdenticalData()
             | RoundTakenOver()
             | RemoteCheckpointIncomplete()

@@ -43,7 +43,7 @@ MAX_FRAGMENT_ELEMENTS = 64 * 2**20
 MAX_AUTOMATIC_FRAGMENTS = 100
 LARGE_MODEL_PARAMETERS = 4 * 10**6
 FULL_EVERY = 10
-LONGEST_BUDGET_INTERVAL = 30_000
+LONGEST_AFFORDABLE_INTERVAL = 20_000
 DEFAULT_OUTER = Nesterov(lr=0.6, scale_with_participants=0.25)
 
 _BUDGET = re.compile(r"\$?([0-9]+(?:\.[0-9]+)?(?:e[+-]?[0-9]+)?)(?: *(?:/|per) *(day|hour|week|month))?")
@@ -75,7 +75,10 @@ class DiLoCo:
     gradient. One node, the *aggregator*, averages the deltas and updates the parameters with an outer optimizer. The
     others download the result.
 
-    The defaults suit most runs. ``DiLoCo.standard()``, ``.streaming()``, ``.decoupled()``, ``.eager()``, ``.sparse()``
+    You need no settings: the run chooses them from the size of the model and its own timings. If you change anything,
+    it is probably ``max_cost``, ``sync_every`` or ``global_batch_size``. The others are for research.
+
+    The presets ``DiLoCo.standard()``, ``.streaming()``, ``.decoupled()``, ``.eager()``, ``.sparse()``
     and ``.local_sgd()`` have the values of published methods, except that the outer momentum warms up and is lower in
     short rounds. You can override any setting: ``DiLoCo.streaming(sync_every=50)``.
 
@@ -96,7 +99,8 @@ class DiLoCo:
     What it may cost:
 
     * ``max_cost``: most dollars for each node, such as ``"20/day"`` or ``"0.5/hour"``, at the store's list prices for
-      requests and downloads. If need be, the run merges less often.
+      requests and downloads. If need be, the run merges less often. It holds for the average of the nodes, whose
+      traffic is on one bill. Loading the model when a node joins, and remote checkpoints, are extra.
 
     How the result is computed:
 
@@ -190,6 +194,14 @@ class DiLoCo:
             self._set("max_cost", parse_budget(self.max_cost))
         self._check_rounds()
         self._check_arithmetic()
+
+    def __repr__(self) -> str:
+        return f"DiLoCo({self.format_arguments()})"
+
+    def format_arguments(self) -> str:
+        """Return the settings that differ from their defaults, as keyword arguments."""
+        default, values = DiLoCo(), {setting.name: getattr(self, setting.name) for setting in fields(self)}
+        return ", ".join(f"{name}={value!r}" for name, value in values.items() if value != getattr(default, name))
 
     def _set(self, name: str, value: object) -> None:
         object.__setattr__(self, name, value)
@@ -347,7 +359,7 @@ class DiLoCo:
     def longest_interval(self) -> int:
         """Most optimizer steps between two merges of a fragment, if none is late."""
         if self.max_cost is not None:
-            return LONGEST_BUDGET_INTERVAL
+            return LONGEST_AFFORDABLE_INTERVAL + LONGEST_AFFORDABLE_INTERVAL // 2
         return self.sync_every or LONGEST_INTERVAL + LONGEST_INTERVAL // 2
 
     def choose_due_step(self, step: int, fragment: int, estimates: Estimates, least_seconds: float = 0.0) -> int:

@@ -89,7 +89,9 @@ def _make_node_table(nodes: Sequence[NodeReport], rows: int) -> Table:
 def _describe_traffic(last: MergeReport, report: RunReport) -> str:
     text = f"Traffic of all nodes: {format_bytes(last.bytes_up)} up, {format_bytes(last.bytes_down)} down."
     if report.prices.egress_byte:
-        return f"{text} {report.prices.store} charges about ${report.egress_dollars:.2f} for the downloads."
+        dollars = report.egress_dollars
+        bought = f" A dollar merges {format_count(last.tokens / dollars)} samples or tokens." if dollars else ""
+        return f"{text} {report.prices.store} charges about ${dollars:.2f} for the downloads.{bought}"
     return f"{text} {report.prices.store} charges nothing for it." if report.prices.store else text
 
 

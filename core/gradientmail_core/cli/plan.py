@@ -1,15 +1,20 @@
 """``gradientmail plan``: whether training on several machines is worth it for a model, and what it costs."""
 
 import asyncio
+import os
 import re
+import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final
+from urllib.parse import quote
+from urllib.request import urlopen
 
 from cyclopts import Parameter
 from rich.table import Table
 
+from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.parameters import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
 from gradientmail_core.cli.quantities import format_bytes, format_count, parse_count
@@ -20,21 +25,25 @@ from gradientmail_core.mailbox.diagnosis import Check, run_checks
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
 from gradientmail_core.mailbox.store_checks import LATENCY, THROUGHPUT, check_latency, check_throughput
 from gradientmail_core.sim.planning import (
+    CHOSEN,
+    INTERVAL_TOLERANCE,
     LEAST_USEFUL_SHARE,
     MAX_SIMULATED_NODES,
     Estimate,
     PlanRequest,
     count_parameters,
     estimate_worth,
-    list_candidates,
     make_code,
-    make_preset,
     parse_max_cost,
-    simulate,
+    recommend,
+    search_settings,
+    simulate_default,
 )
 
 SMALLEST_MODEL: Final = 1000
-CHOSEN: Final = "what the run chooses"
+HUB_URL: Final = "https://huggingface.co"
+HUB_SECONDS: Final = 10.0
+BAR_WIDTH: Final = 10
 CONNECTION_CHECKS: Final = (Check(LATENCY, check_latency), Check(THROUGHPUT, check_throughput))
 MEASURED_BYTES: Final = 8 * 2**20
 _SIZE_IN_NAME = re.compile(r"(?:^|[-_/ ])(\d+(?:\.\d+)?[bBmM])(?=$|[-_ ])")
@@ -42,7 +51,7 @@ _SIZE_IN_NAME = re.compile(r"(?:^|[-_/ ])(\d+(?:\.\d+)?[bBmM])(?=$|[-_ ])")
 
 def _parse_parameters(text: str) -> int:
     count = parse_count(text)
-    if count < SMALLEST_MODEL or (not text.strip()[-1:].isalpha() and "." in text):
+    if count < SMALLEST_MODEL or re.fullmatch(r"\d+\.\d+", text.strip()):
         raise ValueError(f"{text!r} parameters are no model; write a unit, as in 124M or 1.5B")
     return count
 
@@ -76,6 +85,7 @@ def plan_run(
     bandwidth: Bandwidth = 12.5e6,
     latency: Duration = 0.03,
     step_seconds: Duration = 1.0,
+    steps: Count = 20_000,
     tokens: Count = 1024,
     store: Store = BY_NAME["s3"],
     measure: Annotated[str | None, Parameter(metavar="URL")] = None,
@@ -88,18 +98,20 @@ def plan_run(
 ) -> None:
     """Tell whether more machines are worth it, and what they cost.
 
-    Simulates a run as the library would choose its settings, and some alternatives. Takes about a minute.
+    Simulates a run as the library would choose its settings, and searches for better ones. Takes up to a minute.
 
     Example: `gradientmail plan --parameters 1.5B --bandwidth 1Gbit --step-seconds 2 --machine-price 2/hour`
 
     Args:
         parameters: Trained parameters, such as 124M or 7B. For LoRA, count only those of the adapters.
-        model: Take the size from the model's name, such as Qwen2.5-1.5B.
+        model: A model's directory or name, such as Qwen2.5-1.5B. A name without a size is looked up on the Hugging
+            Face Hub.
         config: Count the parameters of the model with this config.json.
         nodes: Number of machines.
         bandwidth: Bandwidth of each machine to the store.
         latency: Latency of a request to the store.
         step_seconds: Duration of an optimizer step.
+        steps: Optimizer steps of the whole training. The longer a run has trained, the less often it merges.
         tokens: Tokens in each step of a machine.
         store: Whose prices count: s3, r2, gcs, azure, b2, or own for a directory or a server of yours.
         measure: Measure this machine's connection to a mailbox, such as s3://my-bucket/test, and use its prices.
@@ -109,12 +121,15 @@ def plan_run(
         down: Time until a failed machine is back.
         picture: Also draw the comparison. Needs matplotlib.
     """
+    if nodes < 2:
+        raise ConfigurationError("One machine has no other to merge with.", "Use --nodes 2 or more.")
     request = PlanRequest(
         parameters=_find_size(parameters, model, config),
         nodes=nodes,
         bandwidth=bandwidth,
         latency=latency,
         step_seconds=step_seconds,
+        steps=steps,
         tokens=tokens,
         mtbf=mtbf,
         down=down,
@@ -125,10 +140,11 @@ def plan_run(
         request = asyncio.run(_measure_connection(request, measure))
     with console.status("") as progress:
         progress.update("simulating the run")
-        estimates = [simulate(request, CHOSEN, make_preset("default"))]
-        for name, settings in list_candidates(estimates[0]):
-            progress.update(f"simulating: {name}")
-            estimates.append(simulate(request, name, settings))
+        chosen = simulate_default(request)
+        progress.update("searching for better settings")
+        found = list(search_settings(request, chosen))
+    best = recommend(request, chosen, found)
+    estimates = [best, *(estimate for estimate in (chosen, *found) if estimate is not best)]
     console.print(describe_request(request))
     console.print(make_table(estimates))
     console.print("\n".join(describe_plan(request, estimates[0], machine_price)))
@@ -149,10 +165,25 @@ def _find_size(parameters: int | None, model: str | None, config: Path | None) -
     if parameters is not None:
         return parameters
     assert model is not None
+    if Path(model).is_dir():
+        return count_parameters(Path(model) / "config.json")
     match = _SIZE_IN_NAME.search(model)
-    if match is None:
-        raise ConfigurationError(f"The name {model!r} doesn't contain a size.", "Use --parameters 1.5B instead.")
-    return parse_count(match[1].upper())
+    return parse_count(match[1].upper()) if match and float(match[1][:-1]) else _look_up_size(model)
+
+
+def _look_up_size(model: str) -> int:
+    """Return the number of parameters of a public model on the Hugging Face Hub."""
+    url = f"{os.environ.get('HF_ENDPOINT', HUB_URL)}/{quote(model)}/resolve/main/config.json"
+    try:
+        with urlopen(url, timeout=HUB_SECONDS) as response, tempfile.TemporaryDirectory() as folder:
+            config = Path(folder) / "config.json"
+            config.write_bytes(response.read())
+            return count_parameters(config)
+    except (OSError, ValueError, ConfigurationError):
+        raise ConfigurationError(
+            f"The name {model!r} doesn't contain a size, and none can be read from {url}.",
+            "Use --parameters 1.5B or --config config.json instead.",
+        ) from None
 
 
 async def _measure_connection(request: PlanRequest, url: str) -> PlanRequest:
@@ -173,6 +204,7 @@ async def _measure_connection(request: PlanRequest, url: str) -> PlanRequest:
         latency=max(figures[LATENCY]["get_median_s"], 1e-4),
         bandwidth=min(speed["up_bytes_per_s"], speed["down_bytes_per_s"]),
         prices=find_prices(url),
+        url=url,
     )
 
 
@@ -184,7 +216,7 @@ def describe_request(request: PlanRequest) -> str:
     return (
         f"{format_count(request.parameters)} parameters on {request.nodes} machines at "
         f"{request.bandwidth * 8 / 1e6:,.0f} Mbit/s, {request.step_seconds:g} s a step, "
-        f"{request.prices.store or 'a store of your own'}\n"
+        f"{request.steps:,} steps, {request.prices.store or 'a store of your own'}\n"
     )
 
 
@@ -192,19 +224,20 @@ def make_table(estimates: Sequence[Estimate]) -> Table:
     """The comparison."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("")
-    for title in ("merged every", "useful time", "upload", "download", "dollars"):
-        table.add_column(title, justify="right")
+    for title in ("merged every", "useful time", "download", "dollars"):
+        table.add_column(title, justify="right", no_wrap=True)
+    table.add_column("", style="green", no_wrap=True)
+    most = max(estimate.bytes_down for estimate in estimates) or 1.0
     for estimate in estimates:
-        traffic = estimate.outcome.traffic
         table.add_row(
             estimate.name,
-            f"{estimate.settings.sync_every} steps",
+            f"{estimate.interval:,} steps",
             f"{estimate.useful_share:.0%}",
-            format_bytes(traffic.bytes_up * estimate.per_node_day),
-            format_bytes(traffic.bytes_down * estimate.per_node_day),
+            format_bytes(estimate.bytes_down),
             f"{estimate.dollars:.2f}",
+            "█" * max(round(BAR_WIDTH * estimate.bytes_down / most), 1),
         )
-    table.caption = "Traffic and dollars are per machine and day."
+    table.caption = "Per machine and day, in the middle of the training. Before that, a run may merge more often."
     table.caption_justify = "left"
     return table
 
@@ -214,7 +247,7 @@ def describe_plan(request: PlanRequest, chosen: Estimate, machine_price: float |
 
     ``machine_price`` is in dollars per day.
     """
-    worth = estimate_worth(request.nodes) * chosen.useful_share
+    worth = max(estimate_worth(request.nodes) * chosen.useful_share, 0.01)
     lines = [
         "",
         f"{request.nodes} machines are worth about {worth:.1f} in a long training: what takes one of them 10 days "
@@ -229,22 +262,28 @@ def describe_plan(request: PlanRequest, chosen: Estimate, machine_price: float |
             f"At ${machine_price:,.2f} a day for a machine, 10 days on one cost ${10 * machine_price:,.0f}, and "
             f"{10 / worth:.1f} days on {request.nodes} cost ${together:,.0f}, including the store."
         )
-    if chosen.egress_dollars > 1.0:
+    if chosen.interval > INTERVAL_TOLERANCE * LONGEST_INTERVAL:
+        limit = "connection" if request.max_cost is None else "connection and budget"
+        lines.append(
+            f"Expect less than that: with this {limit}, the model is merged only every {chosen.interval:,} steps, and "
+            f"studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
+        )
+    if request.max_cost is not None and chosen.dollars > request.max_cost:
+        lines.append(f"The run can't keep a budget of ${request.max_cost:g} a day.")
+    if chosen.egress_dollars > 1.0 and request.max_cost is None:
         lines.append("Downloads from Cloudflare R2 are free. A budget such as max_cost='10/day' limits the price.")
-    if chosen.useful_share < LEAST_USEFUL_SHARE:
+    if chosen.useful_share < LEAST_USEFUL_SHARE and request.mtbf is None:
         lines.append("The connection is too slow to merge all of the training. Train fewer parameters, as with LoRA.")
     if request.nodes > MAX_SIMULATED_NODES:
         lines.append(f"Simulated with {MAX_SIMULATED_NODES} machines. With more, each downloads a little more.")
-    return [
-        *lines,
-        "",
-        f"Use: {make_code(request)}",
-        "No settings are needed: the run chooses them, and adapts when the machines or the connection change.",
-    ]
+    lines += ["", f"Use: {make_code(request, chosen)}"]
+    if chosen.name == CHOSEN:
+        lines.append("The run chooses its settings, and adapts when the machines or the connection change.")
+    return lines
 
 
 def plan_to_json(request: PlanRequest, estimates: Sequence[Estimate]) -> dict[str, object]:
-    """The plan as plain types. The first estimate is what the run chooses."""
+    """The plan as plain types. The first estimate is the recommended one."""
     return {
         "parameters": request.parameters,
         "nodes": request.nodes,
@@ -253,7 +292,7 @@ def plan_to_json(request: PlanRequest, estimates: Sequence[Estimate]) -> dict[st
         "step_seconds": request.step_seconds,
         "store": request.prices.store,
         "worth": estimate_worth(request.nodes) * estimates[0].useful_share,
-        "recommended": {"code": make_code(request), **_estimate_to_json(estimates[0])},
+        "recommended": {"code": make_code(request, estimates[0]), **_estimate_to_json(estimates[0])},
         "compared": [_estimate_to_json(estimate) for estimate in estimates],
     }
 
@@ -262,7 +301,7 @@ def _estimate_to_json(estimate: Estimate) -> dict[str, object]:
     settings, outcome = estimate.settings, estimate.outcome
     return {
         "name": estimate.name,
-        "sync_every": settings.sync_every,
+        "sync_every": estimate.interval,
         "fragments": settings.fragments,
         "delta_codec": settings.delta_codec,
         "commit_codec": settings.commit_codec,
@@ -270,7 +309,7 @@ def _estimate_to_json(estimate: Estimate) -> dict[str, object]:
         "training_share": outcome.goodput,
         "merged_share": outcome.merged_share,
         "upload_bytes_per_node_day": outcome.traffic.bytes_up * estimate.per_node_day,
-        "download_bytes_per_node_day": outcome.traffic.bytes_down * estimate.per_node_day,
+        "download_bytes_per_node_day": estimate.bytes_down,
         "requests_per_node_day": outcome.traffic.requests * estimate.per_node_day,
         "egress_dollars_per_node_day": estimate.egress_dollars,
         "request_dollars_per_node_day": estimate.request_dollars,
@@ -286,9 +325,12 @@ def draw_plan(estimates: Sequence[Estimate], path: Path) -> Path:
         raise ConfigurationError(
             "--picture needs matplotlib, which is not installed.", "Run: pip install 'gradientmail-trainers[plot]'"
         ) from None
-    figure = Figure(figsize=(9, 3), layout="constrained")
+    figure = Figure(figsize=(10, 4), layout="constrained")
     shares, money = figure.subplots(1, 2, sharey=True)
-    positions, names = range(len(estimates)), [estimate.name for estimate in estimates]
+    positions, names = (
+        range(len(estimates)),
+        [f"{estimate.name}\nmerged every {estimate.interval:,} steps" for estimate in estimates],
+    )
     shares.barh(positions, [100 * estimate.useful_share for estimate in estimates], color="tab:green")
     shares.set_yticks(positions, names)
     shares.set_xlim(0, 100)

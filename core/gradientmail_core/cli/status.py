@@ -132,6 +132,11 @@ def format_status(status: RunStatus) -> Iterator[str]:
         settings.insert(0, "merged as often as it pays")
     yield f"  {status.settings.get('name', 'DiLoCo')}, {', '.join(settings)}"
     yield f"  {format_count(status.parameters)} parameters, {format_count(status.tokens)} samples or tokens merged"
+    if status.dollars:
+        bought = f"{format_count(status.tokens / status.dollars)} samples or tokens per dollar"
+        yield f"  merges have cost about ${status.dollars:,.2f} at the list prices of {status.store}: {bought}"
+    if isinstance(budget := status.settings.get("max_cost"), float):
+        yield f"  budget: ${budget:,.2f} a day for each node"
     yield from _format_section("Nodes", [_format_node(node) for node in status.nodes])
     yield from _format_section(
         f"Newest {status.unit} of each fragment",

@@ -1,9 +1,14 @@
 """How often a run can merge within its budget (``max_cost``)."""
 
+from gradientmail_core.algorithms.diloco import LONGEST_AFFORDABLE_INTERVAL
+from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL
 from gradientmail_core.diloco.merging import has_buffers
+from gradientmail_core.diloco.quorum import WARMUP_VERSIONS
 from gradientmail_core.engine.run import Run
+from gradientmail_core.events import BudgetTooSmall, RareMerges
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.liveness import Timeouts
+from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.tensors.codecs import get_codec
 
 SECONDS_PER_DAY = 86_400
@@ -25,6 +30,27 @@ def find_affordable_interval(run: Run, nodes: int, prices: Prices, timeouts: Tim
     budget = float(run.settings.max_cost)
     for_merges = max(PLANNED_SHARE * budget - estimate_idle_cost(prices, timeouts), LEAST_MERGING_SHARE * budget)
     return SECONDS_PER_DAY * estimate_merge_cost(run, nodes, prices) / for_merges
+
+
+def find_shortfall(
+    run: Run, record: RoundRecord, prices: Prices, timeouts: Timeouts
+) -> BudgetTooSmall | RareMerges | None:
+    """Return a warning if a commit shows that the run can't keep its budget, or merges too rarely."""
+    settings, step_seconds = run.settings, record.estimates.step_seconds
+    if len(record.participants) < 2 or step_seconds <= 0:
+        return None
+    if settings.max_cost is not None:
+        merges = SECONDS_PER_DAY / (LONGEST_AFFORDABLE_INTERVAL * step_seconds)
+        least = estimate_idle_cost(prices, timeouts) + merges * estimate_merge_cost(
+            run, record.participant_count, prices
+        )
+        if least > float(settings.max_cost):
+            return BudgetTooSmall(float(settings.max_cost), least)
+    steps = min(participant.steps for participant in record.participants)
+    is_settled = record.round // run.fragment_count > WARMUP_VERSIONS  # the first merges take longer
+    if not settings.sync_every and is_settled and steps > 2 * LONGEST_INTERVAL:
+        return RareMerges(steps, settings.max_cost is not None)
+    return None
 
 
 def estimate_idle_cost(prices: Prices, timeouts: Timeouts) -> float:

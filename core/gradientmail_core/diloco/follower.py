@@ -145,8 +145,8 @@ class Follower:
         overdue_at = round.quorum_known_at + overdue_after(latest, self._host.timeouts.lease)
         # Taking over a large fragment repeats its transfers. So an aggregator that is busy with them gets their time.
         if transfers := allow_for_transfers(latest.estimates, len(self._run_view.nodes.live_learners())):
-            due_at = min(max(round.quorum_known_at, latest.next_expected_at), overdue_at + MAX_TRANSFER_SECONDS)
-            return max(overdue_at, due_at + 2 * transfers)
+            until_due = max(latest.next_expected_at - round.quorum_known_at, 0.0)
+            return overdue_at + min(until_due, MAX_TRANSFER_SECONDS) + 2 * transfers
         return overdue_at
 
     def _seconds_before_turn(self) -> float:

@@ -15,6 +15,7 @@ from gradientmail_core.algorithms.batch_shares import current_shares
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.alignment import AlignmentPolicy
+from gradientmail_core.diloco.budget import find_shortfall
 from gradientmail_core.diloco.fragment import Fragment
 from gradientmail_core.diloco.learner import (
     Learner,
@@ -94,7 +95,7 @@ class Node(NodeBase[Learner]):
         self._on_election: Callable[[], None] = lambda: None
         self._syncer_election: SyncerElection | None = None
         self._reported_share: int | None = None
-        self._has_reported_units = self._has_reported_data = False
+        self._has_reported_units = self._has_reported_data = self._has_reported_shortfall = False
         self._started_at = self._finished_at = 0.0
 
     # -- joining -------------------------------------------------------------------------------------------
@@ -216,6 +217,8 @@ class Node(NodeBase[Learner]):
         def deliver(message: Message) -> None:
             link.deliver(message)
             self._report_batch_share()
+            if isinstance(message, LoadedCommit):
+                self._report_shortfall(message)
 
         self.fragments = [
             Fragment(self._host, self._run, self.run_view, commit, replace(link, deliver=deliver)) for commit in commits
@@ -247,6 +250,15 @@ class Node(NodeBase[Learner]):
             self._has_reported_units = True
             few, many = mixed
             self._host.emit(MixedUnits((few.node, many.node), (count_per_step(few), count_per_step(many))))
+
+    def _report_shortfall(self, commit: LoadedCommit) -> None:
+        """Warn once if the run can't keep its budget, or merges too rarely."""
+        record = commit.latest.record
+        if self._has_reported_shortfall or record is None or self._run is None:
+            return
+        if (warning := find_shortfall(self._run, record, self._host.prices, self._host.timeouts)) is not None:
+            self._has_reported_shortfall = True
+            self._host.emit(warning)
 
     def publish(self, snapshot: Snapshot) -> None:
         """Start to encode and upload a snapshot of the learner, unless its round is already over."""

@@ -4,7 +4,10 @@ import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 
-from gradientmail_core.engine.run import Host
+from gradientmail_core.algorithms.diloco import parse_diloco
+from gradientmail_core.diloco.budget import estimate_merge_cost
+from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.inspect.run_reader import (
     RECENT_ROUNDS,
     GossipProgress,
@@ -12,6 +15,7 @@ from gradientmail_core.inspect.run_reader import (
     count_bytes_by_kind,
     read_run,
 )
+from gradientmail_core.mailbox.prices import Prices, find_prices
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.keys import NodeState
 from gradientmail_core.protocol.liveness import LEARNING_STATES, MAX_HEARTBEAT_BYTES, TRAINING_STATES, parse_framework
@@ -76,6 +80,8 @@ class RunStatus:
         rounds: The newest merges, newest first.
         tokens: All merged tokens or samples.
         stored: Stored bytes by kind of object.
+        store: The store's provider; empty if the store is your own.
+        dollars: The list price of all merges, if they had as many nodes as the recent ones.
     """
 
     run: str
@@ -88,6 +94,8 @@ class RunStatus:
     rounds: tuple[RoundStatus, ...]
     tokens: int
     stored: Mapping[str, int]
+    store: str = ""
+    dollars: float = 0.0
 
     @property
     def summary(self) -> str:
@@ -115,7 +123,7 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
     run = await read_run(host, now)
     if run is None:
         return None
-    nodes = tuple(_node_statuses(run, lease_timeout))
+    nodes, prices = tuple(_node_statuses(run, lease_timeout)), find_prices(run.url)
     return RunStatus(
         run=run.definition.manifest.run,
         url=run.url,
@@ -127,6 +135,21 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
         rounds=tuple(_round_statuses(run) if run.gossip is None else _gossip_round_statuses(run.gossip, run)),
         tokens=_count_merged_tokens(run),
         stored=count_bytes_by_kind(run),
+        store=prices.store,
+        dollars=_estimate_dollars(run, prices),
+    )
+
+
+def _estimate_dollars(run: RunContents, prices: Prices) -> float:
+    found = run.definition
+    try:
+        settings = parse_diloco(found.manifest.algorithm)
+    except ConfigurationError:  # a gossip run keeps no record of its merges
+        return 0.0
+    nodes = max((record.participant_count for chain in run.chains for record in chain.records), default=0)
+    merges = sum(chain.version for chain in run.chains) / run.fragment_count
+    return (
+        merges * nodes * estimate_merge_cost(Run(found.manifest, found.digest, found.layouts, settings), nodes, prices)
     )
 
 

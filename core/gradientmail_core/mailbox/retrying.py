@@ -9,7 +9,6 @@ Other errors pass through. A repeated create may report this node's own object a
 """
 
 import asyncio
-import asyncio
 import itertools
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -170,7 +169,9 @@ class RetryingMailbox:
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
         """See :meth:`Mailbox.create`."""
-        return await self._retry_with_deadline(memoryview(body).nbytes, lambda: self._inner.create(key, body), self._uploads)
+        return await self._retry_with_deadline(
+            memoryview(body).nbytes, lambda: self._inner.create(key, body), self._uploads
+        )
 
     async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:
         """See :meth:`Mailbox.list`. Reads the whole listing before it returns the first entry."""
@@ -186,7 +187,9 @@ class RetryingMailbox:
         with suppress(DeadlineExceeded):
             await self._clock.within(CLOSE_SECONDS, self._inner.close())
 
-    async def _retry_with_deadline(self, size: int, request: Callable[[], Awaitable[T]], slots: asyncio.Semaphore | None = None) -> T:
+    async def _retry_with_deadline(
+        self, size: int, request: Callable[[], Awaitable[T]], slots: asyncio.Semaphore | None = None
+    ) -> T:
         """The result of ``request``, which transfers at most ``size`` bytes. A large one takes one of ``slots``."""
         deadline = self._policy.deadline + size / self._policy.min_bytes_per_second
         # Many large transfers would share the connection, so that all miss their deadline and start again.

@@ -900,6 +900,7 @@ class Session:
             bytes_down=usage.bytes_down,
             dollars=prices.cost(usage.puts + usage.creates + usage.lists, usage.gets, usage.bytes_down),
             store=prices.store,
+            tokens_of_others=max(statistics.tokens_of_others, 0) // len(learner.versions),
             other_nodes=tuple(name for name in statistics.other_nodes if name != self.node),
             refusals=tuple(statistics.refusals),
         )

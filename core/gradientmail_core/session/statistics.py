@@ -35,6 +35,8 @@ class SessionStatistics:
         """Why snapshots of this node were not merged, each reason once."""
         self.merged_rounds = 0
         """Rounds written into the model that this node's snapshot is in."""
+        self.tokens_of_others = 0
+        """Tokens of other nodes in the merges, summed over the fragments."""
         self.stall_seconds = 0.0
         """Time that training has waited for other nodes."""
         self._others_training = 0
@@ -47,6 +49,7 @@ class SessionStatistics:
             case FragmentAligned():
                 self._newest_round = event
                 self.merged_rounds += event.merged
+                self.tokens_of_others += event.tokens
                 self._count_merge(event.participants, event.others_training)
             case GossipRoundFinished():
                 self._count_merge(len(event.partners) + 1, event.others_training)
@@ -60,6 +63,7 @@ class SessionStatistics:
                 self.refusals[event.reason] = None
             case TokensAccounted():
                 self._decisions.append(event)
+                self.tokens_of_others -= event.merged
             case _:
                 pass
 

@@ -16,7 +16,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo, parse_budget
 from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL, choose_interval
 from gradientmail_core.diloco.budget import SECONDS_PER_DAY
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.mailbox.prices import S3, Prices
+from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.sim.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet
 from gradientmail_core.sim.store import NetworkConditions
@@ -36,6 +36,15 @@ SHORTER_INTERVALS = (200, 100, 50, 20)
 DELTA_CODECS = ("INT2", "INT4")
 """The shortest formats that didn't raise the loss of small trainings."""
 INTERVAL_TOLERANCE = 1.25
+
+EXAMPLE_URLS: Mapping[Prices, str] = {
+    S3: "s3://my-bucket/run-1",
+    R2: "s3://my-bucket/run-1?endpoint_url=https://ACCOUNT.r2.cloudflarestorage.com",
+    B2: "s3://my-bucket/run-1?endpoint_url=https://s3.REGION.backblazeb2.com",
+    GCS: "gs://my-bucket/run-1",
+    AZURE: "az://my-container/run-1",
+    OWN_STORE: "/shared/run-1",
+}
 
 MEASURED_WORTH: Mapping[int, float] = {1: 1.0, 2: 2.0, 4: 2.5}
 """How many times the steps one machine would need for the same loss, by number of machines (``benchmarks/gain``)."""
@@ -60,6 +69,7 @@ class PlanRequest:
     down: float = 60.0
     prices: Prices = field(default_factory=lambda: S3)
     max_cost: float | None = None
+    url: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,11 +220,10 @@ def search_settings(request: PlanRequest, chosen: Estimate) -> Iterator[Estimate
 
 def _search_interval(request: PlanRequest, interval: int) -> Estimate:
     """Return the useful settings with the shortest formats. If there are none, the most useful ones."""
-    automatic, tried = DiLoCo().for_size(request.parameters), list[Estimate]()
+    tried: list[Estimate] = []
     for delta_codec, quorum_size in product(DELTA_CODECS, (1, request.nodes)):
-        values = {"sync_every": interval, "delta_codec": delta_codec, "quorum_size": quorum_size}
-        name = ", ".join(f"{key}={value!r}" for key, value in values.items() if value != getattr(automatic, key))
-        tried.append(simulate(request, name, DiLoCo(**values)))  # type: ignore[arg-type]  # DiLoCo checks the values
+        settings = DiLoCo(sync_every=interval, delta_codec=delta_codec, quorum_size=quorum_size)
+        tried.append(simulate(request, settings.format_arguments(), settings))
         if tried[-1].useful_share >= LEAST_USEFUL_SHARE or request.mtbf is not None:  # no format prevents crashes
             break
     return max(tried, key=lambda estimate: estimate.useful_share)
@@ -224,7 +233,9 @@ def recommend(request: PlanRequest, chosen: Estimate, found: Sequence[Estimate])
     """Return what the run has ``chosen``, because that adapts, unless only fixed settings are useful enough."""
     useful = [estimate for estimate in found if estimate.useful_share >= LEAST_USEFUL_SHARE]
     affordable = [estimate for estimate in useful if estimate.dollars <= (request.max_cost or math.inf)]
-    return affordable[0] if affordable and chosen.useful_share < LEAST_USEFUL_SHARE else chosen
+    # With crashes, simulations differ mostly in how many of them they happen to contain.
+    is_wasteful = chosen.useful_share < LEAST_USEFUL_SHARE and request.mtbf is None
+    return affordable[0] if affordable and is_wasteful else chosen
 
 
 def estimate_worth(nodes: int) -> float:
@@ -237,10 +248,12 @@ def estimate_worth(nodes: int) -> float:
     return float(MEASURED_WORTH[low] * (nodes / low) ** exponent)
 
 
-def make_code(request: PlanRequest) -> str:
+def make_code(request: PlanRequest, recommended: Estimate) -> str:
     """Return the line of code that starts this run with Lightning."""
+    url = request.url or EXAMPLE_URLS[request.prices]
+    algorithm = f", algorithm=DiLoCo({recommended.name})" if recommended.name != CHOSEN else ""
     budget = f', max_cost="{request.max_cost:g}/day"' if request.max_cost is not None else ""
-    return f'GradientMailStrategy(mailbox="s3://my-bucket/run-1"{budget})'
+    return f'GradientMailStrategy(mailbox="{url}"{algorithm}{budget})'
 
 
 def parse_max_cost(text: str) -> float:

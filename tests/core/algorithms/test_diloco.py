@@ -246,3 +246,8 @@ def test_fragments_follow_model_size() -> None:
 
     assert [DiLoCo().for_model(schema(size)).fragments for size in (2**20, 2**30, 2**36)] == [1, 16, 100]
     assert DiLoCo(fragments=3).for_model(schema(2**20)).fragments == 3
+
+
+def test_only_changed_settings_are_printed_and_all_are_documented() -> None:
+    assert repr(DiLoCo(sync_every=50)) == "DiLoCo(sync_every=50)"
+    assert [name for name in DiLoCo.__dataclass_fields__ if f"``{name}" not in str(DiLoCo.__doc__)] == []

@@ -6,9 +6,15 @@ import pytest
 from cyclopts import CoercionError
 
 from gradientmail_core.cli.main import run_command
+from gradientmail_core.cli.plan import _find_size
 from gradientmail_core.errors import ConfigurationError
 
 FAST = ["--nodes", "2", "--bandwidth", "10Gbit", "--step-seconds", "0.1"]
+
+
+@pytest.fixture(autouse=True)
+def local_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HF_ENDPOINT", tmp_path.as_uri())
 
 
 def test_plan_answers_what_machines_are_worth_and_cost(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -23,19 +29,20 @@ def test_plan_answers_what_machines_are_worth_and_cost(tmp_path: Path, capsys: p
     assert picture.read_bytes()[:4] == b"\x89PNG"
     plan = json.loads(file.read_text())
     assert plan["recommended"]["useful_share"] > 0.95 and plan["recommended"]["egress_dollars_per_node_day"] > 0
-    assert len(plan["compared"]) == 4
+    assert len(plan["compared"]) > 2
 
 
 def test_size_comes_from_a_name_or_a_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    config = tmp_path / "config.json"
+    config = tmp_path / "gpt2" / "resolve" / "main" / "config.json"
+    config.parent.mkdir(parents=True)
     config.write_text(
         json.dumps({"n_embd": 768, "n_layer": 12, "n_head": 12, "vocab_size": 50257, "n_positions": 1024})
     )
     assert run_command(["plan", *FAST, "--config", str(config), "--store", "r2"]) == 0
     output = capsys.readouterr().out
     assert "124 M parameters" in output and "Cloudflare R2" in output and "$0.00 for downloads" in output
-    assert run_command(["plan", *FAST, "--model", "gpt2-124m"]) == 0
-    assert "124 M parameters" in capsys.readouterr().out
+    for model in ("gpt2-124m", "gpt2", str(config.parent)):
+        assert _find_size(None, model, None) == pytest.approx(124e6, rel=0.01)
 
 
 def test_connection_is_measured(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

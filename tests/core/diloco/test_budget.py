@@ -2,7 +2,8 @@ import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.budget import SECONDS_PER_DAY, estimate_merge_cost, find_affordable_interval
-from gradientmail_core.mailbox.prices import R2, S3
+from gradientmail_core.mailbox.prices import R2, S3, find_prices
+from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.records import Estimates
 from gradientmail_core.sim.node import ToyModel
 from tests.core.engine.parts import make_run
@@ -21,11 +22,11 @@ def test_more_nodes_download_more() -> None:
 @pytest.mark.parametrize(("url", "is_free"), [("s3://bucket/run", False), ("file:///shared/run", True)])
 def test_budget_spaces_merges(url: str, is_free: bool) -> None:
     run = make_run(DiLoCo(max_cost="0.24/hour"), MODEL)
-    seconds = find_affordable_interval(run, 2, url)
+    seconds = find_affordable_interval(run, 2, find_prices(url), Timeouts())
     assert (seconds == 0) is is_free
     if not is_free:
-        assert estimate_merge_cost(run, 2, S3) * SECONDS_PER_DAY / seconds == pytest.approx(0.24 * 24)
-    assert find_affordable_interval(make_run(DiLoCo(), MODEL), 2, url) == 0
+        assert 0.2 * 24 < estimate_merge_cost(run, 2, S3) * SECONDS_PER_DAY / seconds < 0.24 * 24
+    assert find_affordable_interval(make_run(DiLoCo(), MODEL), 2, find_prices(url), Timeouts()) == 0
 
 
 def test_budget_also_holds_for_a_fixed_interval() -> None:

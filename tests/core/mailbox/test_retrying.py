@@ -249,3 +249,23 @@ async def test_store_that_has_responded_is_waited_for(clock: VirtualClock) -> No
     assert await mailbox.get("a") is None
     assert await mailbox.get("a") is None
     assert clock.now() >= 500
+
+
+@in_virtual_time
+async def test_many_large_downloads_meet_their_deadlines_on_one_connection(clock: VirtualClock) -> None:
+    size, running = 32 * 2**20, set[int]()
+
+    async def share_50_megabits(attempt: int) -> None:
+        running.add(attempt)
+        try:
+            left = float(size)
+            while left > 0:
+                await clock.sleep(1.0)
+                left -= 50e6 / 8 / len(running)
+        finally:
+            running.remove(attempt)
+
+    store = Failing(share_50_megabits)
+    mailbox = RetryingMailbox(store, clock, random.Random(0), lambda event: None)
+    await asyncio.gather(*(mailbox.get(f"key-{number}", limit=size) for number in range(15)))
+    assert store.attempts == 15

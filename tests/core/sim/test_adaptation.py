@@ -3,19 +3,20 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
-from statistics import fmean
 
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.sim.fleet import Fleet, FleetRun, count_lost_tokens, count_merged_tokens
-from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.sim.stored_run import read_commit_log
+from gradientmail_core.sim.fleet import FleetResult, FleetRun
+from gradientmail_core.sim.planning import PlanRequest, make_steady_fleet
+from gradientmail_core.sim.store import SimulatedStore
 from gradientmail_core.sim.virtual_time import VirtualLoop, run_virtually
 
-SECONDS, SETTLING_SECONDS = 1500.0, 600.0
-NETWORK = NetworkConditions(latency=0.03, bandwidth=25e6, ordered=True)
-FLEET = Fleet(16, replace(DiLoCo(), compression=None), SECONDS, network=NETWORK, lease=120.0, parameters=124_000_000)
+REQUESTS = [
+    pytest.param(PlanRequest(124_000_000, 4, 25e6, step_seconds=0.2), id="124M, 200 Mbit"),
+    pytest.param(PlanRequest(1_100_000_000, 4, 62.5e6), id="1.1B, 500 Mbit", marks=pytest.mark.soak),
+    pytest.param(PlanRequest(1_100_000_000, 4, 6.25e6), id="1.1B, 50 Mbit", marks=pytest.mark.soak),
+]
 
 
 def halve_bandwidth(run: FleetRun) -> None:
@@ -26,6 +27,7 @@ def halve_bandwidth(run: FleetRun) -> None:
 
 def slow_one_node_down(run: FleetRun) -> None:
     run.nodes[1].step_seconds *= 10
+    run.nodes[1].stride = 1
 
 
 def add_nodes(run: FleetRun) -> None:
@@ -41,28 +43,26 @@ def add_nodes(run: FleetRun) -> None:
         pytest.param(2, add_nodes, id="more nodes"),
     ],
 )
-def test_run_stays_useful_after_a_change(first_nodes: int, change: Callable[[FleetRun], None]) -> None:
-    async def measure(loop: VirtualLoop) -> tuple[float, float, int]:
-        """Return the share of time in which nodes train, the share of tokens that is merged, and the participants."""
-        run = FleetRun(loop, FLEET)
+@pytest.mark.parametrize("case", REQUESTS)
+def test_run_stays_useful_after_a_change(
+    case: PlanRequest, first_nodes: int, change: Callable[[FleetRun], None]
+) -> None:
+    nodes = 16 if change is add_nodes else first_nodes
+
+    async def measure(loop: VirtualLoop) -> FleetResult:
+        run = FleetRun(loop, make_steady_fleet(replace(case, nodes=nodes), DiLoCo()))
         for number in range(first_nodes):
             run.launch(number)
-        await asyncio.sleep(SECONDS)
+        await run.wait_for_cycles(3)
         change(run)
-        await asyncio.sleep(SETTLING_SECONDS)
-        nodes = run.live_nodes()
-        trained = sum(node.trained_seconds for node in nodes)
-        await asyncio.sleep(SECONDS)
-        trained = sum(node.trained_seconds for node in nodes) - trained
-        learners = [node.learner for node in nodes if node.learner is not None]
-        merged = sum(fmean(tokens.merged for tokens in learner.fragment_tokens) for learner in learners)
-        log = await read_commit_log(run.shared)
-        merged_tokens = count_merged_tokens(log)
-        lost = sum(count_lost_tokens(node, merged_tokens) for node in nodes)
-        for node in nodes:
+        while any(node.started_at is None for node in run.live_nodes()):  # new nodes load the model
+            await asyncio.sleep(1.0)
+        result = await run.measure(loop.time())
+        for node in run.live_nodes():
             await node.kill()
-        return trained / SECONDS / len(nodes), merged / (merged + lost), log[-1].participant_count
+        return result
 
-    training_share, merged_share, participants = run_virtually(measure)
-    assert training_share * merged_share > 0.9
-    assert participants >= (16 if change is add_nodes else first_nodes - 1)
+    result = run_virtually(measure)
+    print(f"useful: {result.goodput * result.merged_share:.1%}, {result.participants:.1f} of {nodes} nodes in a merge")
+    assert result.goodput * result.merged_share > 0.9 and result.failed == 0
+    assert result.participants > 0.8 * nodes

@@ -8,16 +8,22 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.mailbox.prices import OWN_STORE
+from gradientmail_core.diloco.budget import estimate_download
+from gradientmail_core.events import BudgetTooSmall, RareMerges
+from gradientmail_core.mailbox.prices import R2, S3, Prices
 from gradientmail_core.sim.fleet import run_fleet
+from gradientmail_core.sim.node import SimulatedNode
 from gradientmail_core.sim.planning import (
     PlanRequest,
     count_parameters,
     estimate_worth,
-    list_candidates,
     make_code,
     make_fleet,
+    make_steady_fleet,
+    recommend,
+    search_settings,
     simulate,
+    simulate_default,
 )
 
 SMALL = PlanRequest(parameters=10_000_000, nodes=2, bandwidth=1e8, step_seconds=0.2)
@@ -44,15 +50,38 @@ def test_parameters_are_counted_from_a_configuration(config, published, tmp_path
 def test_large_model_wastes_no_time_and_costs_little() -> None:
     plan = simulate(BILLION, "default", DiLoCo())
     assert plan.useful_share >= 0.95 and plan.egress_dollars <= 25
-    assert 100 <= plan.settings.sync_every <= 500
+    assert 100 <= plan.interval <= 525
 
 
-def test_budget_limits_the_cost() -> None:
-    request = replace(SMALL, max_cost=1.0)
-    free, limited = simulate(SMALL, "default", DiLoCo()), simulate(request, "default", DiLoCo())
-    assert limited.dollars < 1.2 < free.dollars
-    assert 'max_cost="1/day"' in make_code(request)
-    assert simulate(replace(request, prices=OWN_STORE), "default", DiLoCo()).dollars == 0
+def test_slow_connection_merges_all_nodes_without_repeating_downloads() -> None:
+    request = PlanRequest(parameters=250_000_000, nodes=4, bandwidth=50e6 / 8, step_seconds=0.2)
+    plan = simulate_default(request)
+    needed = estimate_download(request.parameters, 4, "INT4", "INT8") * 86_400 / (0.2 * plan.interval)
+    assert 0.99 < plan.useful_share < 1.0001 and plan.outcome.participants > 3.8
+    assert plan.interval > 1000 and plan.bytes_down == pytest.approx(needed, rel=0.1)
+
+
+@pytest.mark.soak
+def test_some_fragments_behave_like_all() -> None:
+    request = replace(BILLION, bandwidth=50e6 / 8, step_seconds=0.2)
+    some, whole = (simulate(request, "default", DiLoCo(), fragments) for fragments in (8, 17))
+    assert (some.interval, some.dollars) == pytest.approx((whole.interval, whole.dollars), rel=0.1)
+
+
+@pytest.mark.parametrize(("prices", "budget"), [(S3, 1.0), (R2, 0.07)])
+def test_run_keeps_its_budget(prices: Prices, budget: float) -> None:
+    request = replace(SMALL, prices=prices, max_cost=budget)
+    free, limited = simulate_default(replace(request, max_cost=None)), simulate_default(request)
+    assert budget / 2 < limited.dollars <= budget < free.dollars
+    assert f'max_cost="{budget:g}/day"' in make_code(request, limited)
+
+
+@pytest.mark.parametrize(("budget", "expected"), [(None, []), (0.3, [RareMerges]), (0.04, [BudgetTooSmall])])
+def test_each_node_warns_once_of_a_tight_budget(budget, expected, monkeypatch: pytest.MonkeyPatch) -> None:
+    events: list[type] = []
+    monkeypatch.setattr(SimulatedNode, "_emit", lambda node, event: events.append(type(event)))
+    run_fleet(replace(make_steady_fleet(SMALL, DiLoCo(max_cost=budget)), cycles=2, stride=50))
+    assert [kind for kind in events if kind in (RareMerges, BudgetTooSmall)] == 2 * expected
 
 
 def test_payload_sizes_depend_on_the_formats() -> None:
@@ -62,16 +91,21 @@ def test_payload_sizes_depend_on_the_formats() -> None:
             DiLoCo(sync_every=20, **settings), nodes=2, parameters=10**8, bandwidth=1e9, latency=0.01, step_seconds=0.1,
             seconds=20.0,
         )  # fmt: skip
-        result = run_fleet(replace(fleet, warmup_seconds=4.0))
-        return 8 * result.traffic.bytes_down / 10**8 / 10
+        result = run_fleet(replace(fleet, cycles=10))
+        return 8 * result.traffic.bytes_down / 10**8 / (result.rounds / fleet.settings.fragments)
 
     assert measure_bits(delta_codec="BF16", commit_codec=None) == pytest.approx(16 + 32, rel=0.2)
     assert measure_bits() == pytest.approx(4 + 8, rel=0.2)
 
 
-def test_alternatives_differ_in_one_respect() -> None:
-    chosen = simulate(SMALL, "default", DiLoCo(sync_every=40))
-    assert [settings.sync_every for _, settings in list_candidates(chosen)] == [20, 80, 40]
+def test_search_ends_at_the_limit_of_the_connection_and_replaces_wasteful_settings() -> None:
+    request = replace(SMALL, bandwidth=2e6)
+    chosen = simulate_default(request)
+    found = list(search_settings(request, chosen))
+    assert found[0].settings.sync_every >= 500 and found[-1].settings.sync_every > 20
+    assert recommend(request, chosen, found) is chosen
+    wasteful = simulate(request, "waiting", DiLoCo.standard(sync_every=20))
+    assert "algorithm=DiLoCo(sync_every=5" in make_code(request, recommend(request, wasteful, found))
 
 
 def test_crashes_reduce_useful_time() -> None:
