@@ -78,9 +78,9 @@ class DiLoCo:
     You need no settings: the run chooses them from the size of the model and its own timings. If you change anything,
     it is probably ``max_cost``, ``sync_every`` or ``global_batch_size``. The others are for research.
 
-    The presets ``DiLoCo.standard()``, ``.streaming()``, ``.decoupled()``, ``.eager()``, ``.sparse()``
-    and ``.local_sgd()`` have the values of published methods, except that the outer momentum warms up and is lower in
-    short rounds. You can override any setting: ``DiLoCo.streaming(sync_every=50)``.
+    The presets ``DiLoCo.standard()``, ``.streaming()``, ``.decoupled()``, ``.eager()``, ``.sparse()`` and
+    ``.local_sgd()`` have the values of published methods, except that the outer momentum warms up and is lower in short
+    rounds. You can override any setting: ``DiLoCo.streaming(sync_every=50)``.
 
     When to merge:
 

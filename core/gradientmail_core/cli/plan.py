@@ -265,7 +265,7 @@ def describe_plan(request: PlanRequest, chosen: Estimate, machine_price: float |
     if chosen.interval > INTERVAL_TOLERANCE * LONGEST_INTERVAL:
         limit = "connection" if request.max_cost is None else "connection and budget"
         lines.append(
-            f"Expect less than that: with this {limit}, the model is merged only every {chosen.interval:,} steps, and "
+            f"Expect to save less time: with this {limit}, the model is merged only every {chosen.interval:,} steps, and "
             f"studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
         )
     if request.max_cost is not None and chosen.dollars > request.max_cost:

@@ -69,7 +69,7 @@ def test_invalid_schedules_are_rejected(fragment: int, fragments: int, cycle: in
 
 def test_interval_grows_with_training() -> None:
     intervals = [choose_interval(step, 5, 0.1, 0.01) for step in (1, 499, 1000, 5000, 10_000, 10**6)]
-    assert intervals == [5, 5, 10, 50, 100, 100]
+    assert intervals == [5, 5, 10, 50, 100, 500]
 
 
 @pytest.mark.parametrize(

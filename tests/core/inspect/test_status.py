@@ -2,7 +2,9 @@ import asyncio
 
 import pytest
 
+from gradientmail_core.cli.status import format_status
 from gradientmail_core.inspect.status import FragmentStatus, NodeStatus, RunStatus, format_age, read_status
+from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.keys import NodeState
 from gradientmail_core.sim.node import wait_until_done
 from tests.core.inspect.simulated_runs import LEASE, InspectedStore, wait_until_ended
@@ -81,3 +83,13 @@ def test_summaries() -> None:
     assert summarize(nodes[3]) == "Paused, such as for validation: 1 node; nothing merged yet"
     assert summarize(nodes[4], nodes[5], versions=(3,)) == "No node is training; version 3, 8 s ago"
     assert summarize(NodeStatus("a", "t", 0, 1e6, False)) == "No node is training; nothing merged yet"
+
+
+async def test_status_shows_what_merges_cost(store: InspectedStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    await wait_until_done([store.node(name, steps=100, min_nodes=2) for name in "ab"])
+    assert "$" not in "".join(format_status(await get_status(store)))
+    monkeypatch.setattr("gradientmail_core.inspect.status.find_prices", lambda url: Prices("Shop", egress_byte=1.0))
+    status = await get_status(store)
+    merges = sum(fragment.version for fragment in status.fragments) / len(status.fragments)
+    assert status.dollars == pytest.approx(merges * status.parameters * (2 + 4))  # a delta and a commit
+    assert "at the list prices of Shop" in "".join(format_status(status))

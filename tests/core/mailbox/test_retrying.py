@@ -251,7 +251,6 @@ async def test_store_that_has_responded_is_waited_for(clock: VirtualClock) -> No
     assert clock.now() >= 500
 
 
-@in_virtual_time
 async def test_many_large_downloads_meet_their_deadlines_on_one_connection(clock: VirtualClock) -> None:
     size, running = 32 * 2**20, set[int]()
 

@@ -1,4 +1,4 @@
-from gradientmail_core.events import FragmentAligned, RunCreated, TokensAccounted
+from gradientmail_core.events import FragmentAligned, RunCreated, SessionSummary, TokensAccounted
 from gradientmail_core.session.statistics import MAX_DECISIONS_KEPT, SessionStatistics
 
 
@@ -32,3 +32,11 @@ def test_merges_while_no_other_node_trained_are_counted() -> None:
     assert merge(2, 1) == merge(1, 1) == 2, "the other node trained, but its work wasn't merged"
     assert [merge(2, 0), merge(1, 0)] == [2, 3]
     assert (statistics.merges, statistics.shared_merges) == (6, 2)
+
+
+def test_summary_says_how_much_training_of_others_a_dollar_bought() -> None:
+    statistics = SessionStatistics("a")
+    statistics.add_event(TokensAccounted(0, 1, merged=30, carried=0))
+    statistics.add_event(FragmentAligned(0, 1, 5, participants=3, tokens=90, merged=True, cosine=None))
+    summary = SessionSummary("a", "", 5, 1, 1, 0, 0.0, 0, 0, (), (), 0.5, "Shop", statistics.tokens_of_others)
+    assert "(120 samples or tokens of other nodes per dollar)" in str(summary)
