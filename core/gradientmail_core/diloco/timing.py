@@ -25,7 +25,7 @@ MIN_LONE_SECONDS, MAX_LONE_SECONDS = 1.0, 10.0
 MIN_OWN_UPLOAD_DELAY_SECONDS = 2.0
 QUICK_COMMIT_SECONDS = 1.0
 """A commit that takes longer is limited by the connection, and not by the latency of requests."""
-QUEUED_COMMITS, SNAPSHOTS_PER_COMMIT = 6, 4
+QUEUED_COMMITS, SNAPSHOTS_PER_COMMIT = 40, 4
 MAX_TRANSFER_SECONDS = 3600.0
 
 
@@ -114,8 +114,9 @@ def overdue_after(latest: LatestCommit, lease_timeout: float) -> float:
 def allow_for_transfers(estimates: Estimates, nodes: int) -> float:
     """Return how many seconds the snapshots of so many nodes may need to reach the aggregator; 0 for small models.
 
-    The usual upload of a commit shows how slow connections are for this fragment. A snapshot may wait behind a few such
-    uploads, and the aggregator downloads all snapshots over one connection.
+    The usual upload of a commit shows how slow connections are for this fragment. A snapshot may wait behind many such
+    uploads, or come over a far slower connection, and the aggregator downloads all snapshots. A generous time costs
+    little, because a round waits only for nodes that are up and train.
     """
     upload_seconds = max(estimates.commit_seconds - QUICK_COMMIT_SECONDS, 0.0)
     return min(upload_seconds * (QUEUED_COMMITS + nodes / SNAPSHOTS_PER_COMMIT), MAX_TRANSFER_SECONDS)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -19,10 +20,10 @@ REQUESTS = [
 ]
 
 
-def halve_bandwidth(run: FleetRun) -> None:
+def divide_bandwidth(factor: int, run: FleetRun) -> None:
     store = run.nodes[0].mailbox
     assert isinstance(store, SimulatedStore)
-    store.network = replace(store.network, bandwidth=store.network.bandwidth / 2)
+    store.network = replace(store.network, bandwidth=store.network.bandwidth / factor)
 
 
 def slow_one_node_down(run: FleetRun) -> None:
@@ -38,7 +39,8 @@ def add_nodes(run: FleetRun) -> None:
 @pytest.mark.parametrize(
     ("first_nodes", "change"),
     [
-        pytest.param(4, halve_bandwidth, id="slow link"),
+        pytest.param(4, partial(divide_bandwidth, 2), id="slow link"),
+        pytest.param(4, partial(divide_bandwidth, 10), id="far slower link", marks=pytest.mark.soak),
         pytest.param(4, slow_one_node_down, id="slow node"),
         pytest.param(2, add_nodes, id="more nodes"),
     ],
