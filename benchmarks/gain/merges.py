@@ -9,10 +9,11 @@ import numpy as np
 from benchmarks.gain.training import Training
 from benchmarks.quality.batched_nodes import Weights
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.outer_optimizers import SGD, MeasuredMerge, Nesterov, OuterOptimizer
+from gradientmail_core.algorithms.outer_optimizers import SGD, MeasuredMerge, Nesterov, OuterOptimizer, round_trip
 from gradientmail_core.algorithms.schedule import SHORTEST_INTERVAL, choose_interval
 from gradientmail_core.diloco.alignment import anticipate
 from gradientmail_core.diloco.learner import LONG_WAIT_SHARE
+from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
@@ -28,6 +29,7 @@ METHODS: Final[Mapping[str, OuterOptimizer]] = {
     "default": DiLoCo().outer,
     "unknown end": DiLoCo().outer,
     "no whitening": DiLoCo().outer,
+    "4 bits": DiLoCo().outer,
     "Carry": DiLoCo().outer,
     "Nesterov with warmup": Nesterov(lr=0.6, scale_with_participants=0.25),
     **CONSTANT_METHODS,
@@ -64,6 +66,9 @@ class Merges:
             for row in self._trained:
                 row[:] = anticipate(self._commit, row, self._earlier_commit)
         self._anchors, self._earlier_commit = self._trained.copy(), self._commit.copy()
+        if training.method == "4 bits":  # the formats of large models
+            for row in deltas:
+                round_trip(row, get_codec("INT4"))
         delta = deltas.mean(axis=0)
         reduction = float(np.square(deltas).mean() / (np.square(delta).mean() + 1e-30))
         merge = MeasuredMerge(self._layout, min(reduction, training.nodes))
@@ -71,6 +76,10 @@ class Merges:
         self._version += 1
         outer = self._outer.for_round(steps, self._published_at, last_step, merge)
         outer.step(self._commit, delta, self._state, self._version, training.nodes)
+        if training.method == "4 bits":
+            change = self._commit - self._earlier_commit
+            round_trip(change, get_codec("INT8"))
+            self._commit = self._earlier_commit + change
         # A run counts the interval from the step that its nodes have reached at the commit.
         chosen = max(training.lag - 1, 0) + choose_interval(step, SHORTEST_INTERVAL, lag_steps=training.lag)
         self._published_at, self._due_step = step, step + (training.interval or chosen)

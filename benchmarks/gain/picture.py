@@ -18,7 +18,7 @@ def draw_worth(loss: Loss, path: Path) -> None:
     sizes = {nodes: [replace(training, nodes=nodes) for training in COMBINATIONS] for nodes in NODES}
     merged = {nodes: [compute_worth(loss, each) for each in sizes[nodes]] for nodes in NODES}
     synchronous = {nodes: [compute_worth(loss, each.synchronous) for each in sizes[nodes]] for nodes in NODES}
-    figure = Figure(figsize=(6.4, 4.0), layout="constrained")
+    figure = Figure(figsize=(6.4, 4.6), layout="constrained")
     axes = figure.subplots()
     machines = [1, *merged]
     axes.plot(machines, machines, ":", color=GREY, lw=1.2, label="as if all steps were made one after the other")
@@ -32,11 +32,11 @@ def draw_worth(loss: Loss, path: Path) -> None:
             axes.plot([number + shift] * len(trainings), trainings, "o", color=color, ms=4, alpha=0.4, mew=0)
     for number, trainings in merged.items():
         middle = median(trainings)
-        axes.annotate(f"{middle:.1f}×", (number, middle), (-6, 9), textcoords="offset points", color=BLUE, ha="right")
+        axes.annotate(f"{middle:.1f}×", (number, middle), (-9, 6), textcoords="offset points", color=BLUE, ha="right")
     axes.set(xticks=machines, xlabel="machines", ylabel="steps that one machine needs\nfor the same loss (×)", ylim=0)
     axes.grid(color="#dddddd", lw=0.6)
     axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False, fontsize=9, loc="upper left")
+    figure.legend(frameon=False, fontsize=9, loc="outside upper left", reverse=True)
     # The same figures always give the same file.
     with mpl.rc_context({"svg.hashsalt": "worth"}):
         figure.savefig(path, metadata={"Date": None})

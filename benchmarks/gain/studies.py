@@ -139,7 +139,7 @@ def format_intervals(loss: Loss) -> str:
 
 def format_parts(loss: Loss) -> str:
     """The gain of two nodes without parts of the default."""
-    methods = ("default", "unknown end", "no whitening", "Nesterov with warmup", "averaging")
+    methods = ("default", "4 bits", "unknown end", "no whitening", "Nesterov with warmup", "averaging")
     others = (pair("fine-tuning", 100), pair("table", 400, "constant"), pair("table", 400, COSINE, "Muon"))
     rows = [
         [_describe(training), *_format_gains(compute_gain(loss, replace(training, method=name)) for name in methods)]

@@ -456,7 +456,7 @@ class DiLoCo:
     def local_sgd(cls, **settings: object) -> Self:
         """Local SGD (Stich, arXiv 1805.09767), or FedAvg with all clients: average all models every 100 steps.
 
-        In our study (``docs/performance.md``) this mostly ended with a higher loss than the default, but with a lower
+        In our study (``docs/performance.md``) this mostly ended with a higher loss than Nesterov, but with a lower
         one when two or four nodes averaged every 20 steps for 3000 steps.
         """
         return cls._preset(

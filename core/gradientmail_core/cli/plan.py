@@ -251,8 +251,8 @@ def describe_plan(request: PlanRequest, chosen: Estimate, machine_price: float |
     lines = [
         "",
         f"{request.nodes} machines are worth about {worth:.1f} in a long training: what takes one of them 10 days "
-        f"takes about {10 / worth:.1f}. This comes from trainings of small models with 2 and 4 machines; yours may "
-        "differ.",
+        f"takes about {10 / worth:.1f}. This comes from trainings of small models that merge every few steps; rare "
+        "merges are worth less.",
         f"Each machine costs ${chosen.dollars:.2f} a day for the store, besides its own price: "
         f"${chosen.egress_dollars:.2f} for downloads and ${chosen.request_dollars:.2f} for requests.",
     ]

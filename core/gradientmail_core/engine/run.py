@@ -48,8 +48,8 @@ class Host:
     """What the node trains with, for people who look at the run."""
     loss: TrainingLoss = field(default_factory=TrainingLoss)
     has_free_requests: bool = False
-    prices: Prices = OWN_STORE
     """Whether the store charges nothing for requests, so that nodes can ask more often."""
+    prices: Prices = OWN_STORE
 
     def can_commit(self, node: str) -> bool:
         """Return False if ``node`` hasn't got the run's secret, which commits need."""

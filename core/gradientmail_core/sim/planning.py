@@ -46,8 +46,11 @@ EXAMPLE_URLS: Mapping[Prices, str] = {
     OWN_STORE: "/shared/run-1",
 }
 
-MEASURED_WORTH: Mapping[int, float] = {1: 1.0, 2: 2.0, 4: 2.5}
-"""How many times the steps one machine would need for the same loss, by number of machines (``benchmarks/gain``)."""
+MEASURED_WORTH: Mapping[int, float] = {1: 1.0, 2: 1.9, 4: 2.8, 8: 3.4}
+"""How many times the steps one machine would need for the same loss, by number of machines.
+
+Three quarters of the trainings in ``benchmarks/gain`` reach at least this.
+"""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ def test_plan_answers_what_machines_are_worth_and_cost(tmp_path: Path, capsys: p
     output = capsys.readouterr().out
     price = re.search(r"10 days on one cost \$480, and 5\.\d days on 2 cost \$(\d+)", output)
     assert price is not None and 480 < int(price[1]) < 600
-    assert "2 machines are worth about 2.0" in output and "Each machine costs $" in output
+    assert "2 machines are worth about 1.9" in output and "Each machine costs $" in output
     assert 'GradientMailStrategy(mailbox="s3://my-bucket/run-1")' in output
     assert picture.read_bytes()[:4] == b"\x89PNG"
     plan = json.loads(file.read_text())
