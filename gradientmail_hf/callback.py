@@ -42,7 +42,7 @@ from gradientmail_core.session.environment import (
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
-from gradientmail_core.session.stages import Stage, describe_next_stage
+from gradientmail_core.session.stages import STARTING_OVER, FinishedTraining, Stage, describe_next_stage
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
 from gradientmail_hf.checkpoint import Progress, read_progress, write_progress
@@ -155,7 +155,9 @@ class GradientMailCallback(TrainerCallback):
         self._attached: weakref.WeakSet[Trainer] = weakref.WeakSet()
         self._trainer: Trainer | None = None
         self._has_trained = False
-        self._finished_at = 0
+        self._finished: FinishedTraining | None = None
+        self._finished_model: weakref.ref[object] | None = None
+        self._follows_from = 0
 
         # of the current training
         self._node_name = self.node or ""
@@ -358,6 +360,7 @@ class GradientMailCallback(TrainerCallback):
         if progress is not None:
             self._stage = Stage.parse(progress.stage)
             self._node_name = self.node or resume_node_name(progress.node, self._node_name)
+        self._start_over_if_needed(state, model, from_checkpoint=checkpoint is not None)
         self._metrics = {}
         sigterm.exit_on_sigterm()
         # A checkpoint that the user chose takes precedence, and so does what this process has trained.
@@ -369,11 +372,24 @@ class GradientMailCallback(TrainerCallback):
         self._trainer_tokens = state.num_input_tokens_seen if self._does_trainer_count_tokens(args) else None
         if self._remote_checkpoint is not None and self._remote_checkpoint.restored is not None:
             self._fast_forward = resume_trainer(self._trainer, loader, self._remote_checkpoint.restored.step)
-        if self._follow_run and state.global_step >= self._finished_at:
+        if self._follow_run and state.global_step >= self._follows_from:
             self._follow(self._trainer, loader, node)
+        node.expect_steps(state.max_steps - state.global_step)
         self._prepare_data(args, state, loader, progress, node)
         if self._remote_checkpoint is not None:
             self._remote_checkpoint.omit_unsaved_data(loader, has_position=self._batches is not None)
+
+    def _start_over_if_needed(self, state: TrainerState, model: nn.Module, *, from_checkpoint: bool) -> None:
+        """Choose a new run if this training doesn't continue the one that has just finished."""
+        finished, step = self._finished, state.global_step
+        is_same_model = self._finished_model is not None and self._finished_model() is _unwrap_compiled(model)
+        if finished is None or finished.is_continued(
+            step, from_checkpoint=from_checkpoint, is_same_model=is_same_model
+        ):
+            return
+        self._stage, self._follows_from = finished.stage.next(step), 0
+        if state.is_world_process_zero:
+            logger.warning("GradientMail: %s", STARTING_OVER)
 
     def _join_stage(
         self,
@@ -407,8 +423,6 @@ class GradientMailCallback(TrainerCallback):
             )
         self._node_session = node = NodeSession(processes, self._open_session)
         node.join(saved)
-        last_step = self._trainer.state.max_steps
-        node.run_on_leader(lambda session: session.expect_last_step(last_step))
         return node
 
     def _begin_next_stage_if_needed(self, state: TrainerState, parts: Mapping[str, object]) -> None:
@@ -428,10 +442,11 @@ class GradientMailCallback(TrainerCallback):
         node = self._join_stage(model, parts["optimizer"], None, is_resumed=True, trained=trained)
         if self._follow_run:
             fast_forward_trainer(self._trainer, parts["train_dataloader"], self._find_run_step(node))
+        node.expect_steps(state.max_steps - state.global_step)
 
     def _step(self, node: NodeSession[Session], state: TrainerState) -> bool:
         """Count a step; whether merged parameters were written into the model."""
-        self._has_trained = True
+        self._has_trained, self._finished = True, None
         if self._trainer_tokens is not None:
             node.add_samples(state.num_input_tokens_seen - self._trainer_tokens)
             self._trainer_tokens = state.num_input_tokens_seen
@@ -444,7 +459,9 @@ class GradientMailCallback(TrainerCallback):
     def _leave(self) -> None:
         if self._node_session is not None:
             assert self._trainer is not None
-            self._finished_at = self._trainer.state.global_step
+            self._follows_from = step = self._trainer.state.global_step
+            self._finished = FinishedTraining(self._stage, step)
+            self._finished_model = weakref.ref(_unwrap_compiled(self._trainer.model))
             self._node_session.close()
             self._refresh_metrics()
             self._forget_run()
@@ -610,6 +627,10 @@ def _make_processes(trainer: Trainer, adapter: TorchModel) -> NodeProcesses:
     for degree in ("get_tp_size", "get_cp_size", "get_sp_size"):
         same_data *= getattr(trainer, degree, lambda: 1)()
     return TorchProcesses(adapter, trainer.args.device, replicas=dist.get_world_size() // same_data)
+
+
+def _unwrap_compiled(model: object) -> object:
+    return getattr(model, "_orig_mod", model)
 
 
 def _warn_about_buffers(names: list[str]) -> None:

@@ -66,7 +66,8 @@ def skip_batches(trainer: "Trainer", batches: int) -> None:
 def count_steps(trainer: "Trainer") -> tuple[int, int | None]:
     """The steps of the run that ``trainer`` has made, and those it will have made at the end; None if that is open."""
     optimizer_steps = 1 if trainer.lightning_module.automatic_optimization else max(1, len(trainer.optimizers))
-    trained, remaining = trainer.global_step // optimizer_steps, _remaining_steps(trainer, optimizer_steps)
+    position = _batches_trained_in_epoch(trainer) // trainer.accumulate_grad_batches
+    trained, remaining = trainer.global_step // optimizer_steps, _remaining_steps(trainer, position, optimizer_steps)
     return trained, trained + remaining if remaining else None
 
 
@@ -123,7 +124,7 @@ def _skip_schedule(
         count = epochs // config.frequency
     total_steps = getattr(scheduler, "total_steps", None)
     if isinstance(total_steps, int):
-        count = min(count, total_steps - scheduler.last_epoch - _remaining_steps(trainer) + position)
+        count = min(count, total_steps - scheduler.last_epoch - _remaining_steps(trainer, position))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # PyTorch expects an optimizer step before each of these
         for _ in range(count):
@@ -135,10 +136,11 @@ def _steps_per_epoch(trainer: "Trainer") -> int | None:
     return None if batches == math.inf else math.ceil(batches / trainer.accumulate_grad_batches)
 
 
-def _remaining_steps(trainer: "Trainer", optimizer_steps: int = 1) -> int:
+def _remaining_steps(trainer: "Trainer", position: int, optimizer_steps: int = 1) -> int:
     """The steps until ``max_steps`` or ``max_epochs``; 0 if neither limits the training.
 
-    In each of them the trainer counts ``optimizer_steps``, also towards ``max_steps``.
+    In each of them the trainer counts ``optimizer_steps``, also towards ``max_steps``. ``position`` is how many steps
+    of the current epoch are over.
     """
     steps_per_epoch, epochs = _steps_per_epoch(trainer), trainer.max_epochs
     until_max_steps = math.inf
@@ -146,6 +148,6 @@ def _remaining_steps(trainer: "Trainer", optimizer_steps: int = 1) -> int:
         until_max_steps = math.ceil((trainer.max_steps - trainer.global_step) / optimizer_steps)
     until_max_epochs = math.inf
     if steps_per_epoch and epochs and epochs > 0:
-        until_max_epochs = (epochs - trainer.current_epoch) * steps_per_epoch
+        until_max_epochs = (epochs - trainer.current_epoch) * steps_per_epoch - position
     steps = min(until_max_steps, until_max_epochs)
     return 0 if steps == math.inf else max(0, int(steps))

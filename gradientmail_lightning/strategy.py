@@ -46,7 +46,7 @@ from gradientmail_core.session.environment import (
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
-from gradientmail_core.session.stages import Stage, describe_next_stage
+from gradientmail_core.session.stages import STARTING_OVER, FinishedTraining, Stage, describe_next_stage
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
@@ -192,7 +192,8 @@ class GradientMailMixin(RestoreMixin):
         self._node_session: NodeSession[Session] | None = None
         self._adapter: TorchModel | None = None
         self._stage = Stage()
-        self._finished_at = 0
+        self._finished: tuple[FinishedTraining, LightningModule] | None = None
+        self._follows_from = 0
         self._is_repeated = False
         self._skipped_batches = 0
         self._searches_rate = self._joins_late = False
@@ -398,7 +399,9 @@ class GradientMailMixin(RestoreMixin):
 
     def end_training(self, trainer: "Trainer") -> None:
         """Leave the run. If that changes the model, save the checkpoints of the last step again."""
-        self._finished_at = count_steps(trainer)[0]
+        if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # set later
+            self._follows_from, _ = count_steps(trainer)
+            self._finished = FinishedTraining(self._stage, self._follows_from), trainer.lightning_module
         adapter, saved_files = self._adapter, self._saved_files
         last_files = {path: saved for path, saved in saved_files.items() if saved.step == trainer.global_step}
         before = adapter.fingerprint if adapter is not None and last_files else None
@@ -488,11 +491,25 @@ class GradientMailMixin(RestoreMixin):
         loaded, self._loaded_state = self._loaded_state, {}
         if loaded:
             self._stage = Stage.parse(loaded.get("stage"))
-        self._is_repeated = count_steps(trainer)[0] < self._finished_at
+        self._start_over_if_needed(trainer)
+        self._is_repeated = count_steps(trainer)[0] < self._follows_from
         self._steps = 0
         self._join_stage(trainer, loaded.get("session"))
         if self._buffers is None and self._adapter is not None:
             self._warn_about_buffers(self._adapter.unmerged_buffers)
+
+    def _start_over_if_needed(self, trainer: "Trainer") -> None:
+        """Choose a new run if this training doesn't continue the one that has just finished."""
+        if self._finished is None:
+            return
+        (finished, module), self._finished = self._finished, None
+        step, _ = count_steps(trainer)
+        from_checkpoint, is_same_model = trainer.ckpt_path is not None, module is self.lightning_module
+        if finished.is_continued(step, from_checkpoint=from_checkpoint, is_same_model=is_same_model):
+            return
+        self._stage, self._follows_from = finished.stage.next(step), 0
+        if self.is_global_zero:
+            self._logger.warning("GradientMail: %s", STARTING_OVER)
 
     def _join_stage(self, trainer: "Trainer", saved: object = None, trained: Collection[str] = ()) -> None:
         """Join the run of the current stage, with the ``saved`` state of an earlier session.
@@ -511,10 +528,11 @@ class GradientMailMixin(RestoreMixin):
         with interruptible_waits():
             self._node_session.join(saved if isinstance(saved, dict) else None)
         _, last_step = count_steps(trainer)
-        self._node_session.run_on_leader(lambda session: session.expect_last_step(last_step))
         self._batch_share = self._node_session.batch_share
         if self.follows_run and not self._is_repeated:
             self._fast_forward(trainer, self._node_session)
+        if last_step is not None:
+            self._node_session.expect_steps(last_step - count_steps(trainer)[0])
 
     def _shuffle(self, node: NodeSession[Session]) -> bool:
         """Let the new train loaders shuffle in this node's own order; returns whether that is another one."""

@@ -1,5 +1,6 @@
 """What users of the Trainer rely on works as without the callback."""
 
+import pytest
 import torch
 from peft import LoraConfig, inject_adapter_in_model
 from transformers import TrainerCallback
@@ -7,7 +8,7 @@ from transformers import TrainerCallback
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.session.download import download_model
 from gradientmail_hf import GradientMailCallback
-from tests.hf.nodes import fit, llama, make_trainer
+from tests.hf.nodes import RecordingCallback, fit, llama, make_trainer
 
 ALGORITHM = DiLoCo(sync_every=2, fragments=1)
 
@@ -27,11 +28,40 @@ def test_second_training_starts_again(tmp_path):
     assert trainer.state.log_history[-1]["gradientmail/global_step"] == 16
 
 
-def test_finished_training_can_be_repeated_from_a_checkpoint(tmp_path):
-    trainer = fit(tmp_path, make_callback(tmp_path), save_strategy="steps", save_steps=4)
+@pytest.mark.parametrize("checkpoint", [None, "checkpoint-4"])
+@pytest.mark.parametrize("options", [{}, {"model_init": lambda: llama()}], ids=["model", "model_init"])
+def test_second_training_ends_as_with_the_stock_trainer(tmp_path, options, checkpoint):
+    def train_twice(folder, callbacks):
+        trainer = fit(folder, callbacks, save_strategy="steps", save_steps=4, **options)
+        trainer.args.seed += 1
+        trainer.train(resume_from_checkpoint=checkpoint and str(folder / checkpoint))
+        return trainer
+
+    stock, ours = train_twice(tmp_path / "stock", []), train_twice(tmp_path / "ours", [make_callback(tmp_path)])
+    assert ours.read == stock.read
+    torch.testing.assert_close(ours.model.state_dict(), stock.model.state_dict(), atol=1e-3, rtol=0)
+    merged = download_model(tmp_path / "run").tensors["model.norm.weight"]
+    torch.testing.assert_close(torch.tensor(merged), stock.model.model.norm.weight, atol=1e-3, rtol=0)
+
+
+def test_interrupted_second_training_resumes_in_its_own_run(tmp_path):
+    options = {"model_init": lambda: llama(), "save_strategy": "steps", "save_steps": 4}
+    trainer = fit(tmp_path, make_callback(tmp_path), failures={13: ZeroDivisionError()}, **options)
+    with pytest.raises(ZeroDivisionError):
+        trainer.train()
     trainer.train(resume_from_checkpoint=str(tmp_path / "checkpoint-4"))
-    assert trainer.state.global_step == 8
-    assert len(trainer.read) == 12
+    assert len(list((tmp_path / "run").glob("stage-*"))) == 1
+    assert download_model(tmp_path / "run").step == 8
+
+
+def test_last_step_is_counted_in_the_run(tmp_path):
+    callback = RecordingCallback(start=3)
+    trainer = fit(tmp_path, callback, save_strategy="steps", save_steps=6)
+    callback.start = 8
+    trainer.train()
+    callback.start = 0
+    trainer.train(resume_from_checkpoint=str(tmp_path / "checkpoint-6"))
+    assert [session.last_step for session in callback.sessions] == [8, 16, 2]
 
 
 def test_two_nodes_resume_from_the_same_checkpoint(tmp_path):

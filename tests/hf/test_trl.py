@@ -9,7 +9,7 @@ from datasets import Dataset
 from peft import LoraConfig
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast, TrainerCallback
-from trl import GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
+from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
 
 from tests.hf.nodes import RecordingCallback, llama
 
@@ -76,6 +76,22 @@ def test_sft_with_lora_merges_adapters_only(tmp_path, tokenizer):
     names = [tensor.name for tensor in callback.recorded.model.schema.tensors]
     assert names == [f"model.layers.0.self_attn.q_proj.lora_{side}.default.weight" for side in "AB"]
     assert callback.recorded.model.frozen_fingerprint is not None
+
+
+def test_dpo_merges_the_policy_and_keeps_the_reference(tmp_path, tokenizer):
+    callback = RecordingCallback(commits={2: 0.5})
+    trainer = DPOTrainer(
+        model=llama(vocab_size=len(tokenizer)),
+        ref_model=llama(vocab_size=len(tokenizer)),
+        args=DPOConfig(str(tmp_path), **QUIET, max_steps=2, per_device_train_batch_size=2),
+        train_dataset=Dataset.from_list([{"prompt": "aaa", "chosen": "b", "rejected": "c"}] * 4),
+        processing_class=tokenizer,
+        callbacks=[callback],
+    )
+    trainer.train()
+    assert callback.recorded.samples == [2 * 2 * 5] * 2, "two pairs of a prompt, an answer and its end"
+    assert torch.all(trainer.model.lm_head.weight == 0.5)
+    assert torch.equal(trainer.ref_model.lm_head.weight, llama(vocab_size=len(tokenizer)).lm_head.weight)
 
 
 def grpo(folder, tokenizer, callback, watch=TrainerCallback, **options):

@@ -6,6 +6,7 @@ import subprocess
 import threading
 import time
 
+import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
@@ -214,12 +215,38 @@ def test_node_that_rejoins_within_an_epoch_ends_with_the_others(pl):
         pl.Module(), strategy, callbacks=[Watch()], max_epochs=3, val_dataloaders=batches(1), num_sanity_val_steps=0
     )
     assert (trainer.global_step, trainer.current_epoch, len(strategy.recorded.samples)) == (24, 3, 11)
-    assert (seen[0] == (1, 0) and seen[2:4] == [(1, 7), "validation"]) or seen.count("validation") == 2
+    assert seen[2:] == [(1, 7), "validation", *((2, batch) for batch in range(8)), "validation"]
+    assert strategy.recorded.last_step == 24
 
 
 def test_second_fit_trains_again(pl, tmp_path):
     strategy = pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1))
     trainer = pl.fit(pl.Module(), strategy)
     trainer.fit_loop.max_epochs = 2
-    trainer.fit(pl.Module(), batches())
+    trainer.fit(trainer.lightning_module, batches())
     assert trainer.global_step == strategy.progress()["global_step"] == 16
+
+
+@pytest.mark.parametrize("checkpoint", [None, "epoch=0-step=8.ckpt", "epoch=1-step=16.ckpt"])
+def test_second_fit_of_a_new_module_ends_as_with_the_stock_strategy(pl, tmp_path, checkpoint):
+    def fit_twice(folder, strategy):
+        torch.manual_seed(0)
+        first, second = pl.Module(), pl.Module()
+        keep = pl.pl.callbacks.ModelCheckpoint(folder, save_top_k=-1)
+        trainer = pl.fit(first, strategy, callbacks=[keep], enable_checkpointing=True, max_epochs=2)
+        trainer.fit_loop.max_epochs = 3
+        trainer.fit(second, batches(), ckpt_path=checkpoint and folder / checkpoint)
+        return second.state_dict()
+
+    ours = fit_twice(tmp_path / "ours", pl.gm.GradientMailStrategy(tmp_path / "run"))
+    torch.testing.assert_close(ours, fit_twice(tmp_path / "stock", "auto"), atol=1e-3, rtol=0)
+    assert any((tmp_path / "run").glob("stage-*")) == (checkpoint != "epoch=1-step=16.ckpt")
+
+
+@pytest.mark.parametrize("step", [5, 8])
+def test_resumed_training_knows_its_last_step(pl, tmp_path, step):
+    keep = pl.pl.callbacks.ModelCheckpoint(tmp_path, every_n_train_steps=step)
+    pl.fit(pl.Module(), "auto", callbacks=[keep], enable_checkpointing=True)
+    strategy = pl.Strategy()
+    pl.fit(pl.Module(), strategy, ckpt_path=keep.best_model_path, max_epochs=2)
+    assert strategy.recorded.last_step == strategy.recorded.steps == 16 - step

@@ -96,6 +96,15 @@ class LeaderSession(Protocol):
         """The node's share of ``global_batch_size``; None if the run has none."""
         ...
 
+    @property
+    def global_step(self) -> int:
+        """Optimizer steps of the run so far."""
+        ...
+
+    def expect_last_step(self, step: int | None) -> None:
+        """Note at which step of the run training ends."""
+        ...
+
     def join(self) -> object:
         """Join the run, and load its newest parameters into the model."""
         ...
@@ -252,6 +261,13 @@ class NodeSession(Generic[S]):
         self._processes.close()
 
     # -- any process by itself -----------------------------------------------------------------------------
+
+    def expect_steps(self, steps: int) -> None:
+        """Tell the session that training ends after so many more steps. All processes call this.
+
+        A trainer's own last step isn't the run's if it trains a second time, or began the run from a checkpoint.
+        """
+        self.run_on_leader(lambda session: session.expect_last_step(session.global_step + steps))
 
     def add_samples(self, samples: int) -> None:
         """Count ``samples`` of this process with the next step."""

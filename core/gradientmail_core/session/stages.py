@@ -4,6 +4,9 @@ A run merges the parameters that were trainable when it was created. If more of 
 for example because a backbone is unfrozen, all nodes continue in a new run in a folder of the same mailbox. The first
 node to get there creates it with its own parameters. ``gradientmail export`` and :func:`load_latest` read the newest
 stage.
+
+A program that has finished a training, and trains again from other parameters, also begins a stage. Joining the
+finished run would overwrite them.
 """
 
 import os
@@ -26,6 +29,11 @@ from gradientmail_core.tensors.schema import Schema
 
 _PREFIX: Final = "stage-"
 _MANIFEST_KEY: Final = re.compile(rf"({_PREFIX}(\d{{1,6}})-[0-9a-f]{{8}})/{re.escape(MANIFEST)}(?:\.[0-9a-f]+)?")
+
+STARTING_OVER: Final = (
+    "this training starts with another model or an earlier checkpoint, so it is a new run in the same mailbox. Only "
+    "nodes that do the same take part in it."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +74,19 @@ class Stage:
                 return cls(number, step)
             case _:
                 return cls()
+
+
+@dataclass(frozen=True, slots=True)
+class FinishedTraining:
+    """The stage and the trainer's step at which a training of this program ended."""
+
+    stage: Stage
+    step: int
+
+    def is_continued(self, step: int, *, from_checkpoint: bool, is_same_model: bool) -> bool:
+        """Whether a training that begins at ``step`` belongs to the same run."""
+        # The parameters aren't compared, because all nodes must decide alike, also if some loaded their best model.
+        return step >= self.step if from_checkpoint else is_same_model
 
 
 async def open_newest_stage(host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> Host:
