@@ -69,6 +69,8 @@ SCRIPTS = {
             "        data_collator=default_data_collator,\n": "        data_collator=default_data_collator,\n"
             "        callbacks=[GradientMailCallback('{run}', min_nodes=2)],\n",
         },
+        # The accuracy would need a download.
+        shorten={"import evaluate\n": "", "metric = evaluate.load(": "# ", "compute_metrics=compute_metrics": "# "},
         arguments="--model_type gpt2 --tokenizer_name {folder}/tokenizer --config_overrides "
         "n_embd=64,n_layer=2,n_head=4,n_positions=32,vocab_size=1000,bos_token_id=0,eos_token_id=0 "
         "--train_file {folder}/train.txt --validation_file {folder}/validation.txt --block_size 32 "
@@ -91,6 +93,8 @@ SCRIPTS = {
         "pytorch-lightning/examples/pytorch/basics/backbone_image_classifier.py",
         r"test_loss\D+([\d.]+)",
         steps=600,
+        # The digits are tensors already, so torchvision isn't needed.
+        shorten={f"={train}, download=True, transform=transforms.ToTensor()": f"={train}" for train in (True, False)},
         arguments="--trainer.accelerator=cpu --trainer.max_epochs=1 --trainer.max_steps={steps}",
         join_arguments="--trainer.strategy=gradientmail_lightning.GradientMailStrategy "
         "--trainer.strategy.init_args.mailbox={run} --trainer.strategy.init_args.min_nodes=2",

@@ -25,9 +25,9 @@ CHAT_TEMPLATES = {
     "tiny-Qwen3MoeForCausalLM": "qwen3",
     "tiny-GptOssForCausalLM": "qwen2_5",
     "tiny-Cohere2ForCausalLM": "qwen2_5",
-    "tiny-LlamaForCausalLM-3.2": "qwen2_5",
+    "tiny-Gemma2ForCausalLM": "qwen2_5",
+    "tiny-Olmo3ForCausalLM": "qwen2_5",
     "tiny-LlamaForSequenceClassification-3.2": "qwen2_5",
-    "tiny-MistralForCausalLM-0.2": "qwen2_5",
 }
 SIZES = {
     "hidden_size": 8,

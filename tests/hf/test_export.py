@@ -8,7 +8,7 @@ from typing import Any
 import peft
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, LlamaConfig, T5Config
+from transformers import AutoModelForCausalLM, LlamaConfig, MixtralConfig, T5Config
 
 import gradientmail_core as gm
 from gradientmail_core.cli import export as command
@@ -84,6 +84,21 @@ def test_exported_adapters_load_with_peft(tmp_path, kind):
     export(committed, tmp_path / "out", tmp_path / "config")
     loaded = peft.PeftModel.from_pretrained(llama(tie_word_embeddings=False), tmp_path / "out")
     assert same(loaded, model)
+
+
+def test_adapters_of_several_parameters_of_the_experts_are_merged(tmp_path):
+    def mixtral():
+        torch.manual_seed(0)
+        sizes: dict[str, Any] = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 1}
+        return AutoModelForCausalLM.from_config(MixtralConfig(vocab_size=8, num_hidden_layers=1, **sizes))
+
+    settings = peft.LoraConfig(r=2, target_modules=[], target_parameters=["experts.down_proj", "experts.gate_up_proj"])
+    model = peft.get_peft_model(mixtral(), settings)
+    committed = download_model(create_run(tmp_path, model))
+    assert len(committed.tensors) == 4
+    settings.save_pretrained(tmp_path / "config")
+    export(committed, tmp_path / "out", tmp_path / "config")
+    assert same(peft.PeftModel.from_pretrained(mixtral(), tmp_path / "out"), model)
 
 
 def test_whole_model_is_not_exported_as_adapter(tmp_path):

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -103,6 +104,34 @@ def test_backbone_finetuning_merges_the_unfrozen_layers(pl, tmp_path, caplog):
     write_safetensors(download_model(tmp_path / "run"), tmp_path / "model.safetensors")
     merged = load_file(tmp_path / "model.safetensors")
     assert torch.equal(merged["backbone.weight"], module.backbone.weight)
+
+
+def test_two_nodes_finetune_two_models_and_validate_the_merged_ones(lightning, tmp_path):
+    together = threading.Barrier(2, timeout=60)
+
+    class KeepPace(lightning.pl.Callback):
+        def on_train_batch_end(self, *args):
+            together.wait()
+
+    def finetune(strategy, size):
+        module = with_backbone(lightning)
+        callbacks = [lightning.pl.callbacks.BackboneFinetuning(unfreeze_backbone_at_epoch=1), KeepPace()]
+        module.backbone.load_state_dict(pretrained)
+        options = {"enable_checkpointing": True, "default_root_dir": tmp_path / strategy.node, "max_epochs": 2}
+        trainer = lightning.fit(module, strategy, batches(size=size), callbacks=callbacks, **options)
+        trainer.validate(module, batches(), ckpt_path="best", verbose=False)
+        strategy.accelerator = None  # or the next trainer refuses the strategy
+        return module.state_dict()
+
+    def train(node, size):
+        strategy = lightning.gm.GradientMailStrategy(tmp_path / "run", node=node, min_nodes=2)
+        return [finetune(strategy, size) for _ in range(2)]
+
+    pretrained = nn.Linear(3, 3).state_dict()
+    with ThreadPoolExecutor(2) as threads:
+        first, second = threads.map(train, "ab", (2, 4))
+    torch.testing.assert_close(first, second, atol=0, rtol=0)
+    assert not any(torch.equal(weights["backbone.weight"], pretrained["weight"]) for weights in first)
 
 
 def test_frozen_model_can_be_unfrozen_in_the_first_epoch(pl):

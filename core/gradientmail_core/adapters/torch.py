@@ -15,6 +15,7 @@ same layouts in the same order.
 
 import gc
 import weakref
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -115,6 +116,7 @@ class TorchModel:
         for tensor in trainable:
             _refuse_untrainable(tensor)
         self._buffers = _collect_buffers(module, self._attribute, buffers)
+        _refuse_equal_names([*trainable, *self._buffers])
         self._trainable: Mapping[str, ModelTensor] = {tensor.name: tensor for tensor in [*trainable, *self._buffers]}
         self._frozen = tuple(tensor for tensor in tensors if tensor.name not in self._trainable)
         self._schema = Schema.of([*_specs(module, trainable), *_buffer_specs(self._buffers)], self._attribute)
@@ -462,6 +464,14 @@ def _refuse_unusable_module(module: nn.Module) -> None:
         raise ConfigurationError(
             "The model has lazy parameters without a shape.", "Pass one batch through it before you join the run."
         )
+
+
+def _refuse_equal_names(tensors: Iterable[ModelTensor]) -> None:
+    for name, count in Counter(tensor.name for tensor in tensors).items():
+        if count > 1:
+            raise ConfigurationError(
+                f"Without the model's wrappers, {count} tensors have the name {name}.", "Rename one of them."
+            )
 
 
 def _refuse_untrainable(tensor: ModelTensor) -> None:

@@ -99,11 +99,18 @@ def find_buffers(module: nn.Module) -> Iterator[TensorLocation]:
                 yield TensorLocation(path + attribute, owner, attribute)
 
 
-def _walk_modules(module: nn.Module, prefix: str) -> Iterator[tuple[nn.Module, str]]:
-    yield module, prefix
+def _walk_modules(module: nn.Module, prefix: str, nesting: str = "") -> Iterator[tuple[nn.Module, str]]:
+    yield module, prefix + nesting
     for child, inner in module._modules.items():
-        if inner is not None:
-            yield from _walk_modules(inner, prefix if is_transparent(module, child) else f"{prefix}{child}.")
+        if inner is None:
+            continue
+        if not is_transparent(module, child):
+            yield from _walk_modules(inner, f"{prefix}{nesting}{child}.")
+        elif child == "base_layer" and is_a(inner, "BaseTunerLayer"):
+            # PEFT wraps a module once for each of its target_parameters. Only the depth tells the adapters apart.
+            yield from _walk_modules(inner, prefix, f"{nesting}{child}.")
+        else:
+            yield from _walk_modules(inner, prefix)
 
 
 def common_attribute(aliases: Iterable[Sequence[str]]) -> str | None:

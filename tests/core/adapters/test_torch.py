@@ -431,3 +431,10 @@ def test_backup_is_exact_for_any_memory_layout():
     model.write(make_layout(model.schema), np.zeros(make_layout(model.schema).size, np.float32))
     model.restore(kept)
     assert all(torch.equal(one, two) for one, two in zip(before, module.parameters(), strict=True))
+
+
+def test_parameters_with_the_same_name_are_refused() -> None:
+    wrapper = nn.DataParallel(nn.Linear(2, 2))
+    wrapper.bias = nn.Parameter(torch.zeros(2))
+    with pytest.raises(ConfigurationError, match="2 tensors have the name bias"):
+        TorchModel(wrapper)
