@@ -89,7 +89,12 @@ def test_exported_adapters_load_with_peft(tmp_path, kind):
 def test_adapters_of_several_parameters_of_the_experts_are_merged(tmp_path):
     def mixtral():
         torch.manual_seed(0)
-        sizes: dict[str, Any] = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 1}
+        sizes: dict[str, Any] = {
+            "hidden_size": 8,
+            "intermediate_size": 8,
+            "num_attention_heads": 2,
+            "num_key_value_heads": 1,
+        }
         return AutoModelForCausalLM.from_config(MixtralConfig(vocab_size=8, num_hidden_layers=1, **sizes))
 
     settings = peft.LoraConfig(r=2, target_modules=[], target_parameters=["experts.down_proj", "experts.gate_up_proj"])
