@@ -87,7 +87,7 @@ SCRIPTS = {
             "GradientMailStrategy\n",
             "L.Trainer(": "L.Trainer(strategy=GradientMailStrategy('{run}', min_nodes=2), ",
         },
-        shorten={"max_epochs=20": "max_epochs={epochs}", **SMALL_TRANSFORMER},
+        shorten={"max_epochs=20": "max_epochs={epochs}, default_root_dir='{out}'", **SMALL_TRANSFORMER},
     ),
     "image": Script(
         "pytorch-lightning/examples/pytorch/basics/backbone_image_classifier.py",
@@ -95,7 +95,8 @@ SCRIPTS = {
         steps=600,
         # The digits are tensors already, so torchvision isn't needed.
         shorten={f"={train}, download=True, transform=transforms.ToTensor()": f"={train}" for train in (True, False)},
-        arguments="--trainer.accelerator=cpu --trainer.max_epochs=1 --trainer.max_steps={steps}",
+        arguments="--trainer.accelerator=cpu --trainer.max_epochs=1 --trainer.max_steps={steps} "
+        "--trainer.default_root_dir={out}",
         join_arguments="--trainer.strategy=gradientmail_lightning.GradientMailStrategy "
         "--trainer.strategy.init_args.mailbox={run} --trainer.strategy.init_args.min_nodes=2",
     ),
