@@ -126,10 +126,10 @@ def pytest_collection_finish() -> None:
 
 def _train_in_fp32_on_the_cpu() -> None:
     """Change TRL's default of bf16, which is refused without a GPU."""
-    stock = transformers.TrainingArguments.__post_init__
+    stock: Any = transformers.TrainingArguments.__post_init__
 
     def initialize(arguments: transformers.TrainingArguments) -> None:
         arguments.use_cpu, arguments.bf16 = True, False
         stock(arguments)
 
-    transformers.TrainingArguments.__post_init__ = initialize  # type: ignore[method-assign,assignment]
+    transformers.TrainingArguments.__post_init__ = initialize  # type: ignore[method-assign]

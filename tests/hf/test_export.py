@@ -89,7 +89,7 @@ def test_exported_adapters_load_with_peft(tmp_path, kind):
 def test_adapters_of_several_parameters_of_the_experts_are_merged(tmp_path):
     def mixtral():
         torch.manual_seed(0)
-        sizes: dict[str, Any] = {
+        sizes = {
             "hidden_size": 8,
             "intermediate_size": 8,
             "num_attention_heads": 2,

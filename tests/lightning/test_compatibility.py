@@ -106,6 +106,7 @@ def test_backbone_finetuning_merges_the_unfrozen_layers(pl, tmp_path, caplog):
     assert torch.equal(merged["backbone.weight"], module.backbone.weight)
 
 
+@pytest.mark.soak
 def test_two_nodes_finetune_two_models_and_validate_the_merged_ones(lightning, tmp_path):
     together = threading.Barrier(2, timeout=60)
 
