@@ -5,7 +5,9 @@ import signal
 import subprocess
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 import torch
 from safetensors.torch import load_file
 from torch import nn
@@ -102,6 +104,35 @@ def test_backbone_finetuning_merges_the_unfrozen_layers(pl, tmp_path, caplog):
     write_safetensors(download_model(tmp_path / "run"), tmp_path / "model.safetensors")
     merged = load_file(tmp_path / "model.safetensors")
     assert torch.equal(merged["backbone.weight"], module.backbone.weight)
+
+
+@pytest.mark.soak
+def test_two_nodes_finetune_two_models_and_validate_the_merged_ones(lightning, tmp_path):
+    together = threading.Barrier(2, timeout=60)
+
+    class KeepPace(lightning.pl.Callback):
+        def on_train_batch_end(self, *args):
+            together.wait()
+
+    def finetune(strategy, size):
+        module = with_backbone(lightning)
+        callbacks = [lightning.pl.callbacks.BackboneFinetuning(unfreeze_backbone_at_epoch=1), KeepPace()]
+        module.backbone.load_state_dict(pretrained)
+        options = {"enable_checkpointing": True, "default_root_dir": tmp_path / strategy.node, "max_epochs": 2}
+        trainer = lightning.fit(module, strategy, batches(size=size), callbacks=callbacks, **options)
+        trainer.validate(module, batches(), ckpt_path="best", verbose=False)
+        strategy.accelerator = None  # or the next trainer refuses the strategy
+        return module.state_dict()
+
+    def train(node, size):
+        strategy = lightning.gm.GradientMailStrategy(tmp_path / "run", node=node, min_nodes=2)
+        return [finetune(strategy, size) for _ in range(2)]
+
+    pretrained = nn.Linear(3, 3).state_dict()
+    with ThreadPoolExecutor(2) as threads:
+        first, second = threads.map(train, "ab", (2, 4))
+    torch.testing.assert_close(first, second, atol=0, rtol=0)
+    assert not any(torch.equal(weights["backbone.weight"], pretrained["weight"]) for weights in first)
 
 
 def test_frozen_model_can_be_unfrozen_in_the_first_epoch(pl):
@@ -214,12 +245,38 @@ def test_node_that_rejoins_within_an_epoch_ends_with_the_others(pl):
         pl.Module(), strategy, callbacks=[Watch()], max_epochs=3, val_dataloaders=batches(1), num_sanity_val_steps=0
     )
     assert (trainer.global_step, trainer.current_epoch, len(strategy.recorded.samples)) == (24, 3, 11)
-    assert (seen[0] == (1, 0) and seen[2:4] == [(1, 7), "validation"]) or seen.count("validation") == 2
+    assert seen[2:] == [(1, 7), "validation", *((2, batch) for batch in range(8)), "validation"]
+    assert strategy.recorded.last_step == 24
 
 
 def test_second_fit_trains_again(pl, tmp_path):
     strategy = pl.gm.GradientMailStrategy(tmp_path / "run", DiLoCo(sync_every=4, fragments=1))
     trainer = pl.fit(pl.Module(), strategy)
     trainer.fit_loop.max_epochs = 2
-    trainer.fit(pl.Module(), batches())
+    trainer.fit(trainer.lightning_module, batches())
     assert trainer.global_step == strategy.progress()["global_step"] == 16
+
+
+@pytest.mark.parametrize("checkpoint", [None, "epoch=0-step=8.ckpt", "epoch=1-step=16.ckpt"])
+def test_second_fit_of_a_new_module_ends_as_with_the_stock_strategy(pl, tmp_path, checkpoint):
+    def fit_twice(folder, strategy):
+        torch.manual_seed(0)
+        first, second = pl.Module(), pl.Module()
+        keep = pl.pl.callbacks.ModelCheckpoint(folder, save_top_k=-1)
+        trainer = pl.fit(first, strategy, callbacks=[keep], enable_checkpointing=True, max_epochs=2)
+        trainer.fit_loop.max_epochs = 3
+        trainer.fit(second, batches(), ckpt_path=checkpoint and folder / checkpoint)
+        return second.state_dict()
+
+    ours = fit_twice(tmp_path / "ours", pl.gm.GradientMailStrategy(tmp_path / "run"))
+    torch.testing.assert_close(ours, fit_twice(tmp_path / "stock", "auto"), atol=1e-3, rtol=0)
+    assert any((tmp_path / "run").glob("stage-*")) == (checkpoint != "epoch=1-step=16.ckpt")
+
+
+@pytest.mark.parametrize("step", [5, 8])
+def test_resumed_training_knows_its_last_step(pl, tmp_path, step):
+    keep = pl.pl.callbacks.ModelCheckpoint(tmp_path, every_n_train_steps=step)
+    pl.fit(pl.Module(), "auto", callbacks=[keep], enable_checkpointing=True)
+    strategy = pl.Strategy()
+    pl.fit(pl.Module(), strategy, ckpt_path=keep.best_model_path, max_epochs=2)
+    assert strategy.recorded.last_step == strategy.recorded.steps == 16 - step
