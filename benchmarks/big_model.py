@@ -1,6 +1,6 @@
 """Trains a Llama with 1.1 billion parameters on two nodes of one machine, and records their memory.
 
-    python benchmarks/big_model.py [--merges 10] [--layers 22] [--json docs/results/big_model.json] [--png FILE]
+    PYTHONPATH=. python benchmarks/big_model.py [--merges 10] [--layers 22] [--json FILE] [--png FILE]
 
 Both nodes train a bf16 model with random weights and plain SGD, merge through an S3 server on the same machine, and
 must end with the same parameters. Every two seconds, the machine's free memory and that of the nodes are written to the
@@ -9,22 +9,25 @@ the disk are available.
 """
 
 import argparse
+import contextlib
 import json
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from benchmarks.memory import read_memory
-from tests.core.mailbox.servers import environment, seaweedfs
+from tests.core.mailbox.servers import S3Server, environment, restartable_seaweedfs
 
 ROOT = Path(__file__).resolve().parent.parent
 POLL_SECONDS = 2.0
-CLOSE_TIMEOUT_SECONDS = 1800.0  # two nodes and a store share few cores, and maybe other programs do
+FREE_SPACE_SECONDS = 60.0
 MIN_AVAILABLE_BYTES = 2 * 2**30
 MIN_DISK_BYTES = 4 * 2**30
 SYNC_EVERY = 8
@@ -64,6 +67,8 @@ def train(mailbox: str, merges: int, layers: int) -> None:
 
     import gradientmail_core as gm
     from gradientmail_core.adapters.torch import TorchModel
+    from gradientmail_core.events import FragmentAligned
+    from gradientmail_core.sinks import Reporter
 
     torch.set_num_threads(1)
     make_linear_layers_fast()
@@ -88,9 +93,10 @@ def train(mailbox: str, merges: int, layers: int) -> None:
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
     torch.manual_seed(os.getpid())
     # Training waits for merges, because it would take the processors from them.
-    settings = gm.DiLoCo(sync_every=SYNC_EVERY, overlap_steps=1)
+    settings = gm.DiLoCo(sync_every=SYNC_EVERY, overlap_steps=1, quorum_size=2)
+    events: list[gm.Event] = []
     with gm.Session(
-        model, mailbox=mailbox, algorithm=settings, min_nodes=2, close_timeout=CLOSE_TIMEOUT_SECONDS
+        model, mailbox=mailbox, algorithm=settings, min_nodes=2, callbacks=[Reporter(), events.append]
     ) as session:
         while min(session.versions) < merges:
             token, following = torch.randint(config.vocab_size, (2, 1))
@@ -102,7 +108,13 @@ def train(mailbox: str, merges: int, layers: int) -> None:
             session.step(1)
             print(json.dumps({"merges": min(session.versions), "step": session.global_step}), flush=True)
         session.barrier("trained", 2)
-    end = {"merges": min(session.versions), "fingerprint": TorchModel(model).fingerprint}
+    shared = [event.fragment for event in events if isinstance(event, FragmentAligned) and event.participants == 2]
+    end = {
+        "parameters": model.num_parameters(),
+        "merges": min(session.versions),
+        "shared_merges": min(map(shared.count, range(len(session.versions)))),
+        "fingerprint": TorchModel(model).fingerprint,
+    }
     print(json.dumps(end), flush=True)
 
 
@@ -117,6 +129,24 @@ def read_available_bytes() -> int:
     """Return how much memory programs can still get on this machine."""
     lines = Path("/proc/meminfo").read_text().splitlines()
     return next(1024 * int(line.split()[1]) for line in lines if line.startswith("MemAvailable:"))
+
+
+@contextlib.contextmanager
+def run_server(folder: str) -> Iterator[S3Server]:
+    """Run an S3 server that frees the space of deleted objects soon, because the nodes write about 50 GB."""
+    with restartable_seaweedfs(folder, ["-master.volumeSizeLimitMB=256", "-volume.max=1000"]) as process:
+        has_ended = threading.Event()
+
+        def keep_freeing() -> None:
+            while not has_ended.wait(FREE_SPACE_SECONDS):
+                with contextlib.suppress(OSError):
+                    process.free_space()
+
+        threading.Thread(target=keep_freeing, daemon=True).start()
+        try:
+            yield process.server
+        finally:
+            has_ended.set()
 
 
 def watch(nodes: list["subprocess.Popen[bytes]"], logs: list[Path], started_at: float) -> list[dict[str, object]]:
@@ -170,7 +200,7 @@ def main() -> None:
     if options.train:
         train(options.train, options.merges, options.layers)
         return
-    with tempfile.TemporaryDirectory() as folder, seaweedfs(folder) as server:
+    with tempfile.TemporaryDirectory() as folder, run_server(folder) as server:
         command = [sys.executable, __file__, f"--merges={options.merges}", f"--layers={options.layers}"]
         command += ["--train", server.url("big", "obstore")]
         settings = {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join([str(ROOT / "core"), str(ROOT)])}
@@ -185,13 +215,15 @@ def main() -> None:
                 node.kill()
         if any(node.returncode for node in nodes):
             raise SystemExit("A node failed.")
-        ends = [read_last_line(log).get("fingerprint") for log in logs]
-    figures = {"merges": options.merges, "equal": ends[0] == ends[1], "fingerprints": ends, "samples": samples}
+        ends = [read_last_line(log) for log in logs]
+    figures = {"equal": ends[0]["fingerprint"] == ends[1]["fingerprint"], "nodes": ends, "samples": samples}
     print(json.dumps({**figures, "samples": samples[-1]}, indent=1))
     if options.json is not None:
         options.json.write_text(json.dumps(figures) + "\n")
     if options.png is not None:
         draw(samples, options.png)
+    if not figures["equal"]:
+        raise SystemExit("The nodes ended with different parameters.")
 
 
 if __name__ == "__main__":

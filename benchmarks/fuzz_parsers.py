@@ -33,7 +33,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.keyring import Invitation, parse_invitation
 from gradientmail_core.mailbox.sealing import expand_key, seal, unseal
-from gradientmail_core.protocol.committed_payloads import decode_section
+from gradientmail_core.protocol.committed_payloads import parse_section
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.gossip import MeanKey, ShareKey, parse_gossip_key, parse_mean, parse_roster, parse_share
 from gradientmail_core.protocol.keys import parse_blob_round, parse_live_key, parse_syncer_key
@@ -230,7 +230,7 @@ def _make_diloco_targets(written: Mapping[str, bytes]) -> list[Target]:
             return plain
         is_complete(plain)
         section = Section("parameters", "", "0" * 64, "F32")
-        return decode_section(body, section, layouts[0], codecs[0]), parse_payload(plain, layouts[0], codecs[1])
+        return parse_section(body, section, layouts[0], codecs[0]), parse_payload(plain, layouts[0], codecs[1])
 
     def decode_parts(body: bytes) -> object:
         """Decode arbitrary bytes with a codec, as if their digest were right."""

@@ -71,6 +71,8 @@ def train(millions: int, dtype: str, steps: int, mailbox: str | None) -> None:
             if session is not None:
                 session.step(1)
         print("end", flush=True)
+    if session is not None and any(tokens.merged != steps for tokens in session.fragment_tokens):
+        raise SystemExit("Some steps were not merged.")
 
 
 def run_processes(count: int, arguments: list[str], environment: dict[str, str]) -> list[Peaks]:
@@ -111,7 +113,7 @@ def open_store(kind: str) -> Iterator[tuple[str, dict[str, str]]]:
     if kind == "s3":
         from tests.core.mailbox.servers import environment, seaweedfs
 
-        with seaweedfs() as server:
+        with seaweedfs(tempfile.gettempdir()) as server:  # on a disk, because the nodes need the memory
             yield server.url("memory", "obstore"), environment()
     else:
         with tempfile.TemporaryDirectory() as folder:

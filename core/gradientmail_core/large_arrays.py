@@ -9,13 +9,15 @@ The files have no name, so they are deleted with the process, however it ends. T
 disk that becomes full does no harm. Without a suitable disk, arrays are in ordinary memory.
 
 If a disk fails, reading what was written to it kills the process. So :func:`is_readable` is asked before arrays are
-read that were idle for long.
+read that were idle for long, and memory is tried before an array gets it.
 
 Memory that is no longer used is kept a while for the next arrays, because the system supplies new memory as zeroed
 pages, which can take longer than merging. It is reused only when nothing refers to it any more: not the array itself,
 not a view of it, and not a framework's tensor that shares its data.
 """
 
+import asyncio
+import ctypes
 import errno
 import functools
 import logging
@@ -34,8 +36,11 @@ from numpy.typing import NDArray
 S = TypeVar("S", bound=np.generic)
 Memory: TypeAlias = NDArray[np.uint8]
 
-MAX_POOLED_ARRAYS = 4
-"""Number of arrays whose memory is kept: enough to merge a round with momentum."""
+MAX_POOLED_ARRAYS = 10
+"""Number of arrays whose memory is kept: enough for a round with momentum, and for its payloads."""
+
+MAX_OVERSIZE = 1.5
+"""An array may get memory that is so many times as large. At 2, bf16 payloads would take that of fp32 arrays."""
 
 MIN_LARGE_BYTES = 2**22
 """Smaller arrays are in ordinary memory, because allocators reuse blocks of that size themselves."""
@@ -43,10 +48,13 @@ MIN_LARGE_BYTES = 2**22
 MIN_FREE_BYTES = 2**31
 """So much space is left on the disk for others, such as the trainer's checkpoints."""
 
-MAX_FILES = 256
+MIN_REPORTED_BYTES = 2**27
+"""With smaller arrays, it doesn't matter that there is no disk for them."""
+
+MAX_FILES = 512
 """Programs may usually open 1024 files."""
 
-MADV_POPULATE_READ = 22  # Python doesn't have the name
+MADV_HUGEPAGE, MADV_POPULATE_READ, MADV_POPULATE_WRITE = 14, 22, 23  # Python doesn't have all of these names
 DISK_FILE_SYSTEMS = frozenset({"ext4", "xfs", "overlay"})
 """File systems on which reserved space can always be written."""
 
@@ -92,10 +100,11 @@ class ArrayPool:
                 memory = self._memories.popleft()
             except IndexError:  # another thread took it
                 break
-            if needed <= memory.nbytes <= 2 * needed:
+            if not needed <= memory.nbytes <= MAX_OVERSIZE * needed:
+                self._memories.append(memory)
+            elif _advise(memory, MADV_POPULATE_WRITE):
                 self._known_free -= {id(memory)}
                 return memory
-            self._memories.append(memory)
         size = _round_up_size(needed)
         return _allocate(size) if self._in_files else np.empty(size, np.uint8)
 
@@ -142,22 +151,29 @@ class _MappedFile(mmap.mmap):
 def _allocate(size: int) -> Memory:
     """Return new memory, if possible that of a file."""
     directory = find_disk_directory()
+    if directory is None and sys.platform == "linux" and size >= MIN_REPORTED_BYTES:
+        _warn_of_disk(tempfile.gettempdir(), "it isn't on a local disk with ext4 or XFS")
     if directory is None or _MappedFile.count >= MAX_FILES:
         return np.empty(size, np.uint8)
     try:
-        return np.frombuffer(_map_file(directory, size), np.uint8)
+        return _map_file(directory, size)
     except OSError as error:
         _warn_of_disk(directory, error.strerror or str(error))
         return np.empty(size, np.uint8)
 
 
-def _map_file(directory: str, size: int) -> mmap.mmap:
+def _map_file(directory: str, size: int) -> Memory:
     if shutil.disk_usage(directory).free < size + MIN_FREE_BYTES:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     with tempfile.TemporaryFile(prefix="gradientmail-", dir=directory) as file:
         # Writing to a mapped page for which the disk has no space would kill the process.
         os.posix_fallocate(file.fileno(), 0, size)
-        return _MappedFile(file.fileno(), size)
+        memory = np.frombuffer(_MappedFile(file.fileno(), size), np.uint8)
+    # Once the system has written a page to disk, the next change to it is slow. Large pages make that ten times faster.
+    _advise(memory, MADV_HUGEPAGE)
+    if not _advise(memory, MADV_POPULATE_WRITE):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+    return memory
 
 
 @functools.cache
@@ -173,7 +189,27 @@ def find_disk_directory() -> str | None:
 
 def is_readable(array: NDArray[Any]) -> bool:
     """Return False if the array's memory was written to a disk that has failed. Reads it back if the disk works."""
-    owner: Any = array
+    return _advise(array, MADV_POPULATE_READ)
+
+
+def is_in_file(array: NDArray[Any]) -> bool:
+    """Return whether using the array may have to wait for a disk."""
+    return _find_file(array) is not None
+
+
+def _advise(array: NDArray[Any], advice: int) -> bool:
+    """Tell the system how the array's file will be used, if it has one. Return False if that would kill the process."""
+    file = _find_file(array)
+    if file is None:
+        return True
+    # Python's own madvise keeps the interpreter lock, so a slow disk would stop all threads.
+    address = ctypes.c_void_p(np.frombuffer(file, np.uint8).ctypes.data)
+    has_failed = ctypes.CDLL(None, use_errno=True).madvise(address, ctypes.c_size_t(len(file)), advice) != 0
+    return not has_failed or ctypes.get_errno() != errno.EFAULT  # Linux before 5.14 doesn't know all requests
+
+
+def _find_file(array: NDArray[Any]) -> _MappedFile | None:
+    owner: object = array
     while owner is not None and not isinstance(owner, _MappedFile):
         match owner:
             case _PooledMemory():
@@ -182,12 +218,7 @@ def is_readable(array: NDArray[Any]) -> bool:
                 owner = owner.obj
             case _:
                 owner = getattr(owner, "base", None)
-    try:
-        if owner is not None:
-            owner.madvise(MADV_POPULATE_READ)
-    except OSError as error:  # Linux before 5.14 doesn't know the request
-        return error.errno != errno.EFAULT
-    return True
+    return owner
 
 
 def _find_file_system(directory: str) -> str:
@@ -251,3 +282,8 @@ def copy(values: NDArray[np.float32]) -> NDArray[np.float32]:
 def empty_bytes(size: int) -> Memory:
     """Return an uninitialized array of bytes from the process's own pool."""
     return _shared_pool.empty(size, np.uint8)
+
+
+async def make_download_buffer(size: int) -> memoryview:
+    """Return uninitialized bytes from the process's own pool. The event loop doesn't wait for a slow disk meanwhile."""
+    return (empty_bytes(size) if size < MIN_LARGE_BYTES else await asyncio.to_thread(empty_bytes, size)).data

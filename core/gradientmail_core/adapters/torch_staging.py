@@ -3,6 +3,9 @@
 The GPU can copy to page-locked memory in the background. Page-locking the fragments themselves would need as much
 locked memory as the model has. So the data goes through two small page-locked buffers: while the GPU copies to or from
 one, the CPU fills or empties the other.
+
+The copies have a stream of their own, and the CPU only waits for events on it. So an upload doesn't wait for the
+training's kernels. A download waits for those that were started before it, because they compute its values.
 """
 
 from typing import Final
@@ -30,11 +33,12 @@ def _dtype_of(values: ModelArray) -> torch.dtype:
 
 
 class StagingBuffers:
-    """Two page-locked buffers for a device. Use them only on the training thread; copies run on its current stream."""
+    """Two page-locked buffers and a stream for a CUDA device. Use them only on the training thread."""
 
     def __init__(self, device: torch.device, elements: int = STAGING_ELEMENTS) -> None:
         self._device = device
-        self._buffers = [_PinnedBuffer(device, elements) for _ in range(2)]
+        self._stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]  # torch leaves it unannotated
+        self._buffers = [_PinnedBuffer(self._stream, elements) for _ in range(2)]
 
     def download(self, source: Tensor, out: ModelArray) -> None:
         """Start to copy the flat ``source`` to ``out``. :meth:`wait_for_downloads` completes the copy."""
@@ -42,7 +46,11 @@ class StagingBuffers:
         while start < out.size:
             buffer = self._next_buffer()
             stop = min(out.size, start + buffer.free_elements * (4 // out.itemsize))
-            buffer.start_download(source[start:stop], out[start:stop])
+            part = source[start:stop].to(_dtype_of(out))  # on the device, which is faster
+            self._stream.wait_stream(torch.cuda.current_stream(self._device))
+            with torch.cuda.stream(self._stream):
+                buffer.start_download(part, out[start:stop])
+            part.record_stream(self._stream)  # its memory must not be reused before the copy is complete
             start = stop
 
     def wait_for_downloads(self) -> None:
@@ -54,13 +62,17 @@ class StagingBuffers:
 
     def upload(self, values: ModelArray) -> Tensor:
         """Return ``values`` as a flat tensor on the device, ready for further work on the current stream."""
-        target = torch.empty(values.size, dtype=_dtype_of(values), device=self._device)
-        start = 0
-        while start < values.size:
-            buffer = self._next_buffer()
-            stop = min(values.size, start + buffer.free_elements * (4 // values.itemsize))
-            buffer.start_upload(values[start:stop], target[start:stop])
-            start = stop
+        with torch.cuda.stream(self._stream):
+            target = torch.empty(values.size, dtype=_dtype_of(values), device=self._device)
+            start = 0
+            while start < values.size:
+                buffer = self._next_buffer()
+                stop = min(values.size, start + buffer.free_elements * (4 // values.itemsize))
+                buffer.start_upload(values[start:stop], target[start:stop])
+                start = stop
+        training = torch.cuda.current_stream(self._device)
+        training.wait_stream(self._stream)
+        target.record_stream(training)
         return target
 
     def _next_buffer(self) -> "_PinnedBuffer":
@@ -75,9 +87,9 @@ class StagingBuffers:
 class _PinnedBuffer:
     """A page-locked buffer, the downloads that are still to be copied out of it, and its last transfer's event."""
 
-    def __init__(self, device: torch.device, elements: int) -> None:
-        self._device = device
-        self._buffer = torch.empty(elements, dtype=torch.float32, pin_memory=device.type == "cuda")
+    def __init__(self, stream: torch.cuda.Stream, elements: int) -> None:
+        self._stream = stream
+        self._buffer = torch.empty(elements, dtype=torch.float32, pin_memory=True)
         self._host: FlatArray = self._buffer.numpy()
         self._used = 0
         self._pending_downloads: list[tuple[ModelArray, ModelArray]] = []
@@ -89,9 +101,7 @@ class _PinnedBuffer:
 
     def start_download(self, source: Tensor, out: ModelArray) -> None:
         stop = self._used - (-out.nbytes // 4)
-        dtype = _dtype_of(out)
-        # Converted on the device, so that no more bytes are transferred than needed.
-        self._buffer[self._used : stop].view(dtype)[: out.size].copy_(source.to(dtype), non_blocking=True)
+        self._buffer[self._used : stop].view(source.dtype)[: out.size].copy_(source, non_blocking=True)
         self._pending_downloads.append((self._host[self._used : stop].view(out.dtype)[: out.size], out))
         self._used = stop
 
@@ -103,10 +113,7 @@ class _PinnedBuffer:
 
     def record_event(self) -> None:
         """Mark the point on the stream where the transfers so far are complete."""
-        if self._device.type == "cuda":
-            with torch.cuda.device(self._device):
-                self._event = torch.cuda.Event()  # type: ignore[no-untyped-call]  # torch leaves it unannotated
-                self._event.record()
+        self._event = self._stream.record_event()
 
     def wait_and_reset(self) -> None:
         """Wait for that point, copy the downloads to their targets, and make the buffer free again."""

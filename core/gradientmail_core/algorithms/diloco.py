@@ -126,8 +126,9 @@ class DiLoCo:
       ``commit_dtype`` is another name for it.
     * ``full_every``: with ``commit_codec``, store the complete parameters only in every n-th round. 0 chooses it.
     * ``master_dtype``, ``momentum_dtype``: formats of the stored parameters and of the outer optimizer's state.
-    * ``residual_dtype``: format in which rounding errors are kept, to be added later. None drops them. For the last
-      two, ``"auto"`` is ``"BF16"`` for models with 4 million parameters or more, and ``"F32"`` for small ones.
+    * ``residual_dtype``: format in which rounding errors are kept, to be added later. None drops those of commits. For
+      the last two, ``"auto"`` is ``"BF16"`` for models with 4 million parameters or more, and ``"F32"`` for small ones.
+      With INT4 deltas, ``"auto"`` drops the far smaller errors of INT8 commits.
     * ``compression``: compress uploads with zstd: ``"zstd"`` always, ``"auto"`` if it saves time, None never.
     * ``merge_memory``: bytes of deltas that an aggregator keeps in memory. The rest is written to disk.
 
@@ -269,11 +270,6 @@ class DiLoCo:
             "Use True, None, or a number above 0 and up to 1.",
         )
         _check(
-            feedback is None or self.residual_dtype is not None,
-            "error_feedback needs a format to keep the errors in, but residual_dtype is None",
-            "Use residual_dtype='F32' or 'BF16'.",
-        )
-        _check(
             type(self.full_every) is int and 0 <= self.full_every <= 1000,
             f"full_every={self.full_every!r} is not supported",
             "Use 0 to 1000.",
@@ -298,8 +294,8 @@ class DiLoCo:
 
     @property
     def residual_format(self) -> ResidualDtype:
-        """The format of residuals that are kept."""
-        return "BF16" if self.residual_dtype == "BF16" else "F32"
+        """The format of residuals that are kept: those of commits, and those of error feedback."""
+        return "BF16" if self.residual_dtype in ("BF16", None) else "F32"
 
     @property
     def keeps_residual(self) -> bool:
@@ -323,6 +319,9 @@ class DiLoCo:
             delta_codec = "INT4" if is_large else "BF16"
         if commit_codec == AUTOMATIC:
             commit_codec = "INT8" if is_large else None
+        # INT8 rounds 18 times as finely as INT4. Its errors aren't worth a copy of the model and 40 % of each commit.
+        is_commit_fine = (delta_codec, commit_codec, self.master_dtype) == ("INT4", "INT8", "F32")
+        residual_dtype = None if is_commit_fine else short_dtype
         fragments = max(-(-parameters // MAX_FRAGMENT_ELEMENTS), 1)
         return replace(
             self,
@@ -331,7 +330,7 @@ class DiLoCo:
             commit_codec=commit_codec,
             full_every=1 if commit_codec is None else self.full_every or FULL_EVERY,
             momentum_dtype=short_dtype if self.momentum_dtype == AUTOMATIC else self.momentum_dtype,
-            residual_dtype=short_dtype if self.residual_dtype == AUTOMATIC else self.residual_dtype,
+            residual_dtype=residual_dtype if self.residual_dtype == AUTOMATIC else self.residual_dtype,
         )
 
     def for_interval(self, steps: int) -> Self:

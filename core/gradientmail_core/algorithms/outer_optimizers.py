@@ -18,10 +18,9 @@ from typing import Protocol, cast
 
 import numpy as np
 
-from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.settings import NamedAlgorithm, Settings, check_range, parse_algorithm
 from gradientmail_core.tensors.codecs import Codec
-from gradientmail_core.tensors.kernels import SPAN, for_blocks, for_each, scratch
+from gradientmail_core.tensors.kernels import SPAN, for_each, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 
 add, subtract, multiply = np.add, np.subtract, np.multiply
@@ -391,9 +390,13 @@ def round_trip(values: FlatArray, codec: Codec) -> None:
     """
     if codec.lossless:
         return
-    parts = [large_arrays.empty_bytes(part.nbytes) for part in codec.parts(values.size)]
-    codec.encode(values, parts)
-    for_blocks(values.size, lambda start, stop: codec.decode(parts, start, stop, values[start:stop]))
+
+    def round_span(start: int, stop: int) -> None:
+        parts = [scratch(f"round trip {part.name}", part.nbytes, np.uint8) for part in codec.parts(stop - start)]
+        codec.encode(values[start:stop], parts)
+        codec.decode(parts, 0, stop - start, values[start:stop])
+
+    for_spans(values.size, round_span)
 
 
 def _for_spans(size: int, step: Callable[[slice, FlatArray], None]) -> None:

@@ -109,8 +109,14 @@ class Aggregator:
         commit = await collector.collect()
         if commit is not None:
             return RoundOutcome(commit, self._host.clock.now())
-        self._usual_lag, self._state.round.is_merging = collector.measure_lag(), True
-        return await self._merge_and_commit(collector.parameter_norm)
+        self._usual_lag, must_wait = collector.measure_lag(), self._state.merges.slots.locked()
+        async with self._state.merges.slots:
+            if must_wait:  # another node may have taken over meanwhile
+                found = await read_round(self._host.mailbox, self._run.id, self._state.round.number)
+                if isinstance(found, CommittedRound):
+                    return RoundOutcome(found, self._host.clock.now())
+            self._state.round.is_merging = True
+            return await self._merge_and_commit(collector.parameter_norm)
 
     async def _merge_and_commit(self, parameter_norm: float) -> RoundOutcome:
         clock, state, latest = self._host.clock, self._state, self._state.latest
@@ -396,11 +402,11 @@ class SnapshotCollector:
         """Return when to ask for snapshots that are missing."""
         latest, own = self._state.latest, self._round.own_snapshot
         interval = self._host.timeouts.heartbeat_interval
+        if self._host.has_free_requests and own is not None:
+            return max(self._fetched_at + free_poll_delay(self._fetched_at - own.encoded_at), own.encoded_at)
         if own is not None and self._state.paused_since is not None:
             delay = min(paused_poll_delay(max(self._fetched_at - own.encoded_at, 0.0)), interval)
             return max(self._fetched_at, own.encoded_at) + self._host.add_jitter(delay)
-        if self._host.has_free_requests and own is not None:
-            return max(self._fetched_at + free_poll_delay(self._fetched_at - own.encoded_at), own.encoded_at)
         if self._fetches:
             quorum_at = self._round.collected.quorum_at
             grace = merge_at - quorum_at if merge_at < NEVER and quorum_at else None

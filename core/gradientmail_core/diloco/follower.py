@@ -76,11 +76,11 @@ class Follower:
             self._host.timeouts.heartbeat_interval,
         )
         published_at = own.encoded_at if own is not None else None
+        if self._host.has_free_requests and published_at is not None:
+            return max(polled_at + free_poll_delay(polled_at - published_at), published_at)
         if (paused_since := self._state.paused_since) is not None:
             delay = min(paused_poll_delay(max(polled_at - paused_since, 0.0)), interval)
             return max(polled_at, paused_since) + self._host.add_jitter(delay)
-        if self._host.has_free_requests and published_at is not None:
-            return max(polled_at + free_poll_delay(polled_at - published_at), published_at)
         expected_at = commit_expected_at(latest, published_at, interval)
         if polls:
             # Training may wait for the commit once this node has published, so polls become frequent again from then
@@ -140,7 +140,8 @@ class Follower:
             return NEVER
         if round.quorum_known_at is None:
             round.quorum_known_at = now
-        return round.quorum_known_at + overdue_after(latest, self._host.timeouts.lease)
+        seconds = overdue_after(latest, self._host.timeouts.lease)
+        return self._state.merges.overdue_at(latest.next_aggregator, round.quorum_known_at, seconds)
 
     def _seconds_before_turn(self) -> float:
         """Return how long the candidates before this node have for taking over."""

@@ -20,6 +20,7 @@ from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompt
 from gradientmail_core.diloco.garbage_collection import GarbageCollector
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.learner import LearnerLink, LoadedCommit, RestoredBase, Snapshot, is_poison
+from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.merging import OuterState
 from gradientmail_core.diloco.repair import PayloadRepairer
 from gradientmail_core.diloco.snapshots import EncodedSnapshot, FragmentFeedback, encode_snapshot
@@ -45,10 +46,12 @@ UPLOAD_SMOOTHING = 0.3
 class Fragment:
     """Publishes this node's snapshots of a fragment, and brings its commits to the learner."""
 
-    def __init__(self, host: Host, run: Run, run_view: RunView, commit: LoadedCommit, learner: LearnerLink) -> None:
+    def __init__(
+        self, host: Host, run: Run, run_view: RunView, commit: LoadedCommit, learner: LearnerLink, merges: MergeQueue
+    ) -> None:
         self._host, self._run, self._run_view = host, run, run_view
         self._learner = learner
-        self.state = state = FragmentState(host, run, run_view, commit)
+        self.state = state = FragmentState(host, run, run_view, commit, merges)
         self.feedback = FragmentFeedback(run, run_view)
         prompter = PublishPrompter(state, learner)
         self._aggregator = Aggregator(state, prompter)
@@ -151,13 +154,14 @@ class Fragment:
             run_view.report_ignored(commit_key(outcome.commit.record.round, slot), "no record of this run")
         commit, has_participants = await self._read_participants(outcome.commit)
         record, is_own = commit.record, outcome.parameters is not None
+        state.merges.record_commit(record.node, self._host.clock.now())
         previous, previous_parameters, previous_outer_state = state.latest, state.parameters, state.outer_state
         latest, parameters = previous.advance(commit, outcome.committed_at), outcome.parameters
         skipped_version = None
         if parameters is None:
             latest, parameters = await self._load_parameters(latest)
             if parameters is None:
-                parameters, skipped_version = previous_parameters, latest.version
+                parameters, skipped_version = state.parameters, latest.version
 
         self._is_finishing_round = bool(round.collected.accepted)
         state.start_next_round(latest, parameters, outcome.outer_state, skipped_version)
@@ -214,6 +218,7 @@ class Fragment:
 
     async def _load_parameters(self, latest: LatestCommit) -> tuple[LatestCommit, FlatArray | None]:
         """Load the parameters of ``latest`` or of a newer commit; None if the store has lost them."""
+        await self.state.restore_lost_memory()
         held = HeldVersion(self.state.latest.version, self.state.latest.sections, self.state.parameters)
         latest, parameters = await load_commit(self._host, self._run, self.state.source, latest, held)
         if not isinstance(parameters, Rejected):

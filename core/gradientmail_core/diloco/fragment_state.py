@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from gradientmail_core import large_arrays
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.learner import LearnerLink, LoadedCommit, PublishRequest, RoundOverdue
+from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.merging import OuterState
 from gradientmail_core.diloco.quorum import CollectedSnapshots
 from gradientmail_core.diloco.snapshots import EncodedSnapshot
@@ -58,7 +59,8 @@ class FragmentState:
     usually takes.
     """
 
-    def __init__(self, host: Host, run: Run, run_view: RunView, commit: LoadedCommit) -> None:
+    def __init__(self, host: Host, run: Run, run_view: RunView, commit: LoadedCommit, merges: MergeQueue) -> None:
+        self.merges = merges
         self.host = host
         self.run = run
         self.run_view = run_view
@@ -82,9 +84,9 @@ class FragmentState:
         Raises :class:`DiskFailed` if the store doesn't have them any more.
         """
         outer_state, latest = self.outer_state, self.latest
-        if outer_state is not None and not all(map(large_arrays.is_readable, outer_state.all_arrays)):
+        if outer_state is not None and not await self._are_readable(outer_state.all_arrays):
             self.outer_state = None  # it is read when it is needed
-        if large_arrays.is_readable(self.parameters):
+        if await self._are_readable((self.parameters,)):
             return
         parameters = await load_parameters(self.source, latest.version, latest.sections)
         if isinstance(parameters, Rejected):
@@ -95,6 +97,12 @@ class FragmentState:
         if self.latest is latest:
             self.parameters = parameters
             self.on_restored(parameters)
+
+    async def _are_readable(self, arrays: tuple[FlatArray, ...]) -> bool:
+        if not any(map(large_arrays.is_in_file, arrays)):
+            return True
+        # Heartbeats must continue while a slow disk is read.
+        return await self.host.clock.compute(lambda: all(map(large_arrays.is_readable, arrays)))
 
     def start_next_round(
         self,

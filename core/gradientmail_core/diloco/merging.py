@@ -32,6 +32,7 @@ from gradientmail_core.protocol.records import BatchShare, Estimates, Participan
 from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codecs import get_codec
+from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment
 from gradientmail_core.tensors.kernels import add, is_finite, subtract
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
@@ -64,7 +65,7 @@ class AggregationResult:
     parameters: FlatArray
     outer_state: OuterState
     cosine: float | None
-    change: FlatArray | None = None
+    change: InMemoryFragment | None = None
     is_own_training: bool = False
 
 
@@ -146,11 +147,10 @@ def quantize_result(
         parameters = large_arrays.copy(exact) if settings.keeps_residual else exact
         round_trip(parameters, master)
     else:
-        change = large_arrays.empty(exact.size)
-        subtract(exact, previous, change)
-        decoded = large_arrays.copy(change)
-        round_trip(decoded, get_codec(settings.commit_codec))
-        parameters = apply_change(previous, decoded, master)
+        difference = large_arrays.empty(exact.size) if settings.keeps_residual else exact
+        subtract(exact, previous, difference)
+        change = encode_fragment(get_codec(settings.commit_codec), difference)
+        parameters = apply_change(previous, change, master, out=difference)
     residual = None
     if settings.keeps_residual and (change is not None or settings.master_dtype != "F32"):
         residual = exact
@@ -192,15 +192,20 @@ async def write_sections(
     settings, layout, outer_state = run.settings, run.layouts[latest.fragment], result.outer_state
     put = partial(put_section, host.mailbox, host.clock, uploader=host.uploader, compression=settings.compression)
     round, node = latest.next_round, host.node
+
+    async def put_change(change: InMemoryFragment) -> Section:
+        master = get_codec(settings.master_dtype)
+        section, result_digest = await asyncio.gather(
+            put("change", round, node, layout, change, codec=change.codec.name),
+            host.clock.compute(lambda: digest_parameters(result.parameters, master)),
+        )
+        return replace(section, result_sha256=result_digest)
+
     writes = []
     if full or result.change is None or (latest.version + 1) % settings.full_every == 0:
         writes.append(put("parameters", round, node, layout, result.parameters, codec=settings.master_dtype))
-    if result.change is not None and settings.commit_codec is not None:
-        master = get_codec(settings.master_dtype)
-        result_digest = await host.clock.compute(lambda: digest_parameters(result.parameters, master))
-        writes.append(
-            put("change", round, node, layout, result.change, codec=settings.commit_codec, result_sha256=result_digest)
-        )
+    if result.change is not None:
+        writes.append(put_change(result.change))
     if outer_state.arrays:
         arrays = outer_state.arrays
         flat = arrays[0] if len(arrays) == 1 else np.concatenate(arrays)

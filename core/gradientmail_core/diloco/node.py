@@ -24,6 +24,7 @@ from gradientmail_core.diloco.learner import (
     Snapshot,
     count_merged_tokens,
 )
+from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.quorum import count_per_step, find_mixed_units
 from gradientmail_core.diloco.resuming import (
     NodeCheckpoint,
@@ -217,8 +218,10 @@ class Node(NodeBase[Learner]):
             link.deliver(message)
             self._report_batch_share()
 
+        merges = MergeQueue(self.layouts)
         self.fragments = [
-            Fragment(self._host, self._run, self.run_view, commit, replace(link, deliver=deliver)) for commit in commits
+            Fragment(self._host, self._run, self.run_view, commit, replace(link, deliver=deliver), merges)
+            for commit in commits
         ]
         for fragment in self.fragments:
             self._start_task(fragment.run())
@@ -355,11 +358,24 @@ class Node(NodeBase[Learner]):
 
         Until then their rounds wait for it, but not forever: with several fragments, it may wait for theirs.
         """
-        assert self._learner is not None
-        give_up_at = self._host.clock.now() + self._host.timeouts.lease / 2
-        while self._uploads_running or (self._learner.has_unpublished_steps and self._host.clock.now() < give_up_at):
+        learner = self._learner
+        assert learner is not None
+        await self._wait_while(
+            lambda: bool(self._uploads_running) or learner.has_unpublished_steps, self._host.timeouts.lease / 2
+        )
+        while self._uploads_running:
             await self._host.clock.sleep(LEAVE_POLL_SECONDS)
         await self._heartbeats.send("d")
+
+    async def _wait_while(self, must_wait: Callable[[], bool], patience: float) -> None:
+        """Wait while ``must_wait()``, but at most ``patience`` seconds for the next of the rounds that are open now."""
+        clock, rounds = self._host.clock, [(fragment.state, fragment.state.round) for fragment in self.fragments]
+        give_up_at = clock.now() + patience
+        while must_wait() and clock.now() < give_up_at:
+            await clock.sleep(LEAVE_POLL_SECONDS)
+            still_open = [(state, round) for state, round in rounds if state.round is round]
+            if len(still_open) < len(rounds) and not self.is_hurried:
+                rounds, give_up_at = still_open, clock.now() + patience
 
     async def _watch_others(self) -> None:
         """List the nodes often while this one waits for its last rounds: an aggregator may leave at the same time."""
@@ -375,20 +391,18 @@ class Node(NodeBase[Learner]):
 
         Then wait a moment for nodes that finish at the same time, so that all of them end on the same model.
         """
-        deadline = self._host.clock.now() + patience
-        while any(map(self._must_finish_round, self.fragments)) and self._host.clock.now() < deadline:
-            await self._host.clock.sleep(LEAVE_POLL_SECONDS)
+        await self._wait_while(lambda: any(map(self._must_finish_round, self.fragments)), patience)
         await self.stop()
         if self._is_preempted:
             await self._heartbeats.send("x")
             self._host.emit(SessionEnded(self._host.node, self.rounds_seen, ""))
             return
-        await self._within(patience, self._catch_up())
+        await self._catch_up(patience)
         for fragment in self.fragments:
             await self._within(patience, fragment.write_hint())
         await self._heartbeats.send("x")
-        if not self.is_hurried and await self._wait_for_last_commits(patience):
-            await self._within(patience, self._catch_up())
+        if not self.is_hurried:
+            await self._load_last_commits(patience)
         self._host.emit(SessionEnded(self._host.node, self.rounds_seen, ""))
 
     def _must_finish_round(self, fragment: Fragment) -> bool:
@@ -400,10 +414,26 @@ class Node(NodeBase[Learner]):
         with contextlib.suppress(DeadlineExceeded):
             await self._host.clock.within(seconds, work)
 
-    async def _catch_up(self) -> None:
-        for fragment in self.fragments:
-            while await fragment.adopt_next_commit():
-                pass
+    async def _catch_up(self, patience: float) -> None:
+        """Load the newest commits. Each fragment may take ``patience`` seconds; in a hurry, all of them together."""
+
+        async def load(fragments: Sequence[Fragment]) -> None:
+            for fragment in fragments:
+                while await fragment.adopt_next_commit():
+                    pass
+
+        with contextlib.suppress(DeadlineExceeded):
+            for fragments in [self.fragments] if self.is_hurried else [[one] for one in self.fragments]:
+                await self._host.clock.within(patience, load(fragments))
+
+    async def _load_last_commits(self, patience: float) -> None:
+        """Load what nodes commit that finish at the same time, for as long as they make progress."""
+        for _ in self.fragments:
+            rounds_seen = self.rounds_seen
+            if await self._wait_for_last_commits(patience):
+                await self._catch_up(patience)
+            if self.rounds_seen == rounds_seen or not self.run_view.nodes.finishing_nodes():
+                return
 
     async def _wait_for_last_commits(self, patience: float) -> bool:
         """Wait until nodes have left that finish now or in a few seconds; return whether there were any.

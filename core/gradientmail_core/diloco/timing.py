@@ -58,9 +58,9 @@ def commit_poll_delay(polls: int, interval: float | None, late_seconds: float = 
 def free_poll_delay(waited_seconds: float) -> float:
     """Return how long to wait before asking again on a store that charges nothing for requests.
 
-    So an object is found an eighth later than it could be on average, but its readers don't keep a processor busy.
+    So an object is found about 4 % later than it could be on average, but its readers don't keep a processor busy.
     """
-    return min(max(waited_seconds / 4, MIN_FREE_POLL_SECONDS), UNTIMED_POLL_SECONDS)
+    return min(max(waited_seconds / 12, MIN_FREE_POLL_SECONDS), UNTIMED_POLL_SECONDS)
 
 
 def untimed_poll_delay(polls: int, waited_seconds: float = 0.0) -> float:

@@ -29,13 +29,14 @@ from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import CommitSkipped, ObjectIgnored
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.commit_log import CommittedRound, find_latest_commit, read_round
-from gradientmail_core.protocol.committed_payloads import get_section
+from gradientmail_core.protocol.committed_payloads import get_encoded_section, get_section
 from gradientmail_core.protocol.keys import MissingPayloadKey
 from gradientmail_core.protocol.records import Manifest, Section
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.protocol.transfers import transfer_each
 from gradientmail_core.tensors.codecs import Codec, get_codec
-from gradientmail_core.tensors.kernels import SPAN, add, scratch
+from gradientmail_core.tensors.encoded_fragment import EncodedFragment, is_plain_fp32
+from gradientmail_core.tensors.kernels import SPAN, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
@@ -229,10 +230,10 @@ async def _apply_changes(
     source: VersionSource, parameters: FlatArray, changes: Sequence[Section]
 ) -> FlatArray | Rejected:
     """Return ``parameters`` after the changes, oldest first, if the result has the digest that the last one names."""
-    decoded = await transfer_each(
-        changes, lambda change: get_section(source.mailbox, source.clock, change, source.layout)
+    downloaded = await transfer_each(
+        changes, lambda change: get_encoded_section(source.mailbox, source.clock, change, source.layout)
     )
-    for change in decoded:
+    for change in downloaded:
         if isinstance(change, Rejected):
             return change
         parameters = await source.clock.compute(partial(apply_change, parameters, change, source.master_codec))
@@ -243,17 +244,26 @@ async def _apply_changes(
     return parameters
 
 
-def apply_change(parameters: FlatArray, change: FlatArray, master: Codec) -> FlatArray:
-    """Return the parameters after a decoded change, rounded to the ``master`` format, in a new array."""
-    result = large_arrays.empty(parameters.size)
-    add(parameters, change, result)
-    round_trip(result, master)
+def apply_change(
+    parameters: FlatArray, change: EncodedFragment, master: Codec, out: FlatArray | None = None
+) -> FlatArray:
+    """Return the parameters after a change, rounded to the ``master`` format, in ``out`` or in a new array."""
+    result = large_arrays.empty(parameters.size) if out is None else out
+
+    def apply(start: int, stop: int) -> None:
+        part = result[start:stop]
+        np.add(parameters[start:stop], change.read(start, stop, part), out=part)
+        round_trip(part, master)
+
+    for_spans(result.size, apply)
     return result
 
 
 def digest_parameters(parameters: FlatArray, codec: Codec) -> str:
     """Return the digest that a payload of these parameters in ``codec`` would have."""
     assert codec.elementwise, "other codecs don't store parameters"
+    if is_plain_fp32(codec):
+        return hashlib.sha256(parameters.data).hexdigest()
     digest = hashlib.sha256()
     for start in range(0, parameters.size, SPAN):
         values = parameters[start : start + SPAN]

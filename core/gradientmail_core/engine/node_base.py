@@ -219,13 +219,23 @@ class NodeBase(ABC, Generic[L]):
     async def leave_or_abort(self, patience: float, timeout: float | None = None) -> None:
         """Leave, or abort if the mailbox doesn't answer in time.
 
-        While a node trains, requests are repeated for as long as an outage takes. A node that leaves must end.
+        While a node trains, requests are repeated for as long as an outage takes. A node that leaves must end. But
+        the last rounds of a large model take long, so the time starts again if a round has ended in it.
         """
+        limit = 2 * patience if timeout is None else timeout - LEAVE_MARGIN_SECONDS
+        leaving = asyncio.ensure_future(self.leave(patience))
         try:
-            limit = 2 * patience if timeout is None else timeout - LEAVE_MARGIN_SECONDS
-            await self._host.clock.within(max(limit, 0.0) + LEAVE_MARGIN_SECONDS, self.leave(patience))
-        except DeadlineExceeded:
-            await self.abort("the mailbox did not answer while leaving; the lease expires by itself")
+            while True:
+                rounds_seen = self.rounds_seen
+                with contextlib.suppress(DeadlineExceeded):
+                    return await self._host.clock.within(
+                        max(limit, 0.0) + LEAVE_MARGIN_SECONDS, asyncio.shield(leaving)
+                    )
+                if self.is_hurried or self.rounds_seen == rounds_seen:
+                    break
+        finally:
+            leaving.cancel()
+        await self.abort("the mailbox did not answer while leaving; the lease expires by itself")
 
     async def abort(self, reason: str) -> None:
         """Stop at once, publish nothing more, and release the lease if the store answers quickly."""

@@ -21,7 +21,7 @@ from gradientmail_core.protocol.records import (
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codecs import Codec, get_codec
 from gradientmail_core.tensors.compression import decompress_if_needed
-from gradientmail_core.tensors.kernels import for_blocks
+from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, is_plain_fp32
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.payload import Malformed, encode_payload, max_payload_bytes, parse_payload
 from gradientmail_core.tensors.schema import FragmentLayout
@@ -53,17 +53,13 @@ async def put_section(
     round: int,
     node: str,
     layout: FragmentLayout,
-    values: FlatArray,
+    values: FlatArray | InMemoryFragment,
     *,
     codec: str = "F32",
-    result_sha256: str | None = None,
     uploader: PayloadUploader | None = None,
     compression: Compression | None = None,
 ) -> Section:
-    """Encode and upload ``values``, and return the section that names them in a record.
-
-    ``result_sha256`` is needed for a ``change``: the digest of the parameters that result from it.
-    """
+    """Encode and upload ``values``, and return the section that names them in a record."""
     uploader, wire_format = uploader or PayloadUploader(), get_codec(codec)
 
     def encode() -> tuple[Body, bool, str]:
@@ -74,7 +70,7 @@ async def put_section(
     body, compressed, sha256 = await clock.compute(encode)
     key = blob_key(round, node, content_digest(name, sha256), compressed=compressed)
     await uploader.upload(mailbox, clock, key, body)
-    return Section(name, key, sha256, wire_format.name, result_sha256)
+    return Section(name, key, sha256, wire_format.name)
 
 
 def content_digest(name: SectionName, sha256: str) -> str:
@@ -83,7 +79,9 @@ def content_digest(name: SectionName, sha256: str) -> str:
     return sha256 if name == "parameters" else digest(f"{name}/{sha256}")
 
 
-def encode_section(name: str, layout: FragmentLayout, codec: Codec, values: FlatArray) -> tuple[Body, str]:
+def encode_section(
+    name: str, layout: FragmentLayout, codec: Codec, values: FlatArray | InMemoryFragment
+) -> tuple[Body, str]:
     """Return the payload and the sha256 of its data."""
     digests: list[str] = []
 
@@ -97,6 +95,18 @@ def encode_section(name: str, layout: FragmentLayout, codec: Codec, values: Flat
 
 async def get_section(mailbox: Mailbox, clock: Clock, section: Section, layout: FragmentLayout) -> FlatArray | Rejected:
     """Download a section and return its values as fp32, or why they can't be used."""
+    encoded = await get_encoded_section(mailbox, clock, section, layout)
+    if isinstance(encoded, Rejected):
+        return encoded
+    if is_plain_fp32(encoded.codec):
+        return encoded.parts[0].view("<f4")
+    return await clock.compute(lambda: encoded.read(0, layout.size, large_arrays.empty(layout.size)))
+
+
+async def get_encoded_section(
+    mailbox: Mailbox, clock: Clock, section: Section, layout: FragmentLayout
+) -> InMemoryFragment | Rejected:
+    """Download a section and return its values in their stored format, or why they can't be used."""
     try:
         codec = get_codec(section.codec)
     except ConfigurationError:
@@ -104,19 +114,15 @@ async def get_section(mailbox: Mailbox, clock: Clock, section: Section, layout: 
     body = await get_payload(mailbox, section.key, max_payload_bytes(layout, codec))
     if body is None:
         return Rejected("missing")
-    return await clock.compute(lambda: decode_section(body, section, layout, codec))
+    return await clock.compute(lambda: parse_section(body, section, layout, codec))
 
 
-def decode_section(body: Body, section: Section, layout: FragmentLayout, codec: Codec) -> FlatArray | Rejected:
-    """Return the values of a downloaded section as fp32, or why they can't be used."""
+def parse_section(body: Body, section: Section, layout: FragmentLayout, codec: Codec) -> InMemoryFragment | Rejected:
+    """Return the encoded values of a downloaded section, or why they can't be used."""
     plain = decompress_if_needed(body, max_payload_bytes(layout, codec))
     payload = plain if isinstance(plain, Malformed) else parse_payload(plain, layout, codec)
     if isinstance(payload, Malformed):
         return Rejected(payload.reason)
     if payload.sha256 != section.sha256:
         return Rejected("its digest differs from the one in the record")
-    if codec.name == "F32":
-        return payload.parts[0].view("<f4")
-    values = large_arrays.empty(layout.size)
-    for_blocks(values.size, lambda start, stop: codec.decode(payload.parts, start, stop, values[start:stop]))
-    return values
+    return InMemoryFragment(codec, payload.parts)

@@ -24,9 +24,9 @@ OWN_STORE_SPEED = 1e9
 SPEED_SMOOTHING = 0.3
 
 SPEEDS_BY_WIDTH = {
-    4: CompressionSpeeds(0.78, 2.1e9, 2.0e9),
+    4: CompressionSpeeds(0.78, 0.8e9, 1.4e9),
     2: CompressionSpeeds(),
-    1: CompressionSpeeds(0.93, 1.0e9, 1.5e9),
+    1: CompressionSpeeds(0.93, 0.7e9, 1.0e9),
 }
 """Measured gain and cost of compression for elements of 4 bytes (fp32), 2 bytes (bf16) and 1 byte (quantized)."""
 
@@ -36,6 +36,8 @@ class PayloadUploader:
 
     def __init__(self, bytes_per_second: float | None = None) -> None:
         self.bytes_per_second = bytes_per_second
+        self._running = 0
+        self._shared_seconds = self._counted_at = 0.0
 
     def compress_body(self, body: Body, codec: Codec, compression: Compression | None) -> Body:
         """Return ``body``, compressed if ``compression`` asks for it and the result is smaller."""
@@ -51,9 +53,19 @@ class PayloadUploader:
 
     async def upload(self, mailbox: Mailbox, clock: Clock, key: str, body: Body) -> None:
         """Upload ``body`` as it is and measure the speed."""
-        started = clock.now()
-        await mailbox.put(key, body)
-        self.record_speed(memoryview(body).nbytes, clock.now() - started)
+        started = self._count_upload(clock.now(), 1)
+        try:
+            await mailbox.put(key, body)
+        finally:
+            ended = self._count_upload(clock.now(), -1)
+        self.record_speed(memoryview(body).nbytes, ended - started)
+
+    def _count_upload(self, now: float, change: int) -> float:
+        """Note that an upload starts or ends. Return a time that passes n times slower while n share the connection."""
+        if self._running:
+            self._shared_seconds += (now - self._counted_at) / self._running
+        self._running, self._counted_at = self._running + change, now
+        return self._shared_seconds
 
     def record_speed(self, size: int, seconds: float) -> None:
         """Update the measured speed after an upload of ``size`` bytes."""

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core.tensors.codec_base import PartSpec, Uint8Array
-from gradientmail_core.tensors.kernels import for_blocks, scratch
+from gradientmail_core.tensors.kernels import for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 
 BF16_NAN = 0x7FC0
@@ -33,12 +33,12 @@ class F32:
     def encode(self, values: FlatArray, out: Sequence[Uint8Array]) -> None:
         """Copy the values."""
         body = out[0].view(np.float32)
-        for_blocks(values.size, lambda i, j: np.copyto(body[i:j], values[i:j]))
+        for_spans(values.size, lambda i, j: np.copyto(body[i:j], values[i:j]))
 
     def decode(self, parts: Sequence[Uint8Array], start: int, stop: int, out: FlatArray) -> None:
         """Copy the values."""
         body = parts[0].view(np.float32)[start:stop]
-        for_blocks(out.size, lambda i, j: np.copyto(out[i:j], body[i:j]))
+        for_spans(out.size, lambda i, j: np.copyto(out[i:j], body[i:j]))
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +61,7 @@ class F16:
             with np.errstate(over="ignore", invalid="ignore", under="ignore"):
                 np.copyto(body[start:stop], values[start:stop], casting="same_kind")
 
-        for_blocks(values.size, block)
+        for_spans(values.size, block)
 
     def decode(self, parts: Sequence[Uint8Array], start: int, stop: int, out: FlatArray) -> None:
         """Convert the values to fp32, which is exact."""
@@ -71,7 +71,7 @@ class F16:
             with np.errstate(invalid="ignore"):
                 np.copyto(out[first:last], body[first:last])
 
-        for_blocks(out.size, block)
+        for_spans(out.size, block)
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,16 +89,16 @@ class BF16:
     def encode(self, values: FlatArray, out: Sequence[Uint8Array]) -> None:
         """Round the values."""
         body = out[0].view(np.uint16)
-        for_blocks(values.size, lambda i, j: round_to_bf16(values[i:j], body[i:j]))
+        for_spans(values.size, lambda i, j: round_to_bf16(values[i:j], body[i:j]))
 
     def decode(self, parts: Sequence[Uint8Array], start: int, stop: int, out: FlatArray) -> None:
         """Convert the values to fp32, which is exact."""
         body = parts[0].view(np.uint16)[start:stop]
-        for_blocks(out.size, lambda i, j: widen_bf16(body[i:j], out[i:j]))
+        for_spans(out.size, lambda i, j: widen_bf16(body[i:j], out[i:j]))
 
 
 def round_to_bf16(values: FlatArray, out: NDArray[np.uint16]) -> None:
-    """Write the bfloat16 bit patterns of at most one block to ``out``, rounded to nearest, ties to even."""
+    """Write the bfloat16 bit patterns of at most one span to ``out``, rounded to nearest, ties to even."""
     rounded = _add_half(values)
     np.right_shift(rounded, 16, out=rounded)
     np.copyto(out, rounded, casting="unsafe")
@@ -108,7 +108,7 @@ def round_to_bf16(values: FlatArray, out: NDArray[np.uint16]) -> None:
 
 
 def round_like_bf16(values: FlatArray) -> None:
-    """Round at most one block of values to those that bfloat16 has, in place."""
+    """Round at most one span of values to those that bfloat16 has, in place."""
     bits = values.view(np.uint32)
     nan = None if _is_finite(values) else np.isnan(values)
     np.bitwise_and(_add_half(values), 0xFFFF0000, out=bits)
@@ -132,7 +132,7 @@ def _is_finite(values: FlatArray) -> bool:
 
 
 def widen_bf16(patterns: NDArray[np.uint16], out: FlatArray) -> None:
-    """Write the fp32 values of at most one block of bfloat16 bit patterns to ``out``."""
+    """Write the fp32 values of at most one span of bfloat16 bit patterns to ``out``."""
     bits = out.view(np.uint32)
     np.copyto(bits, patterns)
     np.left_shift(bits, 16, out=bits)

@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core.tensors.codec_base import ELEMENT_BYTES, PartSpec, Uint8Array
-from gradientmail_core.tensors.kernels import for_blocks, scratch
+from gradientmail_core.tensors.kernels import for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 
 Rows: TypeAlias = NDArray[np.float32]
@@ -52,11 +52,11 @@ class Coder(Protocol):
         ...
 
     def encode(self, rows: Rows, scales: Uint8Array, packed: Uint8Array) -> None:
-        """Encode at most ``BLOCK`` elements into ``scales`` and ``packed``, the codes one after the other."""
+        """Encode at most ``SPAN`` elements into ``scales`` and ``packed``, the codes one after the other."""
         ...
 
     def decode(self, packed: Uint8Array, scales: Uint8Array, rows: Rows) -> None:
-        """Decode at most ``BLOCK`` elements into ``rows``."""
+        """Decode at most ``SPAN`` elements into ``rows``."""
         ...
 
 
@@ -81,7 +81,7 @@ class GroupedCodec:
             for span in self._spans(start, stop):
                 self.coder.encode(values[span.elements].reshape(span.shape), out[0][span.scales], out[1][span.codes])
 
-        for_blocks(values.size, block)
+        for_spans(values.size, block)
 
     def decode(self, parts: Sequence[Uint8Array], start: int, stop: int, out: FlatArray) -> None:
         """Decode elements ``start`` to ``stop``, which may end within a group."""
@@ -91,7 +91,7 @@ class GroupedCodec:
                 inside = slice(span.elements.start - start, span.elements.stop - start)
                 self.coder.decode(parts[1][span.codes], parts[0][span.scales], out[inside].reshape(span.shape))
 
-        for_blocks(stop - start, block)
+        for_spans(stop - start, block)
 
     def _spans(self, start: int, stop: int) -> Iterator["GroupSpan"]:
         full = start + (stop - start) // self.group * self.group

@@ -48,8 +48,8 @@ class CompressionSpeeds:
     """Gain and cost of compression: compressed size / original size, and uncompressed bytes per second."""
 
     ratio: float = 0.68
-    compress: float = 2.0e9
-    decompress: float = 3.4e9
+    compress: float = 0.7e9
+    decompress: float = 1.4e9
 
     @property
     def break_even(self) -> float:
@@ -58,7 +58,7 @@ class CompressionSpeeds:
 
 
 BF16_SPEEDS = CompressionSpeeds()
-"""Measured on bfloat16 deltas with two threads. Compression saves time below about 400 MB/s."""
+"""Measured on bfloat16 deltas with one core, because training needs the others. It saves time below 150 MB/s."""
 
 
 def is_worth_compressing(upload_bytes_per_second: float | None, speeds: CompressionSpeeds = BF16_SPEEDS) -> bool:
@@ -84,20 +84,21 @@ def compress(body: Body, element_bytes: int) -> memoryview:
     plain = np.frombuffer(body, np.uint8)
     chunks = _chunks(plain.size, element_bytes)
     room = element_bytes * _frame_bytes_max(CHUNK)
-    staged = large_arrays.empty_bytes(room * len(chunks))
+    head_bytes = HEAD.size + 4 * sum(width for _, _, width in chunks)
+    staged = large_arrays.empty_bytes(head_bytes + room * len(chunks))
     frames: list[list[Uint8Array]] = [[] for _ in chunks]
 
     def compress_chunk(index: int) -> None:
         start, elements, width = chunks[index]
         words = plain[start : start + elements * width].view(WORD_DTYPES[width])
-        free = staged[index * room : (index + 1) * room]
+        free = staged[head_bytes + index * room :][:room]
         for byte in range(width):
             used = _compress_into(_extract_plane(words, byte), free)
             frames[index].append(free[:used])
             free = free[used:]
 
     for_each(len(chunks), compress_chunk)
-    return _join_frames(element_bytes, plain.size, [frame for planes in frames for frame in planes])
+    return _join_frames(element_bytes, plain.size, [frame for planes in frames for frame in planes], staged)
 
 
 def decompress_if_needed(body: Body, limit: int) -> Body | Malformed:
@@ -154,19 +155,15 @@ def _decompress_frames(
     return plain.data
 
 
-def _join_frames(width: int, size: int, frames: list[Uint8Array]) -> memoryview:
-    """Return the header followed by the frames."""
+def _join_frames(width: int, size: int, frames: list[Uint8Array], staged: Uint8Array) -> memoryview:
+    """Return the header followed by the frames. They are in ``staged`` with gaps, and are moved together there."""
     sizes = np.array([frame.size for frame in frames], "<u4").tobytes()
     head = HEAD.pack(MAGIC, HEAD.size - 8 + len(sizes), TAG, width, size) + sizes
-    borders = list(itertools.accumulate((frame.size for frame in frames), initial=len(head)))
-    joined = large_arrays.empty_bytes(borders[-1])
-    joined[: len(head)] = np.frombuffer(head, np.uint8)
-
-    def copy_frame(index: int) -> None:
-        joined[borders[index] : borders[index + 1]] = frames[index]
-
-    for_each(len(frames), copy_frame)
-    return joined.data
+    end = 0
+    for part in (np.frombuffer(head, np.uint8), *frames):
+        staged[end : end + part.size] = part
+        end += part.size
+    return staged[:end].data
 
 
 class _ZstdContexts(threading.local):

@@ -6,6 +6,7 @@ from typing import Protocol
 
 import numpy as np
 
+from gradientmail_core import large_arrays
 from gradientmail_core.tensors.codec_base import Codec, Uint8Array
 from gradientmail_core.tensors.model import FlatArray
 
@@ -35,6 +36,13 @@ class InMemoryFragment:
             return self.parts[0].view(np.float32)[start:stop]
         self.codec.decode(self.parts, start, stop, out)
         return out
+
+
+def encode_fragment(codec: Codec, values: FlatArray) -> InMemoryFragment:
+    """Return the values in the codec's format."""
+    parts = [large_arrays.empty_bytes(part.nbytes) for part in codec.parts(values.size)]
+    codec.encode(values, parts)
+    return InMemoryFragment(codec, parts)
 
 
 def is_plain_fp32(codec: Codec) -> bool:

@@ -213,7 +213,6 @@ def test_common_names_of_settings_are_accepted() -> None:
         ({"delta_codec": "F4", "delta_dtype": "F8_E4M3"}, "delta_dtype"),
         ({"alignment": Overwrite(), "mixing": 0.5}, "mixing"),
         ({"outer": SGD(), "outer_momentum": 0.5}, "SGD has no momentum"),
-        ({"error_feedback": True, "residual_dtype": None}, "residual_dtype"),
     ],
 )
 def test_contradicting_settings_are_rejected(fields: dict[str, Any], word: str) -> None:

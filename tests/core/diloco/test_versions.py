@@ -41,6 +41,7 @@ from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.sim.virtual_time import VirtualLoop
 from gradientmail_core.tensors.codecs import get_codec
+from gradientmail_core.tensors.encoded_fragment import encode_fragment
 from gradientmail_core.tensors.model import FlatArray
 from tests.core.engine.parts import (
     SETTINGS,
@@ -376,6 +377,6 @@ def test_rounded_momentum_stays_close() -> None:
 
 
 def test_change_is_added_before_rounding() -> None:
-    parameters, change = np.full(4, 1.0, np.float32), np.full(4, 2.0**-9, np.float32)
+    parameters, change = np.full(4, 1.0, np.float32), encode_fragment(get_codec("F32"), np.full(4, 2.0**-9, np.float32))
     assert (apply_change(parameters, change, get_codec("BF16")) == 1.0).all()
     assert (apply_change(parameters, change, get_codec("F32")) == 1.0 + 2.0**-9).all()

@@ -13,6 +13,7 @@ from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.fragment import Fragment
 from gradientmail_core.diloco.latest_commit import LatestCommit, make_initial_commit
 from gradientmail_core.diloco.learner import LearnerLink, LoadedCommit, Message, Snapshot
+from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.snapshots import encode_snapshot
 from gradientmail_core.diloco.versions import load_latest_commits
 from gradientmail_core.engine.join import FoundRun, create_run
@@ -92,7 +93,7 @@ class Bench:
         self.early_requests: list[bool] = []
         self.run_view = RunView(host)
         learner = LearnerLink(self.messages.append, lambda _, early: self.early_requests.append(early))
-        self.fragment = Fragment(host, run, self.run_view, commit, learner)
+        self.fragment = Fragment(host, run, self.run_view, commit, learner, MergeQueue(run.layouts))
         self.state = self.fragment.state
         self.run_view.open_rounds.update(
             {fragment: run.fragment_count + fragment for fragment in range(run.fragment_count)}

@@ -18,7 +18,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -101,7 +101,8 @@ def client(endpoint_url: str) -> Any:
 class RestartableServer:
     """A SeaweedFS process that keeps its ports and data when it is started again."""
 
-    def __init__(self, parent: str | None = None) -> None:
+    def __init__(self, parent: str | None = None, flags: Sequence[str] = ()) -> None:
+        self._flags = flags
         self.directory = tempfile.mkdtemp(prefix="seaweedfs-", dir=parent)
         self._ports = dict(zip(PORTS, _free_ports(len(PORTS)), strict=True))
         self._process: subprocess.Popen[bytes] | None = None
@@ -111,10 +112,16 @@ class RestartableServer:
         """Start it and wait until it accepts an object."""
         weed, log = Path(sys.executable).with_name("weed"), Path(self.directory) / "log"
         ports = (f"-{name}={port}" for name, port in self._ports.items())
-        command = [str(weed), "server", f"-dir={self.directory}", *FLAGS, *ports]
+        command = [str(weed), "server", f"-dir={self.directory}", *FLAGS, *self._flags, *ports]
         with log.open("ab") as output:
             self._process = subprocess.Popen(command, env=environment(), stdout=output, stderr=subprocess.STDOUT)
         _wait_for_bucket(self.server.endpoint_url, self._process, log)
+
+    def free_space(self) -> None:
+        """Give the space of deleted objects back now. By itself, the server does that only every quarter of an hour."""
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self._ports["master.port"])) as connection:
+            connection.request("GET", "/vol/vacuum?garbageThreshold=0.6")
+            connection.getresponse().read()
 
     def kill(self) -> None:
         """End it with SIGKILL."""
@@ -124,9 +131,9 @@ class RestartableServer:
 
 
 @contextlib.contextmanager
-def restartable_seaweedfs(parent: str | None = None) -> Iterator[RestartableServer]:
+def restartable_seaweedfs(parent: str | None = None, flags: Sequence[str] = ()) -> Iterator[RestartableServer]:
     """Run a SeaweedFS server that can be restarted, with its data in ``parent``, or in memory if possible."""
-    server = RestartableServer(parent or (MEMORY if os.access(MEMORY, os.W_OK) else None))
+    server = RestartableServer(parent or (MEMORY if os.access(MEMORY, os.W_OK) else None), flags)
     try:
         server.start()
         yield server

@@ -172,5 +172,5 @@ def test_noise_after_valid_header_is_rejected(noise):
 def test_compression_pays_on_slow_uplinks():
     gigabit = 125e6
     assert is_worth_compressing(gigabit) and is_worth_compressing(None) and not is_worth_compressing(10 * gigabit)
-    assert 300e6 < CompressionSpeeds().break_even < 600e6
+    assert 100e6 < CompressionSpeeds().break_even < 200e6
     assert not is_worth_compressing(gigabit, CompressionSpeeds(ratio=1.0))

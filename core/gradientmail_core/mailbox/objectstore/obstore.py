@@ -137,7 +137,7 @@ class ObstoreTransport:
         check_size(path, size, limit)
         slots = asyncio.Semaphore(CONCURRENT_PARTS)
 
-        buffer = large_arrays.empty_bytes(size).data
+        buffer = await large_arrays.make_download_buffer(size)
 
         async def get_range(start: int) -> None:
             stop = min(start + PART_BYTES, size)

@@ -136,7 +136,7 @@ class S3fsTransport:
 
     async def _get_in_ranges(self, client: _Client, path: str, size: int) -> bytes:
         """Read over several connections at once, because stores limit the rate of each."""
-        slots, view = asyncio.Semaphore(CONCURRENT_PARTS), large_arrays.empty_bytes(size).data
+        slots, view = asyncio.Semaphore(CONCURRENT_PARTS), await large_arrays.make_download_buffer(size)
 
         async def get_range(start: int) -> None:
             stop = min(start + RANGE_BYTES, size)
@@ -186,7 +186,7 @@ async def _read_body(stream: Untyped, size: int) -> bytes:
     if size <= SMALL_BODY_BYTES:
         small: bytes = await stream.read()  # also verifies the checksums that Amazon sends
         return small
-    view = large_arrays.empty_bytes(size).data
+    view = await large_arrays.make_download_buffer(size)
     await _receive_into(stream, view[:])
     return as_bytes(view)
 

@@ -1,0 +1,33 @@
+"""Makes a node merge large fragments one after the other.
+
+At the end of a training, the rounds of all fragments are ready at once. Merged together, they would need memory for all
+their results, and none would be committed until nearly all are. Other nodes would take them over, or stop waiting.
+"""
+
+import asyncio
+from collections.abc import Sequence
+
+from gradientmail_core.algorithms.diloco import MAX_FRAGMENT_ELEMENTS
+from gradientmail_core.tensors.schema import FragmentLayout
+
+MAX_MERGING_ELEMENTS = 2 * MAX_FRAGMENT_ELEMENTS
+"""Two fragments of the usual size: one is computed while the other is uploaded."""
+
+
+class MergeQueue:
+    """Has ``slots`` for this node's merges, and knows whether the queues of other nodes move."""
+
+    def __init__(self, layouts: Sequence[FragmentLayout]) -> None:
+        slots = max(MAX_MERGING_ELEMENTS * len(layouts) // sum(layout.size for layout in layouts), 1)
+        self.slots = asyncio.Semaphore(slots)
+        self._most_waiting = max(len(layouts) - slots, 0)
+        self._committed_at: dict[str, float] = {}
+
+    def record_commit(self, node: str, now: float) -> None:
+        """Note that ``node`` has committed a round of any fragment."""
+        self._committed_at[node] = now
+
+    def overdue_at(self, aggregator: str, ready_at: float, seconds: float) -> float:
+        """Return when a round is overdue that may take so many ``seconds`` once it is its turn on the aggregator."""
+        moved_at = max(ready_at, self._committed_at.get(aggregator, ready_at))
+        return min(moved_at, ready_at + self._most_waiting * seconds) + seconds
