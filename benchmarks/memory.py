@@ -71,7 +71,7 @@ def train(millions: int, dtype: str, steps: int, mailbox: str | None) -> None:
             if session is not None:
                 session.step(1)
         print("end", flush=True)
-    if session is not None and any(tokens.merged != steps for tokens in session.fragment_tokens):
+    if session is not None and session.token_accounting.merged != steps:
         raise SystemExit("Some steps were not merged.")
 
 

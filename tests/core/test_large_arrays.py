@@ -188,6 +188,24 @@ def test_full_disk_costs_memory_only(
     assert "Using more memory than necessary" in caplog.text
 
 
+def test_missing_disk_is_reported(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    monkeypatch.setattr(large_arrays, "find_disk_directory", lambda: None)
+    large_arrays._warn_of_disk.cache_clear()
+    ArrayPool().empty(SIZE, np.float32)
+    assert not caplog.text
+    ArrayPool().empty(large_arrays.MIN_REPORTED_BYTES, np.uint8)
+    assert "isn't on a local disk" in caplog.text
+
+
+def test_memory_on_failed_disk_is_not_reused(disk: Path) -> None:
+    pool = ArrayPool()
+    pool.empty(SIZE, np.float32)
+    (file,) = [link for link in Path("/proc/self/fd").iterdir() if link.resolve().is_relative_to(disk)]
+    os.truncate(file, 0)  # using the mapped file would now kill the process
+    is_readable = large_arrays.is_readable(pool.empty(SIZE, np.float32))
+    assert is_readable
+
+
 def test_open_files_are_limited(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large_arrays, "MAX_FILES", large_arrays._MappedFile.count + 2)
     pool = ArrayPool(max_arrays=0)

@@ -245,3 +245,11 @@ def test_fragments_follow_model_size() -> None:
 
     assert [DiLoCo().for_model(schema(size)).fragments for size in (2**20, 2**30, 2**36)] == [1, 16, 100]
     assert DiLoCo(fragments=3).for_model(schema(2**20)).fragments == 3
+
+
+@pytest.mark.parametrize(
+    "choice", [{"delta_codec": "BF16"}, {"commit_codec": "INT4"}, {"master_dtype": "BF16"}, {"residual_dtype": "BF16"}]
+)
+def test_errors_of_commits_are_kept_where_they_matter(choice: dict[str, Any]) -> None:
+    assert DiLoCo(**choice).for_size(10**9).keeps_residual
+    assert not DiLoCo(error_feedback=True).for_size(10**9).keeps_residual

@@ -1,6 +1,8 @@
 """What a node knows of a fragment, and when it makes its learner publish."""
 
+import asyncio
 import mmap
+import threading
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,6 +10,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core import large_arrays
+from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.fragment_state import PublishPrompter
 from gradientmail_core.diloco.learner import LearnerLink, PublishRequest, RestoredBase, RoundOverdue
 from gradientmail_core.diloco.timing import overdue_after
@@ -129,3 +132,22 @@ async def test_parameters_on_failed_disk_are_read_from_store(bench: Bench, tmp_p
     assert (bench.commits[0].parameters == before - 0.5).all()
     (restored,) = [message for message in bench.messages if isinstance(message, RestoredBase)]
     assert (restored.version, restored.parameters.tolist()) == (0, before.tolist())
+
+
+def test_slow_disk_does_not_block_event_loop(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    heartbeat, clock, waits = threading.Event(), SystemClock(), []
+
+    def read_slowly(array: object) -> bool:
+        waits.append(heartbeat.wait(5.0))
+        return True
+
+    async def restore() -> None:
+        asyncio.get_running_loop().call_soon(heartbeat.set)
+        await bench.state.restore_lost_memory()
+
+    monkeypatch.setattr(large_arrays, "is_in_file", lambda array: True)
+    monkeypatch.setattr(large_arrays, "is_readable", read_slowly)
+    bench.state.host = replace(bench.host, clock=clock)
+    asyncio.run(restore())
+    clock.close()
+    assert waits == [True]

@@ -1,6 +1,8 @@
 import asyncio
 from typing import Any
 
+import pytest
+
 from gradientmail_core.engine.node_base import LEAVE_MARGIN_SECONDS, NodeBase
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import SessionEnded
@@ -64,3 +66,14 @@ async def test_leaving_is_aborted_if_it_takes_too_long(place: Place) -> None:
     await node.leave_or_abort(1.0)
     assert "did not answer while leaving" in place.events(SessionEnded)[0].reason
     assert place.loop.time() <= 2.0 + LEAVE_MARGIN_SECONDS
+
+
+@pytest.mark.parametrize("is_hurried", [False, True])
+async def test_leaving_continues_while_rounds_end(place: Place, is_hurried: bool) -> None:
+    node = idle_node(place)
+    node.leaving_seconds, node.is_hurried = 100.0, is_hurried
+    leaving = asyncio.ensure_future(node.leave_or_abort(1.0))
+    while not leaving.done():
+        node.rounds_seen += 1
+        await asyncio.sleep(1.0)
+    assert any(event.reason for event in place.events(SessionEnded)) == is_hurried

@@ -1,5 +1,6 @@
 """Payloads are compressed if that was requested or saves time."""
 
+import asyncio
 from typing import Any
 
 import numpy as np
@@ -73,7 +74,8 @@ def test_speed_is_averaged_over_large_uploads() -> None:
     assert uploader.bytes_per_second == pytest.approx(1.3e6)
 
 
-async def test_upload_measures_speed(loop: Any) -> None:
+@pytest.mark.parametrize("parallel", [1, 3])
+async def test_upload_measures_speed(loop: Any, parallel: int) -> None:
     uploader, clock = PayloadUploader(), VirtualClock(loop)
 
     class Slow(MemoryMailbox):
@@ -81,5 +83,5 @@ async def test_upload_measures_speed(loop: Any) -> None:
             await clock.sleep(2.0)
             await super().put(key, body)
 
-    await uploader.upload(Slow("slow"), clock, "blobs/x", bytes(2**20))
-    assert uploader.bytes_per_second == pytest.approx(2**19)
+    await asyncio.gather(*(uploader.upload(Slow("slow"), clock, "blobs/x", bytes(2**20)) for _ in range(parallel)))
+    assert uploader.bytes_per_second == pytest.approx(parallel * 2**19)

@@ -1,0 +1,45 @@
+"""The last rounds of a large model end, although they take much longer together than any time limit."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from gradientmail_core.diloco import merge_queue
+from gradientmail_core.diloco.merge_queue import MergeQueue
+from gradientmail_core.events import RoundCommitted, RoundTakenOver
+from gradientmail_core.sim.virtual_time import VirtualClock
+from gradientmail_core.tensors.schema import FragmentLayout, Piece
+from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place
+
+
+@pytest.mark.parametrize(
+    ("size", "committed_at", "overdue_at"),
+    [(2**26, 90.0, 110.0), (2**26, 125.0, 135.0), (2**26, 1e6, 170.0), (1000, 125.0, 110.0)],
+)
+def test_round_waits_for_its_turn_but_not_forever(size: int, committed_at: float, overdue_at: float) -> None:
+    queue = MergeQueue([FragmentLayout(index, (Piece("w", (size,), 0),)) for index in range(8)])
+    queue.record_commit("a", committed_at)
+    assert queue.overdue_at("a", 100.0, 10.0) == overdue_at
+    assert queue.overdue_at("b", 100.0, 10.0) == 110.0
+
+
+async def test_slow_nodes_merge_each_last_round_once(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads = defaultdict[VirtualClock, asyncio.Lock](asyncio.Lock)
+
+    async def compute_slowly(clock: VirtualClock, work: Callable[[], object]) -> object:
+        async with threads[clock]:
+            await clock.sleep(TIMEOUTS.lease / 3 if "_merge" in repr(work) else 0.0)
+            return work()
+
+    monkeypatch.setattr(VirtualClock, "compute", compute_slowly)
+    monkeypatch.setattr(merge_queue, "MAX_MERGING_ELEMENTS", 1)
+    settings = replace(SETTINGS, sync_every=80, fragments=8, in_flight=8, quorum_size=2)
+    a, b = (place.launch(name, settings=settings, steps=35, min_nodes=2) for name in "ab")
+    assert a.task is not None and b.task is not None
+    await asyncio.gather(a.task, b.task)
+    assert not place.events(RoundTakenOver)
+    assert {commit.participants for commit in place.events(RoundCommitted)} == {("a", "b")}
+    assert all((a.model.values[name] == values).all() for name, values in b.model.values.items())
