@@ -194,6 +194,18 @@ def render_memory(figures: Figures) -> str:
     return markdown_table(["parameters", "joining", "training", "leaving", "files in memory"], shown)
 
 
+def render_big_model(figures: Figures) -> str:
+    """How the training of a large model on two nodes ended."""
+    nodes, samples = get_objects(figures, "nodes"), get_objects(figures, "samples")
+    rows = [
+        [name, f"{node['parameters']:,}", str(node["shared_merges"]), f"`{node['fingerprint']!s:.16}`"]
+        for name, node in zip("AB", nodes, strict=True)
+    ]
+    table = markdown_table(["node", "parameters", "merges with both nodes", "hash of the final parameters"], rows)
+    least = min(float(str(sample["available_gib"])) for sample in samples)
+    return f"{table}\nAt least {least:.1f} GiB of the machine's memory stayed available.\n"
+
+
 def render_merge_overhead(figures: Figures) -> str:
     """A table of what a merge takes from the training loop, compared with copying the parameters."""
     named = {"float32": "fp32", "bfloat16": "bf16"}
@@ -323,6 +335,7 @@ RENDERERS: dict[str, Callable[[Figures], str]] = {
     "peers": render_peers,
     "rounds": render_rounds,
     "memory": render_memory,
+    "big_model": render_big_model,
     "merge_overhead": render_merge_overhead,
     "object_stores": render_object_stores,
     "utilization": render_utilization,
