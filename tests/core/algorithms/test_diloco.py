@@ -253,3 +253,8 @@ def test_fragments_follow_model_size() -> None:
 def test_errors_of_commits_are_kept_where_they_matter(choice: dict[str, Any]) -> None:
     assert DiLoCo(**choice).for_size(10**9).keeps_residual
     assert not DiLoCo(error_feedback=True).for_size(10**9).keeps_residual
+
+
+def test_only_changed_settings_are_printed_and_all_are_documented() -> None:
+    assert repr(DiLoCo(sync_every=50)) == "DiLoCo(sync_every=50)"
+    assert [name for name in DiLoCo.__dataclass_fields__ if f"``{name}" not in str(DiLoCo.__doc__)] == []
