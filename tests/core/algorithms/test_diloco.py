@@ -213,7 +213,6 @@ def test_common_names_of_settings_are_accepted() -> None:
         ({"delta_codec": "F4", "delta_dtype": "F8_E4M3"}, "delta_dtype"),
         ({"alignment": Overwrite(), "mixing": 0.5}, "mixing"),
         ({"outer": SGD(), "outer_momentum": 0.5}, "SGD has no momentum"),
-        ({"error_feedback": True, "residual_dtype": None}, "residual_dtype"),
     ],
 )
 def test_contradicting_settings_are_rejected(fields: dict[str, Any], word: str) -> None:
@@ -246,6 +245,14 @@ def test_fragments_follow_model_size() -> None:
 
     assert [DiLoCo().for_model(schema(size)).fragments for size in (2**20, 2**30, 2**36)] == [1, 16, 100]
     assert DiLoCo(fragments=3).for_model(schema(2**20)).fragments == 3
+
+
+@pytest.mark.parametrize(
+    "choice", [{"delta_codec": "BF16"}, {"commit_codec": "INT4"}, {"master_dtype": "BF16"}, {"residual_dtype": "BF16"}]
+)
+def test_errors_of_commits_are_kept_where_they_matter(choice: dict[str, Any]) -> None:
+    assert DiLoCo(**choice).for_size(10**9).keeps_residual
+    assert not DiLoCo(error_feedback=True).for_size(10**9).keeps_residual
 
 
 def test_only_changed_settings_are_printed_and_all_are_documented() -> None:
