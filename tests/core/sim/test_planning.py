@@ -68,7 +68,7 @@ def test_some_fragments_behave_like_all() -> None:
     assert (some.interval, some.dollars) == pytest.approx((whole.interval, whole.dollars), rel=0.1)
 
 
-@pytest.mark.parametrize(("prices", "budget"), [(S3, 1.0), (R2, 0.07)])
+@pytest.mark.parametrize(("prices", "budget"), [(S3, 1.0), (R2, 0.06)])
 def test_run_keeps_its_budget(prices: Prices, budget: float) -> None:
     request = replace(SMALL, prices=prices, max_cost=budget)
     free, limited = simulate_default(replace(request, max_cost=None)), simulate_default(request)
