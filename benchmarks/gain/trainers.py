@@ -57,7 +57,7 @@ class Node:
         return {"mailbox": f"{self.folder}/run", "min_nodes": self.training.nodes, "algorithm": algorithm}
 
     @property
-    def dataset(self) -> "StackDataset[dict[str, Tensor]]":
+    def dataset(self) -> Any:
         return StackDataset(input_ids=self.windows, labels=self.windows)  # type: ignore[arg-type]  # tensors can be indexed
 
     def make_optimizer(self, lr: float = LEARNING_RATE) -> tuple[torch.optim.Optimizer, LambdaLR]:
@@ -144,7 +144,7 @@ def _train_with_trl(node: Node) -> None:
     SFTTrainer(
         node.model,
         train_dataset=Dataset.from_dict({"input_ids": node.windows.tolist()}),
-        processing_class=PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="\0", pad_token="\0"),
+        processing_class=PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token="\0", pad_token="\0"),  # type: ignore[no-untyped-call]
         optimizers=node.make_optimizer(LORA_LEARNING_RATE),
         **_make_trainer_options(node, SFTConfig),
     ).train()

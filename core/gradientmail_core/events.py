@@ -137,7 +137,8 @@ class SessionSummary:
     ``waited_seconds`` is how long training stood still for the run. ``other_nodes`` are the nodes that were seen.
     ``refusals`` says why work of this node was not merged, each reason once. ``dollars`` is the price of its requests
     and downloads at the list prices of the ``store``, which is empty if the store is your own.
-    ``tokens_of_others`` is how much training of other nodes the merges brought into the model.
+    ``tokens_of_others`` is how much training of other nodes the merges brought into the model. ``still_training``
+    are the nodes that continue.
     """
 
     node: str
@@ -154,6 +155,7 @@ class SessionSummary:
     dollars: float = 0.0
     store: str = ""
     tokens_of_others: int = 0
+    still_training: tuple[str, ...] = ()
 
     @property
     def trained_alone(self) -> bool:
@@ -174,6 +176,11 @@ class SessionSummary:
             text += f", for about ${self.dollars:,.2f} at the list prices of {self.store}"
             if self.dollars and self.tokens_of_others:
                 text += f" ({self.tokens_of_others / self.dollars:,.0f} samples or tokens of other nodes per dollar)"
+        if self.still_training:
+            text += (
+                f". Training continues on {join_names(self.still_training)}, so this node's model is not the final "
+                "one. Get that later with `gradientmail export`"
+            )
         return f"{text}. {self._explain_training_alone()}" if self.trained_alone else text
 
     def _explain_training_alone(self) -> str:

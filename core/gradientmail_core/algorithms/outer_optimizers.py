@@ -86,7 +86,10 @@ class OuterOptimizer(Protocol):
     def delta_between(
         self, before: "CommittedState", after: "CommittedState", version: int, participants: int = 1
     ) -> FlatArray:
-        """Return the delta that led from one commit to the next, up to rounding errors."""
+        """Return the delta that led from one commit to the next, up to rounding errors.
+
+        :class:`Isotropic` returns it whitened.
+        """
         ...
 
     def settings(self) -> Settings:

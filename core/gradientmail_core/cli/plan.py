@@ -32,7 +32,7 @@ from gradientmail_core.sim.planning import (
     Estimate,
     PlanRequest,
     count_parameters,
-    estimate_worth,
+    estimate_speedup,
     make_code,
     parse_max_cost,
     recommend,
@@ -247,12 +247,11 @@ def describe_plan(request: PlanRequest, chosen: Estimate, machine_price: float |
 
     ``machine_price`` is in dollars per day.
     """
-    worth = max(estimate_worth(request.nodes) * chosen.useful_share, 0.01)
+    worth = estimate_speedup(request, chosen)
     lines = [
         "",
-        f"{request.nodes} machines are worth about {worth:.1f} in a long training: what takes one of them 10 days "
-        f"takes about {10 / worth:.1f}. This comes from trainings of small models that merge every few steps; rare "
-        "merges are worth less.",
+        f"{request.nodes} machines are worth about {worth:.1f} in {request.steps:,} steps: what takes one of them "
+        f"10 days takes about {10 / worth:.1f}. This comes from trainings of small models; yours may differ.",
         f"Each machine costs ${chosen.dollars:.2f} a day for the store, besides its own price: "
         f"${chosen.egress_dollars:.2f} for downloads and ${chosen.request_dollars:.2f} for requests.",
     ]
@@ -291,7 +290,7 @@ def plan_to_json(request: PlanRequest, estimates: Sequence[Estimate]) -> dict[st
         "latency": request.latency,
         "step_seconds": request.step_seconds,
         "store": request.prices.store,
-        "worth": estimate_worth(request.nodes) * estimates[0].useful_share,
+        "worth": estimate_speedup(request, estimates[0]),
         "recommended": {"code": make_code(request, estimates[0]), **_estimate_to_json(estimates[0])},
         "compared": [_estimate_to_json(estimate) for estimate in estimates],
     }

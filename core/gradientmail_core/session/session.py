@@ -903,6 +903,7 @@ class Session:
             tokens_of_others=max(statistics.tokens_of_others, 0) // len(learner.versions),
             other_nodes=tuple(name for name in statistics.other_nodes if name != self.node),
             refusals=tuple(statistics.refusals),
+            still_training=tuple(name for name in self._engine.run_view.nodes.live_learners() if name != self.node),
         )
 
     def _leave_at_exit(self) -> None:

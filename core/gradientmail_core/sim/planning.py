@@ -51,6 +51,8 @@ MEASURED_WORTH: Mapping[int, float] = {1: 1.0, 2: 1.9, 4: 2.8, 8: 3.4}
 
 Three quarters of the trainings in ``benchmarks/gain`` reach at least this.
 """
+USELESS_MERGES, ENOUGH_MERGES = 2, 30
+"""With so many merges in a whole training, a second node was worth nothing there, and about twice the steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,6 +251,13 @@ def estimate_worth(nodes: int) -> float:
     low, high = next(((low, high) for low, high in pairwise(known) if low < nodes < high), (known[-2], known[-1]))
     exponent = math.log(MEASURED_WORTH[high] / MEASURED_WORTH[low]) / math.log(high / low)
     return float(MEASURED_WORTH[low] * (nodes / low) ** exponent)
+
+
+def estimate_speedup(request: PlanRequest, chosen: Estimate) -> float:
+    """Return how many times as fast as one machine the planned run reaches a loss."""
+    merges = max(request.steps / max(chosen.interval, 1), USELESS_MERGES)
+    share = min(math.log(merges / USELESS_MERGES, ENOUGH_MERGES / USELESS_MERGES), 1.0)
+    return max((1.0 + (estimate_worth(request.nodes) - 1.0) * share) * chosen.useful_share, 0.01)
 
 
 def make_code(request: PlanRequest, recommended: Estimate) -> str:

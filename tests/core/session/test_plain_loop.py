@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from gradientmail_core import DiLoCo, Session
-from gradientmail_core.events import IdenticalData
+from gradientmail_core.events import IdenticalData, SessionSummary
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.session.download import download_model
 from tests.forked_python import ForkedPython
@@ -119,3 +119,12 @@ def test_interrupted_program_leaves_soon(tmp_path, error, code, trained, merged)
     assert process.returncode == code
     assert f"Trained {trained} steps" in process.stderr
     assert download_model(tmp_path / "run").step == merged
+
+
+def test_node_that_ends_first_says_that_its_model_is_not_final(tmp_path):
+    events = []
+    slow = Session(torch.nn.Linear(4, 1), mailbox=tmp_path, node="slow", callbacks=[events.append]).join()
+    Session(torch.nn.Linear(4, 1), mailbox=tmp_path, node="fast", callbacks=[events.append]).join().close()
+    slow.close()
+    first, last = (str(event) for event in events if isinstance(event, SessionSummary))
+    assert "Training continues on slow" in first and "continues" not in last

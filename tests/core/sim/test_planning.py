@@ -16,6 +16,7 @@ from gradientmail_core.sim.node import SimulatedNode
 from gradientmail_core.sim.planning import (
     PlanRequest,
     count_parameters,
+    estimate_speedup,
     estimate_worth,
     make_code,
     make_fleet,
@@ -113,6 +114,12 @@ def test_crashes_reduce_useful_time() -> None:
         simulate(request, "default", DiLoCo(sync_every=20)) for request in (SMALL, replace(SMALL, mtbf=20.0, down=10.0))
     )
     assert failing.useful_share < steady.useful_share - 0.1
+
+
+def test_few_merges_are_worth_little() -> None:
+    chosen = simulate(SMALL, "default", DiLoCo(sync_every=20))
+    one, some, many = (estimate_speedup(replace(SMALL, steps=steps), chosen) for steps in (20, 200, 2000))
+    assert one <= 1.0 < some < many <= estimate_worth(SMALL.nodes)
 
 
 def test_worth_grows_more_slowly_than_the_number_of_machines() -> None:
