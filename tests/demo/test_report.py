@@ -22,6 +22,6 @@ def test_json_has_means_and_seeds() -> None:
 def test_table_shows_losses_settings_and_events() -> None:
     table = as_table(SETUP, RESULTS)
     assert "-0.500" in table and "mean" in table
-    assert "momentum min(0.9, k/(k + 10))" in table
+    assert "Isotropic, the default" in table
     assert "kill     b (pid 102) at step 60" in table
     assert max(map(len, table.splitlines())) <= 120
