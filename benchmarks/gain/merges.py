@@ -11,8 +11,6 @@ from benchmarks.quality.batched_nodes import Weights
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import SGD, MeasuredMerge, Nesterov, OuterOptimizer, round_trip
 from gradientmail_core.algorithms.schedule import SHORTEST_INTERVAL, choose_interval
-from gradientmail_core.diloco.alignment import anticipate
-from gradientmail_core.diloco.learner import LONG_WAIT_SHARE
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
@@ -30,7 +28,6 @@ METHODS: Final[Mapping[str, OuterOptimizer]] = {
     "unknown end": DiLoCo().outer,
     "no whitening": DiLoCo().outer,
     "4 bits": DiLoCo().outer,
-    "Carry": DiLoCo().outer,
     "Nesterov with warmup": Nesterov(lr=0.6, scale_with_participants=0.25),
     **CONSTANT_METHODS,
 }
@@ -43,7 +40,6 @@ class Merges:
         self._training, self._trained, self._outer = training, trained, METHODS[training.method]
         self._layout = _make_layout(weights, is_flat=training.method == "no whitening")
         self._commit: FlatArray = trained[0].copy()
-        self._earlier_commit: FlatArray | None = None
         self._state = tuple(np.zeros_like(self._commit) for _ in self._outer.state_names())
         self._anchors: FlatArray | None = None  # from where the nodes train while a commit is on its way
         self._version = self._published_at = 0
@@ -62,10 +58,7 @@ class Merges:
     def _merge(self, step: int) -> None:
         training, steps = self._training, step - self._published_at
         deltas = self._commit - self._trained
-        if LONG_WAIT_SHARE * training.lag > steps and training.method != "Carry":
-            for row in self._trained:
-                row[:] = anticipate(self._commit, row, self._earlier_commit)
-        self._anchors, self._earlier_commit = self._trained.copy(), self._commit.copy()
+        self._anchors, earlier_commit = self._trained.copy(), self._commit.copy()
         if training.method == "4 bits":  # the formats of large models
             for row in deltas:
                 round_trip(row, get_codec("INT4"))
@@ -77,9 +70,9 @@ class Merges:
         outer = self._outer.for_round(steps, self._published_at, last_step, merge)
         outer.step(self._commit, delta, self._state, self._version, training.nodes)
         if training.method == "4 bits":
-            change = self._commit - self._earlier_commit
+            change = self._commit - earlier_commit
             round_trip(change, get_codec("INT8"))
-            self._commit = self._earlier_commit + change
+            self._commit = earlier_commit + change
         # A run counts the interval from the step that its nodes have reached at the commit.
         chosen = max(training.lag - 1, 0) + choose_interval(step, SHORTEST_INTERVAL, lag_steps=training.lag)
         self._published_at, self._due_step = step, step + (training.interval or chosen)

@@ -150,12 +150,8 @@ def format_parts(loss: Loss) -> str:
 
 def format_delays(loss: Loss) -> str:
     """The mean gain of two nodes by the steps until a merge arrives."""
-
-    def compute_mean_gain(method: str, lag: int) -> float:
-        return mean(compute_gain(loss, replace(training, method=method, lag=lag)) for training in MEDIUM)
-
-    rows = [[str(lag), *_format_gains(compute_mean_gain(name, lag) for name in ("default", "Carry"))] for lag in LAGS]
-    return _format_table(["steps until a merge arrives", "`Anticipate`", "`Carry`"], rows)
+    gains = (mean(compute_gain(loss, replace(training, lag=lag)) for training in MEDIUM) for lag in LAGS)
+    return _format_table(["steps until a merge arrives", *map(str, LAGS)], [["gain", *_format_gains(gains)]])
 
 
 def format_lora(loss: Loss) -> str:

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from gradientmail_core.algorithms.alignment import Adaptive, Anticipate, Blend, Carry, Eager, Overwrite
+from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager, Overwrite
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.merge import Median, Rda, TrimmedMean, WeightedMean
@@ -37,7 +37,6 @@ __all__ = [
     "Adam",
     "Adaptive",
     "All",
-    "Anticipate",
     "Blend",
     "ByBytes",
     "Carry",

@@ -9,7 +9,6 @@ alignment      new parameters, snapshot merged   new parameters, snapshot not me
 Overwrite      ``commit``                        ``commit``                            none
 Blend          ``m*local + (1-m)*commit``        ``m*local + (1-m)*commit``            none
 Carry          ``commit + (local - snapshot)``   ``commit``                            since the snapshot
-Anticipate     ``commit + (local - start)``      ``commit``                            since the snapshot
 Adaptive       like Carry or Overwrite           ``commit``                            likewise
 Eager          ``commit + (local - guess)``      ``commit``                            since the snapshot
 =============  ================================  ====================================  =======================
@@ -58,19 +57,6 @@ class Carry(NamedAlgorithm):
 
 
 @dataclass(frozen=True)
-class Anticipate(NamedAlgorithm):
-    """Like :class:`Carry`, but if commits take long, train on from closer to where the next one will be.
-
-    The steps until a commit arrives correct the noise in this node's own parameters. The commit averages most of that
-    noise away. Added to the commit, the corrections would be new noise. So the node goes a quarter of the way from its
-    snapshot to where the next commit would be if it changed as much as the last one.
-
-    This only pays if many of a node's steps are made while it waits. It also needs copies of the parameters, so large
-    fragments are carried.
-    """
-
-
-@dataclass(frozen=True)
 class Adaptive(NamedAlgorithm):
     """Switch between :class:`Carry` and :class:`Overwrite`, depending on how similar the nodes' deltas are.
 
@@ -97,8 +83,8 @@ class Eager(NamedAlgorithm):
     """
 
 
-Alignment: TypeAlias = Overwrite | Blend | Carry | Anticipate | Adaptive | Eager
-_CLASSES: tuple[type[Alignment], ...] = (Overwrite, Blend, Carry, Anticipate, Adaptive, Eager)
+Alignment: TypeAlias = Overwrite | Blend | Carry | Adaptive | Eager
+_CLASSES: tuple[type[Alignment], ...] = (Overwrite, Blend, Carry, Adaptive, Eager)
 
 
 def parse_alignment(settings: Mapping[str, object]) -> Alignment:
@@ -131,8 +117,8 @@ class ArrivedCommit:
     * ``commit``: the new parameters.
     * ``local``: the node's current parameters.
     * ``base``: the commit that the node had trained from.
-    * ``anchor``: the parameters right after the last snapshot: the snapshot itself, or where :class:`Anticipate` or
-      :class:`Eager` went from there. None if no snapshot was published.
+    * ``anchor``: the parameters right after the last snapshot: the snapshot itself, or where :class:`Eager` went from
+      there. None if no snapshot was published.
     * ``merged``: whether the snapshot was merged.
     """
 
@@ -184,7 +170,7 @@ def align(
         case Blend(mixing):
             _blend(arrival.local, arrival.commit, mixing, out)
             return KeptWork.NOTHING
-        case Carry() | Anticipate() | Eager():
+        case Carry() | Eager():
             return _carry(arrival, out)
         case Adaptive():
             return _carry(arrival, out) if state.carrying else _overwrite(arrival, out)

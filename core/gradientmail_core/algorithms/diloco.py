@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import InitVar, dataclass, field, fields, replace
 from typing import Final, Literal, Self, TypeAlias, get_args
 
-from gradientmail_core.algorithms.alignment import Alignment, Anticipate, Blend, Eager, Overwrite
+from gradientmail_core.algorithms.alignment import Alignment, Blend, Carry, Eager, Overwrite
 from gradientmail_core.algorithms.merge import Merge, Rda, WeightedMean, parse_merge
 from gradientmail_core.algorithms.outer_optimizers import (
     SGD,
@@ -113,9 +113,11 @@ class DiLoCo:
     What a node does while a round is in progress:
 
     * ``overlap_steps``: steps it continues to train before it waits for the result. None never waits; 0 always does.
+      ``"auto"`` waits for results that take less than half a second, in all for at most 5 s and 2 % of the time. With
+      4 million parameters or more, it never waits.
     * ``in_flight``: number of its deltas that may wait for their result at the same time.
-    * ``alignment``: what happens to the steps it trained meanwhile when the result arrives. ``Anticipate()`` and
-      ``Carry()`` keep them, ``Overwrite()`` drops them. ``mixing=m`` means ``Blend(m)``.
+    * ``alignment``: what happens to the steps it trained meanwhile when the result arrives. ``Carry()`` keeps them,
+      ``Overwrite()`` drops them. ``mixing=m`` means ``Blend(m)``.
     * ``stale``: what happens to its training if its delta was not merged: ``"rebase"`` keeps it for the next round, for
       at most three rounds in a row, and ``"reject"`` drops it.
     * ``follow``: whether it may upload its delta before it is due. None does so if the round would end without it, a
@@ -156,9 +158,9 @@ class DiLoCo:
     merge: Merge = field(default_factory=WeightedMean)
     outer: OuterOptimizer = DEFAULT_OUTER
     partition: Partition = field(default_factory=ByBytes)
-    overlap_steps: int | None = None
+    overlap_steps: int | Automatic | None = AUTOMATIC
     in_flight: int = 2
-    alignment: Alignment = field(default_factory=Anticipate)
+    alignment: Alignment = field(default_factory=Carry)
     stale: StalePolicy = "rebase"
     follow: int | bool | None = None
     delta_codec: str = AUTOMATIC
@@ -189,7 +191,7 @@ class DiLoCo:
         self._set_from_alias("delta_codec", delta_dtype, AUTOMATIC, "delta_dtype")
         self._set_from_alias("commit_codec", commit_dtype, AUTOMATIC, "commit_dtype")
         if mixing is not None:
-            self._set_from_alias("alignment", Blend(mixing) if mixing else Overwrite(), Anticipate(), "mixing")
+            self._set_from_alias("alignment", Blend(mixing) if mixing else Overwrite(), Carry(), "mixing")
         for name, value in (("lr", outer_lr), ("momentum", outer_momentum)):
             if value is not None:
                 # Values from papers and other libraries are meant for Nesterov.
@@ -233,9 +235,9 @@ class DiLoCo:
         )
         _check(self.fragments <= 999, f"fragments={self.fragments} is too large", "Use at most 999.")
         _check(
-            self.overlap_steps is None or self.overlap_steps >= 0,
-            f"overlap_steps={self.overlap_steps} is negative",
-            "Use 0 or more, or None.",
+            self.overlap_steps >= 0 if isinstance(self.overlap_steps, int) else self.overlap_steps in (AUTOMATIC, None),
+            f"overlap_steps={self.overlap_steps!r} is not supported",
+            "Use 0 or more, None, or 'auto'.",
         )
         _check(
             self.grace_seconds is None or 0 <= self.grace_seconds < math.inf,
@@ -267,7 +269,7 @@ class DiLoCo:
         _check(
             isinstance(self.alignment, get_args(Alignment)),
             f"alignment={self.alignment!r} is not supported",
-            "Use Anticipate(), Carry(), Overwrite(), Blend(), Adaptive() or Eager().",
+            "Use Carry(), Overwrite(), Blend(), Adaptive() or Eager().",
         )
         for name, allowed in (
             ("stale", get_args(StalePolicy)),
@@ -300,6 +302,11 @@ class DiLoCo:
             f"merge_memory={self.merge_memory!r} is not a number of bytes",
             "Use 0 or more.",
         )
+
+    @property
+    def overlap_limit(self) -> int | None:
+        """After how many steps training stops until a result arrives, however long that takes; None for never."""
+        return None if self.overlap_steps == AUTOMATIC else self.overlap_steps
 
     @property
     def feedback_decay(self) -> float | None:
@@ -342,6 +349,7 @@ class DiLoCo:
         return replace(
             self,
             fragments=self.fragments or min(fragments, self.sync_every or MAX_AUTOMATIC_FRAGMENTS),
+            overlap_steps=self.overlap_limit if is_large else self.overlap_steps,  # their merges are never quick
             delta_codec=delta_codec,
             commit_codec=commit_codec,
             full_every=1 if commit_codec is None else self.full_every or FULL_EVERY,
@@ -420,8 +428,9 @@ class DiLoCo:
         steps, with the outer optimizer of DiLoCo.
         """
         return cls._preset(
-            settings, sync_every=100, fragments=4, merge=Rda(), outer=Nesterov(), alignment=Overwrite(), stale="reject"
-        )
+            settings, sync_every=100, fragments=4, merge=Rda(), outer=Nesterov(), alignment=Overwrite(), stale="reject",
+            overlap_steps=None,
+        )  # fmt: skip
 
     @classmethod
     def eager(cls, **settings: object) -> Self:

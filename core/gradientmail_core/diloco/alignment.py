@@ -13,7 +13,6 @@ from gradientmail_core.algorithms.alignment import (
     Adaptive,
     AdaptiveState,
     Alignment,
-    Anticipate,
     ArrivedCommit,
     Blend,
     Carry,
@@ -46,8 +45,6 @@ from gradientmail_core.tensors.model_formats import (
 from gradientmail_core.tensors.schema import FragmentLayout
 
 MAX_REBASES = 3
-MAX_ANTICIPATED_ELEMENTS = 4 * 2**20
-ANTICIPATED_SHARE = 0.25
 INITIAL_ADAPTIVE_STATE = AdaptiveState()
 
 
@@ -128,7 +125,6 @@ class Aligner:
         self._policy = policy
         self._snapshot: ModelArray | None = None
         self._anchor: ModelArray | None = None  # the snapshot, or what the model was set to after it
-        self._earlier_base: FlatArray | None = None  # the commit before the last one, if Anticipate needs it
         self._delta: FlatArray | None = None
         self._last_round: tuple[LastRound, MergeOutcome] | None = None
         self.continues_snapshot = False
@@ -146,11 +142,10 @@ class Aligner:
         """What a checkpoint keeps."""
         return AlignmentState(self._mode, self._rebases)
 
-    def record_snapshot(self, values: ModelArray, version: int, *, waits_long: bool = False) -> None:
+    def record_snapshot(self, values: ModelArray, version: int) -> None:
         """Remember a snapshot of the model's current parameters, which were trained from ``version``.
 
-        ``values`` must not be changed any more. ``waits_long`` says that the node will make a large part of its steps
-        before other nodes' training arrives.
+        ``values`` must not be changed any more.
         """
         self.continues_snapshot = True
         if isinstance(self._policy.alignment, Overwrite):
@@ -159,17 +154,11 @@ class Aligner:
         if isinstance(self._policy.alignment, Eager):
             self._delta = compute_delta(self.base, values, self.rounded_spans)
             self._predict_commit(self._delta, version)
-        elif waits_long and self._can_anticipate:
-            self._continue_from(anticipate(self.base, values, self._earlier_base))
-
-    @property
-    def _can_anticipate(self) -> bool:
-        return isinstance(self._policy.alignment, Anticipate) and self._layout.size <= MAX_ANTICIPATED_ELEMENTS
 
     @property
     def can_prepare(self) -> bool:
         """Whether :meth:`prepare_change` may return something."""
-        keeps_work = self._policy.rebase or isinstance(self._policy.alignment, Carry | Anticipate | Adaptive)
+        keeps_work = self._policy.rebase or isinstance(self._policy.alignment, Carry | Adaptive)
         is_supported = isinstance(self._model, AddableModel) and not isinstance(self._policy.alignment, Eager)
         return keeps_work and is_supported and not self._buffers  # statistics are replaced
 
@@ -182,7 +171,7 @@ class Aligner:
             return None
         if merged:
             anchor = self._anchor
-            if anchor is None or not isinstance(self._policy.alignment, Carry | Anticipate | Adaptive):
+            if anchor is None or not isinstance(self._policy.alignment, Carry | Adaptive):
                 return None
             subtract_like_model(parameters, anchor, self.rounded_spans, out=anchor)
             return PreparedChange(anchor, anchor)
@@ -223,7 +212,6 @@ class Aligner:
             kept = KeptWork.EVERYTHING if rebase else KeptWork.SINCE_SNAPSHOT
         else:
             kept = self._align_model(parameters, merged, rebase)
-        self._earlier_base = self.base if merged and self._can_anticipate else None
         self.base = parameters
         self._rebases = self._rebases + 1 if kept is KeptWork.EVERYTHING else 0
         self._remember_round(outcome if merged else None)
@@ -234,9 +222,7 @@ class Aligner:
         if rebase:
             return self.base
         alignment = self._policy.alignment
-        is_carrying = isinstance(alignment, Carry | Anticipate | Eager) or (
-            isinstance(alignment, Adaptive) and self._mode.carrying
-        )
+        is_carrying = isinstance(alignment, Carry | Eager) or (isinstance(alignment, Adaptive) and self._mode.carrying)
         return self._anchor if merged and is_carrying else None
 
     @property
@@ -277,7 +263,6 @@ class Aligner:
         """Continue from a commit of exactly this node's snapshot. The model has these parameters, or trained on."""
         if self._has_left_snapshot:
             edit_model(self._model, self._layout, self._return_to_snapshot)
-        self._earlier_base = None
         self.base = parameters
         self._rebases = 0
         self._remember_round(None)
@@ -286,7 +271,7 @@ class Aligner:
     def roll_back(self) -> None:
         """Set the model to the last commit, and forget everything since."""
         self.continues_snapshot = False
-        self._snapshot = self._anchor = self._earlier_base = self._delta = self._last_round = None
+        self._snapshot = self._anchor = self._delta = self._last_round = None
         self.load_commit()
 
     def load_commit(self) -> None:
@@ -331,28 +316,6 @@ class Aligner:
         values = large_arrays.empty(self._layout.size)
         self._model.read(self._layout, values)
         return values
-
-
-def anticipate(base: FlatArray, trained: ModelArray, earlier_base: FlatArray | None) -> FlatArray:
-    """Return from where to train on after a snapshot of the ``trained`` parameters, see :class:`Anticipate`.
-
-    ``earlier_base`` is the commit before ``base``. Without it, return the middle of ``base`` and the snapshot.
-    """
-    start = copy_as_fp32(trained)
-    share = np.float32(0.5 if earlier_base is None else ANTICIPATED_SHARE)
-
-    def block(first: int, stop: int) -> None:
-        part, expected = start[first:stop], scratch("anticipated", stop - first, np.float32)
-        np.copyto(expected, base[first:stop])
-        if earlier_base is not None:
-            np.add(expected, expected, out=expected)
-            np.subtract(expected, earlier_base[first:stop], out=expected)
-        np.subtract(expected, part, out=expected)
-        np.multiply(expected, share, out=expected)
-        np.add(part, expected, out=part)
-
-    for_blocks(start.size, block)
-    return start
 
 
 def compute_delta(base: FlatArray, trained: ModelArray, rounded_spans: tuple[RoundedSpan, ...]) -> FlatArray:

@@ -38,10 +38,12 @@ class RoundState:
     ``snapshot_taken`` is set as soon as the learner gave its snapshot, ``own_snapshot`` once that is encoded.
     ``collected`` is what an aggregator has received, and ``is_merging`` is set while it merges that.
     ``quorum_known_at`` is when a follower learned that the round could be aggregated. ``ended`` is set with the commit.
+    If training waits a moment for it, it is ``paused_until`` then at the latest.
     """
 
     number: int
     snapshot_taken: bool = False
+    paused_until: float = -NEVER
     own_snapshot: EncodedSnapshot | None = None
     collected: CollectedSnapshots = field(default_factory=CollectedSnapshots)
     quorum_known_at: float | None = None
@@ -136,8 +138,9 @@ class FragmentState:
 
     @property
     def paused_since(self) -> float | None:
-        """When training stopped to wait for the open round (``overlap_steps=0``, or at its end); otherwise None."""
+        """When training stopped to wait for the open round (by ``overlap_steps``, or at its end); otherwise None."""
         own, is_paused = self.round.own_snapshot, self.run.settings.overlap_steps == 0 or self.run_view.leaving
+        is_paused = is_paused or self.host.clock.now() < self.round.paused_until
         return own.encoded_at if own is not None and is_paused else None
 
     @property

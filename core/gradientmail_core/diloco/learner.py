@@ -11,6 +11,7 @@ from statistics import median
 from typing import TypeAlias, assert_never
 
 from gradientmail_core.algorithms.alignment import KeptWork
+from gradientmail_core.algorithms.diloco import AUTOMATIC, Automatic
 from gradientmail_core.diloco.alignment import (
     INITIAL_ALIGNMENT_STATE,
     Aligner,
@@ -20,6 +21,7 @@ from gradientmail_core.diloco.alignment import (
     PreparedChange,
 )
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.waiting import WaitingState, end_wait, start_wait
 from gradientmail_core.engine.learner_interface import MAX_POISONED
 from gradientmail_core.engine.token_accounting import (
     NODE_LEFT,
@@ -45,8 +47,6 @@ NEVER = 2**62
 STEP_TIMES_KEPT = 32
 LAGS_KEPT = 8
 WARMUP_STEPS = 5
-LONG_WAIT_SHARE = 8
-"""A wait of more than this part of an interval is long, see :class:`Anticipate`."""
 CLOCK_TOLERANCE = 8  # clocks may differ by this part of an interval
 POISON_REASONS = RESET_REASONS
 RESUMED_AGE = 1000  # a node that resumes a checkpoint is not new: its inner optimizer is warm
@@ -63,7 +63,8 @@ class Snapshot:
     ``rounded_spans``. Its record has the digest ``record_digest``. A snapshot is ``early`` if it was taken before its
     due step, ``final`` if it is the last one of a node that leaves, and ``preempted`` if that node doesn't wait for the
     merge. ``age`` is the number of commits of the fragment that the node has loaded since it joined, ``clock`` its step
-    on the run's clock, and ``lag_steps`` the steps that it usually makes until a commit arrives.
+    on the run's clock, and ``lag_steps`` the steps that it usually makes until a commit arrives. Training pauses for
+    this one for at most ``wait_seconds``.
     """
 
     fragment: int
@@ -81,6 +82,7 @@ class Snapshot:
     age: int = 0
     clock: int = 0
     lag_steps: int = 0
+    wait_seconds: float = 0.0
     rounded_spans: tuple[RoundedSpan, ...] = ()
 
 
@@ -394,7 +396,7 @@ class Learner:
         commits: Sequence[LoadedCommit],
         *,
         in_flight: int,
-        overlap_steps: int | None,
+        overlap_steps: int | Automatic | None,
         policy: AlignmentPolicy | None = None,
         publish: Callable[[Snapshot], None],
         on_aligned: Callable[[LoadedCommit], None],
@@ -409,7 +411,9 @@ class Learner:
         self._model = model
         self._layouts = layouts
         self._in_flight = in_flight
-        self._overlap_steps = overlap_steps
+        self._overlap_steps = None if overlap_steps == AUTOMATIC else overlap_steps
+        self._waits_briefly = overlap_steps == AUTOMATIC
+        self._waiting = WaitingState()
         self._publish = publish
         self._on_aligned = on_aligned
         self._now = now
@@ -487,7 +491,7 @@ class Learner:
                 if self.state.counters[message.fragment].version == message.version:
                     self._aligners[message.fragment].base = message.parameters
             case PublishRequest():
-                # Where training never waits for a merge, each node publishes in time by itself. Publishing before that
+                # Unless training stops until a merge, each node publishes in time by itself. Publishing before that
                 # would leave out the steps until the round is due.
                 has_published = self.state.counters[message.fragment].outstanding is not None
                 if self._overlap_steps is not None and not has_published and not self._finishing:
@@ -498,6 +502,7 @@ class Learner:
     def _apply_commit(self, commit: LoadedCommit) -> None:
         """Write a commit into the model and update the counters."""
         fragment, record, before = commit.latest.fragment, commit.latest.record, self.state
+        self._waiting = end_wait(self._waiting, self._now(), fragment)
         # Whether these tokens were merged is unknown, or they were merged for an earlier process. If they were kept,
         # the next snapshot would claim them again.
         is_uncertain = commit.refusal == UNKNOWN_PARTICIPANTS
@@ -549,7 +554,8 @@ class Learner:
 
     def _publish_due(self) -> None:
         for fragment in find_due_fragments(self.state, self._in_flight, self._early_fragments):
-            self._publish_one(fragment)
+            # A node alone gets back what it has trained.
+            self._publish_one(fragment, may_wait=self._waits_briefly and self._count_live_learners() > 1)
         self._next_due_step = max(find_next_due_step(self.state), self.state.local_step + 1)
 
     def publish_trained(self) -> None:
@@ -562,19 +568,15 @@ class Learner:
             if counters.outstanding is None and self.state.local_step > counters.aligned_step:
                 self._publish_one(fragment)
 
-    def _publish_one(self, fragment: int) -> None:
+    def _publish_one(self, fragment: int, *, may_wait: bool = False) -> None:
         snapshot = self._take_snapshot(fragment)
-        aligner = self._aligners[fragment]
-        aligner.record_snapshot(snapshot.values, snapshot.version, waits_long=self._will_wait_long(snapshot))
+        self._aligners[fragment].record_snapshot(snapshot.values, snapshot.version)
+        if may_wait:
+            now = self._now()
+            self._waiting = start_wait(self._waiting, now, fragment, snapshot.steps, snapshot.step_seconds)
+            snapshot = replace(snapshot, wait_seconds=self._waiting.count_seconds_left(now))
         self._publish(snapshot)
         self.state = mark_published(self.state, fragment)
-
-    def _will_wait_long(self, snapshot: Snapshot) -> bool:
-        """Whether the node will probably make many steps until other nodes' training arrives. True before the first."""
-        # A node alone gets back what it has trained.
-        if self._finishing or self._count_live_learners() < 2:
-            return False
-        return not self._lags or LONG_WAIT_SHARE * snapshot.lag_steps > snapshot.steps
 
     def _take_snapshot(self, fragment: int) -> Snapshot:
         counters, layout, aligner = self.state.counters[fragment], self._layouts[fragment], self._aligners[fragment]
@@ -627,6 +629,8 @@ class Learner:
 
     @property
     def blocked(self) -> bool:
+        if self._waiting.current is not None:
+            return self._waiting.count_seconds_left(self._now()) > 0
         return is_blocked(self.state, self._overlap_steps)
 
     @property

@@ -273,6 +273,7 @@ class Node(NodeBase[Learner]):
             self._host.emit(SnapshotRefused(self._host.node, snapshot.fragment, round, "stale"))
             return
         fragment.state.round.snapshot_taken = True
+        fragment.state.round.paused_until = self._host.clock.now() + snapshot.wait_seconds
         # An aggregator merges its own snapshot from memory, so it can leave before the upload ends.
         must_upload = not fragment.state.is_aggregator
         self._uploads_running += must_upload

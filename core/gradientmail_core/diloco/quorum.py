@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol, TypeVar
 
 from gradientmail_core.algorithms.alignment import Overwrite
-from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.clock import smooth
 from gradientmail_core.diloco.timing import allow_for_transfers
 from gradientmail_core.protocol.limits import limit_training
@@ -132,7 +132,7 @@ def compute_merge_time(
         return math.inf
     # A node that starts a moment later would otherwise be left out. Its first steps take long, and change the most.
     least = FIRST_GRACE_SECONDS if is_first and settings.grace_seconds is None else 0.0
-    is_waiting_free = settings.overlap_steps is None and not isinstance(settings.alignment, Overwrite)
+    is_waiting_free = settings.overlap_limit is None and not isinstance(settings.alignment, Overwrite)
     if settings.grace_seconds is None and is_waiting_free:
         # The aggregator's own snapshot is there at once. On a slow connection, it would always merge that one alone.
         least = max(least, allow_for_transfers(estimates, len(live_learners)))
@@ -151,13 +151,13 @@ def compute_grace(settings: DiLoCo, estimates: Estimates, step_seconds: float) -
         return settings.grace_seconds
     steps_between_rounds = settings.sync_every / settings.fragments
     steps_ahead = settings.in_flight * steps_between_rounds
-    if settings.overlap_steps is not None:
-        steps_ahead = min(steps_ahead, settings.overlap_steps)
+    if settings.overlap_limit is not None:
+        steps_ahead = min(steps_ahead, settings.overlap_limit)
     slack = max(steps_ahead * step_seconds - (estimates.quorum_seconds + estimates.commit_seconds), 0.0)
     seconds_between_rounds = steps_between_rounds * step_seconds
     if seconds_between_rounds < MIN_GRACE_SECONDS:
         return MIN_GRACE_SECONDS
-    if settings.overlap_steps is not None:
+    if settings.overlap_limit is not None:
         # Even nodes of equal speed never publish at the same moment. Without any grace, only the first one is merged.
         slack = max(slack, MIN_GRACE_SECONDS / GRACE_FRACTION, LEAST_SLACK_SHARE * seconds_between_rounds)
     return min(GRACE_FRACTION * slack, seconds_between_rounds)
@@ -177,11 +177,12 @@ def estimate_newest_step(collected: CollectedSnapshots, settings: DiLoCo, estima
     # A node continues to train after it has published. If its clock counted as of then, nodes that are merged late in
     # the grace period would stay behind by as many steps.
     step_seconds, max_steps = median_step_seconds(collected, estimates), settings.sync_every
-    if settings.overlap_steps is not None:
-        max_steps = min(max_steps, settings.overlap_steps)
+    if settings.overlap_limit is not None:
+        max_steps = min(max_steps, settings.overlap_limit)
 
     def estimate_clock(snapshot: AcceptedSnapshot) -> int:
-        if step_seconds <= 0 or snapshot.record.has_stopped_training:
+        usually_waits = settings.overlap_steps == AUTOMATIC and snapshot.record.lag_steps == 0
+        if step_seconds <= 0 or snapshot.record.has_stopped_training or usually_waits:
             return snapshot.record.run_step
         return snapshot.record.run_step + int(min(max(now - snapshot.accepted_at, 0.0) / step_seconds, max_steps))
 

@@ -19,7 +19,7 @@ HEARTBEATS_KEPT = 2
 MAX_HEARTBEATS_KEPT = 64
 MAX_MISSED_LISTINGS = 3
 MAX_LATE_HEARTBEATS = 3
-WAITING_POLL_SECONDS = 1.0
+WAITING_POLL_SECONDS, FIRST_WAITING_POLL_SECONDS = 1.0, 0.05
 WAITING_REPORT_SECONDS = 10.0
 WAITING_REPORT_GROWTH = 2.0
 
@@ -108,7 +108,8 @@ class Heartbeats:
         """
         host, known_before = self._run_view.host, self._run_view.nodes.known.heartbeats
         await self.send("w")
-        pause, report_at = WAITING_REPORT_SECONDS, host.clock.now()
+        started_at = host.clock.now()
+        pause, report_at = WAITING_REPORT_SECONDS, started_at
         send_at = host.clock.now() + host.timeouts.heartbeat_interval
         while True:
             await self.list_nodes()
@@ -127,7 +128,9 @@ class Heartbeats:
             if now >= send_at:
                 await self.send("w")
                 send_at = now + host.timeouts.heartbeat_interval
-            await host.clock.sleep(min(WAITING_POLL_SECONDS, host.timeouts.heartbeat_interval / 5))
+            # The last node starts at once. The later this one follows, the more steps that one makes without a merge.
+            seconds = max((now - started_at) / 20, FIRST_WAITING_POLL_SECONDS)
+            await host.clock.sleep(min(seconds, WAITING_POLL_SECONDS, host.timeouts.heartbeat_interval / 5))
 
     def _check_other_incarnations(self, keys: Iterable[LiveKey]) -> bool:
         """Return True if this node must send a heartbeat to get ahead of others that were written under its name.

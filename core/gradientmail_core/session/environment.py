@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Final, TypeAlias, get_args
 
-from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.engine.roles import check_training_role
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session.algorithms import Algorithm
@@ -152,7 +152,7 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
 
 
 def _parse_value(name: str, text: str) -> object:
-    if name.endswith(("_CODEC", "_MAX_COST")):
+    if name.endswith(("_CODEC", "_MAX_COST")) or (name.endswith("_OVERLAP_STEPS") and text == AUTOMATIC):
         return text
     try:
         value = json.loads(text)

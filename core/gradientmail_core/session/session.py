@@ -79,7 +79,7 @@ T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
 
-WAIT_SLICE_SECONDS = 0.5
+WAIT_SLICE_SECONDS = 0.05
 WAIT_REPORT_SECONDS = 10.0
 LOSS_INTERVAL_SECONDS = 0.2
 MIN_PROGRESS_BYTES = 2**14
@@ -468,8 +468,8 @@ class Session:
         ``samples`` is how much data the step used, in samples or tokens: any unit that is the same on every node. Nodes
         with more data get more weight in a merge.
 
-        Returns True if merged parameters were written into the model. The call never waits for the network, unless
-        ``overlap_steps`` (DiLoCo) or ``mix2`` (gossip) says that training must wait for other nodes.
+        Returns True if merged parameters were written into the model. With a small model, the call may wait a moment
+        for them. It waits longer only if you set ``overlap_steps`` (DiLoCo) or ``mix2`` (gossip).
 
         Raises :class:`SessionFailed` if this node can't take part any longer, and :class:`RankLost`, once, if its
         :attr:`rank` went back to the node that held it before.

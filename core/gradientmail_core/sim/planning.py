@@ -192,7 +192,7 @@ def make_steady_fleet(request: PlanRequest, settings: DiLoCo, fragments: int = M
         tokens=request.tokens,
         faults=faults,
     )
-    stride = max(int(cycle_steps / max(STRIDES_PER_CYCLE, 4 * fragments)), 1) if settings.overlap_steps is None else 1
+    stride = max(int(cycle_steps / max(STRIDES_PER_CYCLE, 4 * fragments)), 1) if settings.overlap_limit is None else 1
     return replace(fleet, cycles=cycles, stride=stride, prices=request.prices, jitter=0.02)
 
 

@@ -7,7 +7,7 @@ import random
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from gradientmail_core.algorithms.alignment import Adaptive, Anticipate, Blend, Eager, Overwrite
+from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager, Overwrite
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import Median, Rda, TrimmedMean, WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, Isotropic, Nesterov
@@ -180,7 +180,7 @@ def _draw_settings(rng: random.Random) -> DiLoCo:
         sync_every=rng.choice((4, 6, 10)),
         fragments=rng.choice((1, 2, 3, 4)),
         in_flight=rng.randint(1, 3),
-        overlap_steps=rng.choice((None, None, 0, 3, 10)),
+        overlap_steps=rng.choice((None, "auto", 0, 3, 10)),
         follow=rng.choice((None, False)),
         quorum_size=rng.randint(1, 3),
         grace_seconds=rng.choice((None, 0.0, 0.5, 2.0)),
@@ -222,7 +222,7 @@ def _randomize_merging(settings: DiLoCo, rng: random.Random) -> DiLoCo:
         master_dtype=rng.choice(("F32", "F32", "BF16")),
         momentum_dtype=rng.choice(("F32", "BF16", "F16")),
         residual_dtype=rng.choice(("F32", "BF16")),
-        alignment=rng.choice((Overwrite(), Blend(0.5), Anticipate(), Adaptive(), Eager())),
+        alignment=rng.choice((Overwrite(), Blend(0.5), Carry(), Adaptive(), Eager())),
         compression=rng.choice((None, "auto", "zstd")),
         merge_memory=rng.choice((0, 1000, 2**31)),
         stale=rng.choice(("reject", "rebase")),

@@ -11,7 +11,6 @@ from gradientmail_core.algorithms.alignment import (
     Adaptive,
     AdaptiveState,
     Alignment,
-    Anticipate,
     ArrivedCommit,
     Blend,
     Carry,
@@ -72,9 +71,7 @@ def test_blend_mixes_commit_and_local(merged: bool) -> None:
     assert kept is KeptWork.NOTHING
 
 
-@pytest.mark.parametrize(
-    ("alignment", "state"), [(Carry(), OFF), (Anticipate(), OFF), (Eager(), OFF), (Adaptive(), ON)]
-)
+@pytest.mark.parametrize(("alignment", "state"), [(Carry(), OFF), (Eager(), OFF), (Adaptive(), ON)])
 def test_carry_keeps_steps_since_snapshot(alignment: Alignment, state: AdaptiveState) -> None:
     arrival = make_arrival()
     assert arrival.anchor is not None
@@ -84,9 +81,7 @@ def test_carry_keeps_steps_since_snapshot(alignment: Alignment, state: AdaptiveS
     assert kept.count_kept(trained=10, since_snapshot=3) == 3
 
 
-@pytest.mark.parametrize(
-    ("alignment", "state"), [(Carry(), OFF), (Anticipate(), OFF), (Eager(), OFF), (Adaptive(), ON)]
-)
+@pytest.mark.parametrize(("alignment", "state"), [(Carry(), OFF), (Eager(), OFF), (Adaptive(), ON)])
 def test_carry_overwrites_if_snapshot_was_not_merged(alignment: Alignment, state: AdaptiveState) -> None:
     arrival = make_arrival(merged=False)
     out, kept = align_twice(alignment, arrival, state=state)
@@ -94,7 +89,7 @@ def test_carry_overwrites_if_snapshot_was_not_merged(alignment: Alignment, state
     assert kept.count_kept(trained=10, since_snapshot=3) == 0
 
 
-@pytest.mark.parametrize("alignment", [Overwrite(), Blend(), Carry(), Anticipate(), Adaptive(), Eager()], ids=repr)
+@pytest.mark.parametrize("alignment", [Overwrite(), Blend(), Carry(), Adaptive(), Eager()], ids=repr)
 def test_rebase_keeps_unmerged_training(alignment: Alignment) -> None:
     arrival = make_arrival(merged=False)
     out, kept = align_twice(alignment, arrival, rebase=True)

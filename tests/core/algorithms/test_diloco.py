@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gradientmail_core.algorithms.alignment import Anticipate, Blend, Eager, Overwrite
+from gradientmail_core.algorithms.alignment import Blend, Carry, Eager, Overwrite
 from gradientmail_core.algorithms.diloco import (
     DEFAULT_OUTER,
     NODE_SETTINGS,
@@ -231,7 +231,7 @@ def test_presets_can_be_overridden(preset: str) -> None:
 def test_presets_match_their_papers() -> None:
     decoupled = DiLoCo.decoupled()
     assert (decoupled.merge, decoupled.alignment, decoupled.stale) == (Rda(), Overwrite(), "reject")
-    assert (DiLoCo().alignment, DiLoCo().stale) == (Anticipate(), "rebase"), "nothing that was trained is dropped"
+    assert (DiLoCo().alignment, DiLoCo().stale) == (Carry(), "rebase"), "nothing that was trained is dropped"
     assert (DiLoCo.standard().sync_every, DiLoCo.standard().overlap_steps) == (500, 0)
     assert DiLoCo.streaming().alignment == Blend(0.5) and DiLoCo.streaming().outer == Nesterov(lr=0.4)
     assert DiLoCo.eager().alignment == Eager()

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gradientmail_core.algorithms.alignment import Adaptive, Anticipate, Blend, Carry, Eager, Overwrite, parse_alignment
+from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager, Overwrite, parse_alignment
 from gradientmail_core.algorithms.merge import Median, Rda, TrimmedMean, WeightedMean, parse_merge
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Nesterov, parse_outer_optimizer
 from gradientmail_core.algorithms.partition import ByBytes, Strided, parse_partition
@@ -20,10 +20,7 @@ ALGORITHMS: list[tuple[Any, Callable[[Mapping[str, object]], Any]]] = [
         for outer in (Nesterov(0.4, 0.5, 3.0, 0.3), HeavyBall(), SGD(0.5), Adam(beta2=0.95))
     ),
     *((partition, parse_partition) for partition in (ByBytes(), Strided())),
-    *(
-        (rule, parse_alignment)
-        for rule in (Overwrite(), Blend(0.25), Carry(), Anticipate(), Adaptive(0.7, 0.2, 3), Eager())
-    ),
+    *((rule, parse_alignment) for rule in (Overwrite(), Blend(0.25), Carry(), Adaptive(0.7, 0.2, 3), Eager())),
 ]
 
 

@@ -13,7 +13,6 @@ from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.algorithms.alignment import (
     Adaptive,
     Alignment,
-    Anticipate,
     Blend,
     Carry,
     Eager,
@@ -61,9 +60,9 @@ class AlignerBench:
         for values in self.model.values.values():
             values += np.float32(move)
 
-    def publish(self, version: int = 0, *, waits_long: bool = False) -> FlatArray:
+    def publish(self, version: int = 0) -> FlatArray:
         values = self.read()
-        self.aligner.record_snapshot(values, version, waits_long=waits_long)
+        self.aligner.record_snapshot(values, version)
         return values
 
     def apply(self, value: float, *, merged: bool = True, cosine: float | None = None, **more: Any) -> KeptWork:
@@ -95,8 +94,7 @@ class AlignerBench:
         (Carry(), True, False, 5.0 + 0.25, KeptWork.SINCE_SNAPSHOT),
         (Carry(), False, False, 5.0, KeptWork.NOTHING),
         (Carry(), False, True, 5.0 + 0.75, KeptWork.EVERYTHING),
-        (Anticipate(), True, False, 5.0 + 0.25, KeptWork.SINCE_SNAPSHOT),
-        (Anticipate(), False, True, 5.0 + 0.75, KeptWork.EVERYTHING),
+        (Carry(), False, True, 5.0 + 0.75, KeptWork.EVERYTHING),
         (Adaptive(), True, False, 5.0, KeptWork.NOTHING),
         (Eager(), True, False, 5.0 + 0.25, KeptWork.SINCE_SNAPSHOT),
     ],
@@ -142,46 +140,6 @@ def test_adaptive_carries_while_nodes_agree() -> None:
     assert carried == [False, True, True, False, False]
 
 
-@pytest.mark.parametrize(
-    ("merged", "value", "kept"),
-    [(True, 5.0 + 0.25, KeptWork.SINCE_SNAPSHOT), (False, 5.0 + 0.75, KeptWork.EVERYTHING)],
-)
-def test_node_that_waits_long_trains_on_from_elsewhere(merged: bool, value: float, kept: KeptWork) -> None:
-    bench = AlignerBench(AlignmentPolicy(Anticipate(), rebase=True))
-    bench.train(0.5)
-    bench.publish(waits_long=False)
-    assert bench.value == 1.5
-    bench.publish(waits_long=True)
-    assert bench.value == 1.25, "halfway back, because nothing was merged yet"
-    bench.train(0.25)
-    assert bench.apply(5.0, merged=merged, cosine=0.5) is kept
-    assert bench.value == value
-
-
-def test_next_commit_is_expected_to_change_as_much_as_the_last() -> None:
-    bench = AlignerBench(AlignmentPolicy(Anticipate()))
-    bench.publish()
-    bench.apply(3.0, cosine=0.5)
-    bench.train(1.0)
-    bench.publish(waits_long=True)
-    assert bench.value == 4.0 + 0.25 * (5.0 - 4.0)
-    bench.train(0.25)
-    bench.apply(5.0, cosine=0.5)
-    assert bench.value == 5.25
-
-
-def test_lone_node_returns_to_what_it_has_trained() -> None:
-    """The other node has left, so the commit is what this one has trained."""
-    bench = AlignerBench(AlignmentPolicy(Anticipate()))
-    bench.apply(2.0, cosine=0.5)
-    bench.train(0.5)
-    trained = bench.publish(waits_long=True)
-    assert bench.value != 2.5
-    bench.train(0.25)
-    bench.aligner.keep_training(trained)
-    assert bench.value == 2.75
-
-
 def test_eager_predicts_commit() -> None:
     bench = AlignerBench(AlignmentPolicy(Eager(), outer=SGD(0.5)))
     bench.train(-1.0)
@@ -210,7 +168,7 @@ def test_eager_prediction_is_undone_without_merge() -> None:
 
 
 @pytest.mark.parametrize("rebase", [False, True])
-@pytest.mark.parametrize("alignment", [Overwrite(), Blend(0.5), Carry(), Anticipate(), Adaptive(), Eager()])
+@pytest.mark.parametrize("alignment", [Overwrite(), Blend(0.5), Carry(), Adaptive(), Eager()])
 def test_buffers_are_taken_as_committed(alignment: Alignment, rebase: bool) -> None:
     """The local variance fell by 40 since the snapshot. With the run's mean of 10, carrying that would give -30."""
     pieces = (replace(LAYOUT.pieces[0], role="buffer"), *LAYOUT.pieces[1:])
@@ -220,7 +178,7 @@ def test_buffers_are_taken_as_committed(alignment: Alignment, rebase: bool) -> N
     values = np.empty(layout.size, np.float32)
     for version, merged in enumerate((True, True, False)):
         model.read(layout, values)
-        aligner.record_snapshot(values, version, waits_long=True)
+        aligner.record_snapshot(values, version)
         model.read(layout, values)
         assert (values[:count] == (50.0 if version == 0 else 10.0)).all(), "statistics are not predicted"
         model.poison(10.0 if version == 0 else 0.5)
@@ -280,7 +238,7 @@ def align_torch_model(
 
 @pytest.mark.parametrize("dtypes", [[torch.float32], [torch.bfloat16], [torch.bfloat16, torch.float32, torch.float16]])
 @pytest.mark.parametrize("merged", [False, True])
-@pytest.mark.parametrize("alignment", [Carry(), Anticipate()])
+@pytest.mark.parametrize("alignment", [Carry()])
 def test_prepared_change_gives_the_same_parameters(
     dtypes: list[torch.dtype], merged: bool, alignment: Alignment
 ) -> None:
@@ -358,7 +316,7 @@ def test_policy_from_settings() -> None:
     settings = DiLoCo(alignment=Overwrite(), stale="reject", outer=SGD(0.5))
     assert AlignmentPolicy.from_settings(settings) == AlignmentPolicy(Overwrite(), False, SGD(0.5))
     settings = DiLoCo(sync_every=20)
-    assert AlignmentPolicy.from_settings(settings) == AlignmentPolicy(Anticipate(), True, DEFAULT_OUTER.for_round(20))
+    assert AlignmentPolicy.from_settings(settings) == AlignmentPolicy(Carry(), True, DEFAULT_OUTER.for_round(20))
     assert (
         AlignmentPolicy.from_settings(DiLoCo.eager()).needs_outer_state
         and not AlignmentPolicy.from_settings(DiLoCo()).needs_outer_state

@@ -10,7 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradientmail_core import large_arrays
-from gradientmail_core.algorithms.alignment import Anticipate, Carry
+from gradientmail_core.algorithms.alignment import Carry
+from gradientmail_core.algorithms.diloco import Automatic
 from gradientmail_core.algorithms.schedule import is_due
 from gradientmail_core.diloco.alignment import AlignmentPolicy, PreparedChange
 from gradientmail_core.diloco.latest_commit import LatestCommit
@@ -251,7 +252,7 @@ class LearnerBench:
         *,
         run: Any = RUN,
         in_flight: int = 2,
-        overlap_steps: int | None = None,
+        overlap_steps: int | Automatic | None = None,
         policy: AlignmentPolicy | None = None,
     ) -> None:
         self.model = ToyModel()
@@ -507,26 +508,15 @@ def test_finish_publishes_rest_of_each_fragment() -> None:
     assert len(bench.snapshots) == 2 and not bench.learner.outstanding, "the commits have overwritten the rest"
 
 
-@pytest.mark.parametrize(("live_learners", "moves"), [(1, False), (2, True)])
-def test_first_merge_may_take_long(live_learners: int, moves: bool) -> None:
-    bench = LearnerBench(policy=AlignmentPolicy(Anticipate()))
+@pytest.mark.parametrize(("live_learners", "waits"), [(1, False), (2, True)])
+def test_node_waits_only_for_training_of_others(live_learners: int, waits: bool) -> None:
+    bench = LearnerBench(overlap_steps="auto")
     bench.live_learners = live_learners
     bench.train(10)
-    trained = 1.0 - 10 * 0.125
-    assert (bench.read(0) == ((1.0 + trained) / 2 if moves else trained)).all()
-    assert (bench.snapshots[0].values.view(np.float32) == trained).all()
-
-
-def test_node_trains_on_from_its_snapshot_if_merges_are_fast() -> None:
-    bench = LearnerBench(policy=AlignmentPolicy(Anticipate()))
-    bench.live_learners = 2
-    bench.train(10)
+    assert bench.learner.blocked == waits
     bench.learner.deliver(bench.next_commit(0, 5.0))
-    while bench.snapshots[-1].fragment != 0 or len(bench.snapshots) == 1:
-        before = bench.read(0).copy()
-        bench.train()
-    assert bench.snapshots[-1].lag_steps == 1 and bench.snapshots[-1].steps >= 8
-    assert (bench.read(0) == before - 0.125).all()
+    bench.learner.align()
+    assert not bench.learner.blocked
 
 
 def test_finish_publishes_kept_work() -> None:
