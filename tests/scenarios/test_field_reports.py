@@ -315,7 +315,11 @@ async def test_memory_does_not_grow_with_run(place: Place) -> None:
         while len(place.listed("commits/")) < rounds:
             await asyncio.sleep(1.0)
         ignoring = (VirtualLoop, SimulatedStore, MemoryMailbox)
-        held.append([count_reachable((node.engine, node.learner), ignoring) for node in nodes])
+        counts = []
+        for _ in range(5):  # a node holds more while it merges
+            counts.append([count_reachable((node.engine, node.learner), ignoring) for node in nodes])
+            await asyncio.sleep(0.13)
+        held.append([min(each) for each in zip(*counts, strict=True)])
     for early, late in zip(*held, strict=True):
         assert 500 < late <= 1.05 * early + 100, held
     for node in nodes:

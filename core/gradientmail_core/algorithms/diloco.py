@@ -113,8 +113,8 @@ class DiLoCo:
     What a node does while a round is in progress:
 
     * ``overlap_steps``: steps it continues to train before it waits for the result. None never waits; 0 always does.
-      ``"auto"`` waits for results that take less than half a second, in all for at most 5 s and 2 % of the time. With
-      4 million parameters or more, it never waits.
+      ``"auto"`` waits for frequent results that take less than half a second, in all for at most 5 s plus 2 % of the
+      time. It doesn't wait for much slower nodes, with several fragments, or with 4 million parameters or more.
     * ``in_flight``: number of its deltas that may wait for their result at the same time.
     * ``alignment``: what happens to the steps it trained meanwhile when the result arrives. ``Carry()`` keeps them,
       ``Overwrite()`` drops them. ``mixing=m`` means ``Blend(m)``.
@@ -349,7 +349,7 @@ class DiLoCo:
         return replace(
             self,
             fragments=self.fragments or min(fragments, self.sync_every or MAX_AUTOMATIC_FRAGMENTS),
-            overlap_steps=self.overlap_limit if is_large else self.overlap_steps,  # their merges are never quick
+            overlap_steps=self.overlap_limit if is_large or self.fragments > 1 else self.overlap_steps,
             delta_codec=delta_codec,
             commit_codec=commit_codec,
             full_every=1 if commit_codec is None else self.full_every or FULL_EVERY,

@@ -404,7 +404,8 @@ class SnapshotCollector:
         latest, own = self._state.latest, self._round.own_snapshot
         interval = self._host.timeouts.heartbeat_interval
         if self._host.has_free_requests and own is not None:
-            return max(self._fetched_at + free_poll_delay(self._fetched_at - own.encoded_at), own.encoded_at)
+            delay = free_poll_delay(self._fetched_at - own.encoded_at, is_paused=self._state.paused_since is not None)
+            return max(self._fetched_at + delay, own.encoded_at)
         if own is not None and self._state.paused_since is not None:
             delay = min(paused_poll_delay(max(self._fetched_at - own.encoded_at, 0.0)), interval)
             return max(self._fetched_at, own.encoded_at) + self._host.add_jitter(delay)

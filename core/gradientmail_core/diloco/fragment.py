@@ -293,6 +293,7 @@ class Fragment:
         await self._repairer.repair()
 
     async def write_hint(self) -> None:
-        """Help nodes that join to find the latest commit, if this node aggregates the fragment."""
-        if self.state.is_aggregator:
+        """Help nodes that join to find the latest commit, if this node has made it."""
+        record = self.state.latest.record
+        if record is not None and record.node == self._host.node:
             await self._garbage_collector.write_hint(self.state.latest, force=True)

@@ -21,7 +21,7 @@ from gradientmail_core.diloco.alignment import (
     PreparedChange,
 )
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.waiting import WaitingState, end_wait, start_wait
+from gradientmail_core.diloco.waiting import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.engine.learner_interface import MAX_POISONED
 from gradientmail_core.engine.token_accounting import (
     NODE_LEFT,
@@ -414,6 +414,7 @@ class Learner:
         self._overlap_steps = None if overlap_steps == AUTOMATIC else overlap_steps
         self._waits_briefly = overlap_steps == AUTOMATIC
         self._waiting = WaitingState()
+        self._slowest_step_seconds = 0.0
         self._publish = publish
         self._on_aligned = on_aligned
         self._now = now
@@ -502,7 +503,9 @@ class Learner:
     def _apply_commit(self, commit: LoadedCommit) -> None:
         """Write a commit into the model and update the counters."""
         fragment, record, before = commit.latest.fragment, commit.latest.record, self.state
-        self._waiting = end_wait(self._waiting, self._now(), fragment)
+        is_shared = record is not None and len(record.participants) > 1
+        self._waiting = end_wait(self._waiting, self._now(), is_shared=is_shared)
+        self._slowest_step_seconds = commit.latest.estimates.slowest_step_seconds
         # Whether these tokens were merged is unknown, or they were merged for an earlier process. If they were kept,
         # the next snapshot would claim them again.
         is_uncertain = commit.refusal == UNKNOWN_PARTICIPANTS
@@ -571,9 +574,9 @@ class Learner:
     def _publish_one(self, fragment: int, *, may_wait: bool = False) -> None:
         snapshot = self._take_snapshot(fragment)
         self._aligners[fragment].record_snapshot(snapshot.values, snapshot.version)
-        if may_wait:
+        if may_wait and is_worth_waiting(snapshot.steps, snapshot.step_seconds, self._slowest_step_seconds):
             now = self._now()
-            self._waiting = start_wait(self._waiting, now, fragment, snapshot.steps, snapshot.step_seconds)
+            self._waiting = start_wait(self._waiting, now)
             snapshot = replace(snapshot, wait_seconds=self._waiting.count_seconds_left(now))
         self._publish(snapshot)
         self.state = mark_published(self.state, fragment)
@@ -629,7 +632,7 @@ class Learner:
 
     @property
     def blocked(self) -> bool:
-        if self._waiting.current is not None:
+        if self._waiting.ends_at is not None:
             return self._waiting.count_seconds_left(self._now()) > 0
         return is_blocked(self.state, self._overlap_steps)
 

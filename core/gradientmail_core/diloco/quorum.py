@@ -355,13 +355,13 @@ def update_estimates(estimates: Estimates, collected: CollectedSnapshots, *, gra
     if not collected.accepted or collected.first_at is None:
         return estimates
     quorum = max((collected.quorum_at or collected.first_at) - collected.first_at, 0.0)
+    lag_steps = update(estimates.lag_steps, statistics.median_low(one.record.lag_steps for one in collected.accepted))
     return Estimates(
         step_seconds=update(estimates.step_seconds, median_step_seconds(collected, estimates)),
         quorum_seconds=update(estimates.quorum_seconds, quorum),
         commit_seconds=update(estimates.commit_seconds, sync),
         grace_seconds=grace,
         delta_norm=update(estimates.delta_norm, statistics.median_low(one.scaled_norm for one in collected.accepted)),
-        lag_steps=update(
-            estimates.lag_steps, statistics.median_low(one.record.lag_steps for one in collected.accepted)
-        ),
+        lag_steps=round(lag_steps, 1),  # estimates may only grow by a factor, so a tiny one would stay small for long
+        slowest_step_seconds=max(one.record.step_seconds for one in collected.accepted),
     )

@@ -11,7 +11,7 @@ from gradientmail_core.protocol.records import Estimates
 FIRST_POLL_SECONDS = 0.25
 FIRST_POLL_FRACTION = 1 / 16
 MIN_POLL_SECONDS = 0.02
-MIN_FREE_POLL_SECONDS = 0.01
+MIN_FREE_POLL_SECONDS, MIN_PAUSED_FREE_POLL_SECONDS = 0.01, 0.002
 PAUSED_POLL_GROWTH = 0.5
 UNTIMED_POLL_SECONDS = 1.0
 UNTIMED_FIRST_POLL_SECONDS = 0.1
@@ -60,12 +60,14 @@ def commit_poll_delay(polls: int, interval: float | None, late_seconds: float = 
     return max(min(first * 2.0 ** min(polls, 20), max(interval, late_seconds) / 4), MIN_POLL_SECONDS)
 
 
-def free_poll_delay(waited_seconds: float) -> float:
+def free_poll_delay(waited_seconds: float, *, is_paused: bool = False) -> float:
     """Return how long to wait before asking again on a store that charges nothing for requests.
 
     So an object is found about 4 % later than it could be on average, but its readers don't keep a processor busy.
+    While training ``is_paused``, the first polls take nothing from it, and follow each other more closely.
     """
-    return min(max(waited_seconds / 12, MIN_FREE_POLL_SECONDS), UNTIMED_POLL_SECONDS)
+    least = MIN_PAUSED_FREE_POLL_SECONDS if is_paused else MIN_FREE_POLL_SECONDS
+    return min(max(waited_seconds / 12, least), UNTIMED_POLL_SECONDS)
 
 
 def untimed_poll_delay(polls: int, waited_seconds: float = 0.0) -> float:

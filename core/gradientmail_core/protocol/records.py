@@ -134,6 +134,7 @@ class Estimates:
     * ``grace_seconds``: the grace period of the last round.
     * ``delta_norm``: L2 norm of a delta, divided by the square root of its steps.
     * ``lag_steps``: optimizer steps that a node makes between its snapshot and the arrival of the commit.
+    * ``slowest_step_seconds``: time of one optimizer step on the slowest node of the last round.
     """
 
     step_seconds: float = 0.0
@@ -142,6 +143,7 @@ class Estimates:
     grace_seconds: float = 0.0
     delta_norm: float = 0.0
     lag_steps: float = 0.0
+    slowest_step_seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -405,6 +407,10 @@ def _parse_estimates(fields: Fields) -> Estimates:
         grace_seconds=_parse_seconds(fields, "grace_seconds"),
         delta_norm=max(fields.number("delta_norm"), 0.0),
         lag_steps=min(max(fields.number("lag_steps"), 0.0), MAX_COUNT),
+        # Records of earlier versions of the library lack it.
+        slowest_step_seconds=_parse_seconds(fields, "slowest_step_seconds")
+        if "slowest_step_seconds" in fields
+        else 0.0,
     )
 
 

@@ -40,6 +40,9 @@ class Fields:
         self._raw = raw
         self._path = path
 
+    def __contains__(self, name: str) -> bool:
+        return name in self._raw
+
     def _full_name(self, name: str) -> str:
         return f"{self._path}.{name}" if self._path else name
 

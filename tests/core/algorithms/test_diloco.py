@@ -51,10 +51,11 @@ SHARED_VALUES: dict[str, Any] = {
 }
 
 
-def test_defaults_merge_often_and_never_wait() -> None:
+def test_defaults_merge_often_and_never_block() -> None:
     settings = DiLoCo()
     assert (settings.outer, settings.merge, settings.partition) == (DEFAULT_OUTER, WeightedMean(), ByBytes())
-    assert settings.overlap_steps is None and settings.in_flight == 2
+    assert settings.overlap_limit is None and settings.in_flight == 2
+    assert [settings.for_size(size).overlap_steps for size in (10**6, 10**7)] == ["auto", None]
 
 
 @pytest.mark.parametrize(
@@ -64,7 +65,7 @@ def test_defaults_merge_often_and_never_wait() -> None:
         ("fragments", -1, "fragments=-1 is too small"),
         ("in_flight", 0, "in_flight=0 is too small"),
         ("quorum_size", 0, "quorum_size=0 is too small"),
-        ("overlap_steps", -1, "overlap_steps=-1 is negative"),
+        ("overlap_steps", -1, "overlap_steps=-1 is not supported"),
         ("grace_seconds", -0.5, "grace_seconds=-0.5 is not a duration"),
         ("grace_seconds", float("nan"), "grace_seconds"),
         ("follow", True, "follow=True"),

@@ -29,11 +29,10 @@ def test_status_during_and_after_training(tmp_path: Path, capsys: pytest.Capture
         for _ in range(15):
             model._flat -= 1e-3
             session.step(8)
-        before = read_times(place)
         assert run_command(["status", str(place), "--json", str(report)]) == 0
     output = capsys.readouterr().out
     assert output.startswith("Training: 1 node; version 3, ")
-    assert before and "a: training, step 15" in output and "step 12, fragment 0: a (5 steps)" in output
+    assert "a: training, step 15" in output and "step 12, fragment 0: a (5 steps)" in output
     result = json.loads(report.read_text())
     assert result["summary"].startswith("Training: 1 node") and result["parameters"] == 128
     assert result["requests"] <= 20

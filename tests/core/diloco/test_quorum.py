@@ -156,7 +156,7 @@ def test_nothing_is_merged_without_reports() -> None:
 
 def with_clock(node: str, clock: int, *, final: bool = False) -> AcceptedSnapshot:
     one = make_snapshot(node)
-    return replace(one, record=replace(one.record, run_step=clock, final=final))
+    return replace(one, record=replace(one.record, run_step=clock, final=final, lag_steps=1))
 
 
 @pytest.mark.parametrize(
@@ -376,7 +376,12 @@ def test_estimates_are_smoothed() -> None:
     collected = with_quorum(collect(make_snapshot("a", pace=3.0), now=10.0), 1, 12.0, 0.0)
     first = update_estimates(Estimates(), collected, grace=1.5, sync=4.0)
     assert first == Estimates(
-        step_seconds=0.5, quorum_seconds=2.0, commit_seconds=4.0, grace_seconds=1.5, delta_norm=3.0
+        step_seconds=0.5,
+        slowest_step_seconds=0.5,
+        quorum_seconds=2.0,
+        commit_seconds=4.0,
+        grace_seconds=1.5,
+        delta_norm=3.0,
     )
     second = update_estimates(Estimates(1.0, 1.0, 1.0, 1.0, 1.0), collected, grace=1.5, sync=4.0)
     assert second.quorum_seconds == pytest.approx(1 + ESTIMATES_SMOOTHING)
