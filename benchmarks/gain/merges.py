@@ -73,6 +73,7 @@ class Merges:
             change = self._commit - earlier_commit
             round_trip(change, get_codec("INT8"))
             self._commit = earlier_commit + change
+            round_trip(self._state[0], get_codec("INT4"))
         # A run counts the interval from the step that its nodes have reached at the commit.
         chosen = max(training.lag - 1, 0) + choose_interval(step, SHORTEST_INTERVAL, lag_steps=training.lag)
         self._published_at, self._due_step = step, step + (training.interval or chosen)

@@ -30,6 +30,7 @@ from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import Schema
 
 Dtype: TypeAlias = Literal["F32", "F16", "BF16"]
+MomentumDtype: TypeAlias = Literal[Dtype, "INT4"]
 ResidualDtype: TypeAlias = Literal["F32", "BF16"]
 Automatic: TypeAlias = Literal["auto"]
 StalePolicy: TypeAlias = Literal["reject", "rebase"]
@@ -136,7 +137,8 @@ class DiLoCo:
     * ``master_dtype``, ``momentum_dtype``: formats of the stored parameters and of the outer optimizer's state.
     * ``residual_dtype``: format in which rounding errors are kept, to be added later. None drops those of commits. For
       the last two, ``"auto"`` is ``"BF16"`` for models with 4 million parameters or more, and ``"F32"`` for small ones.
-      With INT4 deltas, ``"auto"`` drops the far smaller errors of INT8 commits.
+      With INT4 deltas, ``"auto"`` drops the far smaller errors of INT8 commits. For such large models, the state of the
+      default outer optimizer is ``"INT4"``.
     * ``compression``: compress uploads with zstd: ``"zstd"`` always, ``"auto"`` if it saves time, None never.
     * ``merge_memory``: bytes of deltas that an aggregator keeps in memory. The rest is written to disk.
 
@@ -168,7 +170,7 @@ class DiLoCo:
     commit_codec: str | None = AUTOMATIC
     full_every: int = 0
     master_dtype: Dtype = "F32"
-    momentum_dtype: Dtype | Automatic = AUTOMATIC
+    momentum_dtype: MomentumDtype | Automatic = AUTOMATIC
     residual_dtype: ResidualDtype | Automatic | None = AUTOMATIC
     compression: Compression | None = "auto"
     merge_memory: int = 2**29
@@ -275,7 +277,7 @@ class DiLoCo:
             ("stale", get_args(StalePolicy)),
             ("share", get_args(ShareRule)),
             ("master_dtype", get_args(Dtype)),
-            ("momentum_dtype", (*get_args(Dtype), AUTOMATIC)),
+            ("momentum_dtype", (*get_args(MomentumDtype), AUTOMATIC)),
             ("residual_dtype", (*get_args(ResidualDtype), AUTOMATIC, None)),
             ("compression", (*get_args(Compression), None)),
         ):
@@ -345,6 +347,8 @@ class DiLoCo:
         # INT8 rounds 18 times as finely as INT4. Its errors aren't worth a copy of the model and 40 % of each commit.
         is_commit_fine = (delta_codec, commit_codec, self.master_dtype) == ("INT4", "INT8", "F32")
         residual_dtype = None if is_commit_fine else short_dtype
+        # Isotropic only takes a direction from its state, which would otherwise be two thirds of each commit.
+        momentum_dtype: MomentumDtype = "INT4" if is_large and isinstance(self.outer, Isotropic) else short_dtype
         fragments = max(-(-parameters // MAX_FRAGMENT_ELEMENTS), 1)
         return replace(
             self,
@@ -353,7 +357,7 @@ class DiLoCo:
             delta_codec=delta_codec,
             commit_codec=commit_codec,
             full_every=1 if commit_codec is None else self.full_every or FULL_EVERY,
-            momentum_dtype=short_dtype if self.momentum_dtype == AUTOMATIC else self.momentum_dtype,
+            momentum_dtype=momentum_dtype if self.momentum_dtype == AUTOMATIC else self.momentum_dtype,
             residual_dtype=residual_dtype if self.residual_dtype == AUTOMATIC else self.residual_dtype,
         )
 

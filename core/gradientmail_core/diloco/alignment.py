@@ -333,17 +333,23 @@ def subtract_like_model(a: FlatArray, b: ModelArray, spans: tuple[RoundedSpan, .
     """
 
     def block(start: int, stop: int) -> None:
-        left = scratch("left", stop - start, np.float32)
-        np.copyto(left, a[start:stop])
-        round_like_model(left, start, spans)
-        right = widen(b, start, stop, scratch("right", left.size, np.float32))
-        if spans and b.dtype == np.float32:
-            right = right.copy()
-            round_like_model(right, start, spans)
-        np.subtract(left, right, out=left)
+        difference = scratch("left", stop - start, np.float32)
+        subtract_part(a, b, spans, start, difference)
         if out.dtype == np.uint16:
-            round_to_bf16(left, out[start:stop].view(np.uint16))
+            round_to_bf16(difference, out[start:stop].view(np.uint16))
         else:
-            np.copyto(out[start:stop], left)
+            np.copyto(out[start:stop], difference)
 
     for_blocks(a.size, block)
+
+
+def subtract_part(a: FlatArray, b: ModelArray, spans: tuple[RoundedSpan, ...], start: int, out: FlatArray) -> None:
+    """Compute a part of what :func:`subtract_like_model` does, from ``start`` on, in a separate fp32 array."""
+    stop = start + out.size
+    np.copyto(out, a[start:stop])
+    round_like_model(out, start, spans)
+    right = widen(b, start, stop, scratch("right", out.size, np.float32))
+    if spans and b.dtype == np.float32:
+        right = right.copy()
+        round_like_model(right, start, spans)
+    np.subtract(out, right, out=out)

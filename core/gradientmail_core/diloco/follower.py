@@ -79,7 +79,8 @@ class Follower:
         )
         published_at = own.encoded_at if own is not None else None
         if self._host.has_free_requests and published_at is not None:
-            delay = free_poll_delay(polled_at - published_at, is_paused=self._state.paused_since is not None)
+            waited = max(polled_at - published_at, 0.0) - latest.estimates.commit_seconds
+            delay = free_poll_delay(waited, is_paused=self._state.paused_since is not None)
             return max(polled_at + delay, published_at)
         if (paused_since := self._state.paused_since) is not None:
             delay = min(paused_poll_delay(max(polled_at - paused_since, 0.0)), interval)

@@ -60,7 +60,7 @@ class AggregationResult:
 
     ``cosine`` is the mean pairwise cosine of the merged deltas. ``change`` is the difference to the parameters before,
     if it is committed too. ``is_own_training`` is True if the parameters are those that this node has trained to,
-    perhaps rounded.
+    perhaps rounded. ``encoded_state`` is the outer optimizer's state as it is stored, if it was rounded for that.
     """
 
     parameters: FlatArray
@@ -68,6 +68,7 @@ class AggregationResult:
     cosine: float | None
     change: InMemoryFragment | None = None
     is_own_training: bool = False
+    encoded_state: InMemoryFragment | None = None
 
 
 def merge_snapshots(
@@ -110,12 +111,13 @@ def merge_snapshots(
     if outer_state.residual is not None:
         exact = large_arrays.empty(parameters.size)
         add(parameters, outer_state.residual, exact)
-    stepped = merged.delta
+    stepped, encoded_state = merged.delta, None
     if is_average:
         subtract(exact, merged.delta, stepped)
         state = outer_state.arrays
     else:
-        state = tuple(large_arrays.empty(array.size) for array in outer_state.arrays)
+        flat_state = large_arrays.empty(layout.size * len(outer_state.arrays))
+        state = tuple(flat_state.reshape(-1, layout.size))
         steps = median_low(snapshot.record.steps for snapshot in accepted)
         measured = _measure_merge(layout, accepted, weights, merged.delta)
         outer = settings.outer.for_round(steps, latest.newest_step, last_step, measured)
@@ -124,11 +126,13 @@ def merge_snapshots(
         for array in state:
             for span, _ in buffer_means:
                 array[span] = 0.0
-            round_trip(array, get_codec(settings.momentum_dtype))
+        if state and settings.momentum_dtype != "F32":  # continue from what other aggregators would read
+            encoded_state = encode_fragment(get_codec(settings.momentum_dtype), flat_state)
+            encoded_state.read(0, flat_state.size, flat_state)
     for span, mean in buffer_means:
         stepped[span] = mean
     result = quantize_result(settings, parameters, stepped, state, merged.cosine, full=has_buffers(layout))
-    return result if all(map(is_finite, (result.parameters, *state))) else None
+    return replace(result, encoded_state=encoded_state) if all(map(is_finite, (result.parameters, *state))) else None
 
 
 def _measure_merge(
@@ -225,7 +229,7 @@ async def write_sections(
         writes.append(put_change(result.change))
     if outer_state.arrays:
         arrays = outer_state.arrays
-        flat = arrays[0] if len(arrays) == 1 else np.concatenate(arrays)
+        flat = result.encoded_state or (arrays[0] if len(arrays) == 1 else np.concatenate(arrays))
         outer_layout = make_outer_layout(layout, settings.outer.state_names())
         writes.append(put("outer_state", round, node, outer_layout, flat, codec=settings.momentum_dtype))
     if outer_state.residual is not None and settings.residual_dtype is not None:

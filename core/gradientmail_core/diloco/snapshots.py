@@ -14,7 +14,7 @@ import numpy as np
 
 from gradientmail_core.algorithms.merge import fragment_norm, piece_squares
 from gradientmail_core.algorithms.spool import Spool
-from gradientmail_core.diloco.alignment import compute_delta
+from gradientmail_core.diloco.alignment import compute_delta, subtract_part
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.learner import Snapshot
 from gradientmail_core.diloco.quorum import AcceptedSnapshot
@@ -22,7 +22,7 @@ from gradientmail_core.engine.run import Host, Run, Signer
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.records import Refusal, RefusalReason, SnapshotRecord, digest, parse_snapshot
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.tensors.codec_buffers import wire_codec
+from gradientmail_core.tensors.codec_buffers import buffer_spans, wire_codec
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.compression import decompress_if_needed
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment, InMemoryFragment
@@ -80,9 +80,6 @@ def encode_snapshot(
     """
     layout = run.layouts[snapshot.fragment]
     codec = wire_codec(layout, run.settings.delta_codec)
-    delta = compute_delta(snapshot.base, snapshot.values, snapshot.rounded_spans)
-    if feedback is not None and run.settings.feedback_decay is not None:
-        add_residual(delta, use_codec(feedback, codec.name).current, delta, run.settings.feedback_decay)
     record_text = ""
 
     def make_metadata(data_digest: str) -> dict[str, str]:
@@ -111,9 +108,15 @@ def encode_snapshot(
         signature = {} if host.signer is None else {SIGNATURE_METADATA: host.signer.sign(host.node, record_text)}
         return {SNAPSHOT_METADATA: record_text, **signature}
 
-    body = encode_payload(layout, codec, delta, make_metadata)
-    residual = None
-    if feedback is not None:
+    operands, residual = (snapshot.base, snapshot.values, snapshot.rounded_spans), None
+    if feedback is None:
+        values = compute_delta(*operands) if buffer_spans(layout) else partial(subtract_part, *operands)
+        body = encode_payload(layout, codec, values, make_metadata)
+    else:
+        delta = compute_delta(*operands)
+        if run.settings.feedback_decay is not None:
+            add_residual(delta, use_codec(feedback, codec.name).current, delta, run.settings.feedback_decay)
+        body = encode_payload(layout, codec, delta, make_metadata)
         decode = partial(codec.decode, data_parts(body, layout, codec))
         residual = compute_residual(delta, decode, run.settings.residual_format)
     trained = copy_as_fp32(snapshot.values) if keep_trained else None

@@ -63,11 +63,12 @@ def commit_poll_delay(polls: int, interval: float | None, late_seconds: float = 
 def free_poll_delay(waited_seconds: float, *, is_paused: bool = False) -> float:
     """Return how long to wait before asking again on a store that charges nothing for requests.
 
-    So an object is found about 4 % later than it could be on average, but its readers don't keep a processor busy.
+    ``waited_seconds`` count from when the object is expected at the earliest, and are negative before. So an object is
+    found about 4 % later than it could be on average, but its readers don't keep a processor busy.
     While training ``is_paused``, the first polls take nothing from it, and follow each other more closely.
     """
     least = MIN_PAUSED_FREE_POLL_SECONDS if is_paused else MIN_FREE_POLL_SECONDS
-    return min(max(waited_seconds / 12, least), UNTIMED_POLL_SECONDS)
+    return min(max(waited_seconds / 12, -waited_seconds / 3, least), UNTIMED_POLL_SECONDS)
 
 
 def untimed_poll_delay(polls: int, waited_seconds: float = 0.0) -> float:

@@ -220,7 +220,7 @@ def _randomize_merging(settings: DiLoCo, rng: random.Random) -> DiLoCo:
         commit_codec=commit_codec,
         full_every=1 if commit_codec is None else rng.choice((1, 2, 5)),
         master_dtype=rng.choice(("F32", "F32", "BF16")),
-        momentum_dtype=rng.choice(("F32", "BF16", "F16")),
+        momentum_dtype=rng.choice(("F32", "BF16", "INT4")),
         residual_dtype=rng.choice(("F32", "BF16")),
         alignment=rng.choice((Overwrite(), Blend(0.5), Carry(), Adaptive(), Eager())),
         compression=rng.choice((None, "auto", "zstd")),

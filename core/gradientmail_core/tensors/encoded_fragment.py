@@ -1,14 +1,18 @@
 """Encoded fragments that are decoded piece by piece while they are merged."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 import numpy as np
 
 from gradientmail_core import large_arrays
 from gradientmail_core.tensors.codec_base import Codec, Uint8Array
+from gradientmail_core.tensors.kernels import for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
+
+ComputeValues: TypeAlias = Callable[[int, FlatArray], None]
+"""Fills an array with the values of a fragment from a position on. Several threads may call it at once."""
 
 
 class EncodedFragment(Protocol):
@@ -43,6 +47,21 @@ def encode_fragment(codec: Codec, values: FlatArray) -> InMemoryFragment:
     parts = [large_arrays.empty_bytes(part.nbytes) for part in codec.parts(values.size)]
     codec.encode(values, parts)
     return InMemoryFragment(codec, parts)
+
+
+def encode_computed(codec: Codec, size: int, compute: ComputeValues, out: Sequence[Uint8Array]) -> None:
+    """Encode ``size`` values span by span, while they are in the processor's cache. They never exist as a whole.
+
+    This doesn't work for a codec that keeps buffers exact.
+    """
+
+    def encode_span(start: int, stop: int) -> None:
+        values = scratch("computed", stop - start, np.float32)
+        compute(start, values)
+        ends = zip(out, codec.parts(start), codec.parts(stop), strict=True)
+        codec.encode(values, [part[before.nbytes : after.nbytes] for part, before, after in ends])
+
+    for_spans(size, encode_span)
 
 
 def is_plain_fp32(codec: Codec) -> bool:

@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from gradientmail_core import large_arrays
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.codec_base import ELEMENT_BYTES, Codec, Uint8Array
-from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
+from gradientmail_core.tensors.encoded_fragment import ComputeValues, InMemoryFragment, encode_computed
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
@@ -94,15 +94,15 @@ def payload_entries(layout: FragmentLayout, codec: Codec) -> tuple[TensorEntry, 
 def encode_payload(
     layout: FragmentLayout,
     codec: Codec,
-    values: FlatArray | InMemoryFragment,
+    values: FlatArray | InMemoryFragment | ComputeValues,
     make_metadata: Callable[[str], Mapping[str, str]],
 ) -> memoryview:
-    """Return the payload of a fragment with these values, which may be encoded with ``codec`` already.
+    """Return the payload of a fragment with these values, which may be encoded already, or yet to be computed.
 
     ``make_metadata`` gets the sha256 of the data and returns the metadata. It is called twice, first with a placeholder
     of 64 zeros, to find out how much space the metadata takes. Both results must have the same length.
     """
-    if not isinstance(values, InMemoryFragment) and values.size != layout.size:
+    if isinstance(values, np.ndarray) and values.size != layout.size:
         raise ConfigurationError(f"A fragment of {layout.size} elements can't have {values.size} values.")
     entries = payload_entries(layout, codec)
     header_bytes = len(_encode_header(entries, make_metadata(PLACEHOLDER_DIGEST)))
@@ -111,6 +111,8 @@ def encode_payload(
     if isinstance(values, InMemoryFragment):
         for part, encoded in zip(parts, values.parts, strict=True):
             np.copyto(part, encoded)
+    elif callable(values):
+        encode_computed(codec, layout.size, values, parts)
     else:
         codec.encode(np.ascontiguousarray(values, np.float32).reshape(-1), parts)
     header = _encode_header(entries, make_metadata(hashlib.sha256(body[header_bytes:]).hexdigest()))
