@@ -75,3 +75,7 @@ class SessionClosed(GradientMailError):
 
 class SessionFailed(GradientMailError):
     """The session's background work failed permanently; the message says why."""
+
+
+class DiskFailed(GradientMailError):
+    """Parameters were in a temporary file on a disk that has failed, and can't be restored."""

@@ -8,8 +8,8 @@ another program needs it, the system writes them to disk.
 The files have no name, so they are deleted with the process, however it ends. Their space is reserved beforehand, so a
 disk that becomes full does no harm. Without a suitable disk, arrays are in ordinary memory.
 
-If a disk fails, reading what was written to it kills the process. So :func:`is_readable` is asked before arrays are
-read that were idle for long, and memory is tried before an array gets it.
+If a disk fails, what was written to it is lost, see :mod:`gradientmail_core.mapped_files`. So :func:`is_readable` is
+asked before arrays are read that were idle for long, and memory is tried before an array gets it.
 
 Memory that is no longer used is kept a while for the next arrays, because the system supplies new memory as zeroed
 pages, which can take longer than merging. It is reused only when nothing refers to it any more: not the array itself,
@@ -17,21 +17,32 @@ not a view of it, and not a framework's tensor that shares its data.
 """
 
 import asyncio
-import ctypes
 import errno
 import functools
 import logging
-import mmap
 import os
 import shutil
 import sys
 import tempfile
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
+
+from gradientmail_core.errors import DiskFailed
+from gradientmail_core.mapped_files import (
+    MADV_HUGEPAGE,
+    MADV_POPULATE_READ,
+    MADV_POPULATE_WRITE,
+    MappedFile,
+    count_faults,
+    count_files,
+    surviving,
+)
 
 S = TypeVar("S", bound=np.generic)
 Memory: TypeAlias = NDArray[np.uint8]
@@ -54,7 +65,6 @@ MIN_REPORTED_BYTES = 2**27
 MAX_FILES = 512
 """Programs may usually open 1024 files."""
 
-MADV_HUGEPAGE, MADV_POPULATE_READ, MADV_POPULATE_WRITE = 14, 22, 23  # Python doesn't have all of these names
 DISK_FILE_SYSTEMS = frozenset({"ext4", "xfs", "overlay"})
 """File systems on which reserved space can always be written."""
 
@@ -136,24 +146,12 @@ def _round_up_size(needed: int) -> int:
 # -- files -------------------------------------------------------------------------------------------------
 
 
-class _MappedFile(mmap.mmap):
-    """A mapped file. Counts how many there are."""
-
-    count = 0
-
-    def __init__(self, *arguments: object) -> None:
-        _MappedFile.count += 1
-
-    def __del__(self) -> None:
-        _MappedFile.count -= 1
-
-
 def _allocate(size: int) -> Memory:
     """Return new memory, if possible that of a file."""
     directory = find_disk_directory()
     if directory is None and sys.platform == "linux" and size >= MIN_REPORTED_BYTES:
         _warn_of_disk(tempfile.gettempdir(), "it isn't on a local disk with ext4 or XFS")
-    if directory is None or _MappedFile.count >= MAX_FILES:
+    if directory is None or count_files() >= MAX_FILES:
         return np.empty(size, np.uint8)
     try:
         return _map_file(directory, size)
@@ -163,12 +161,14 @@ def _allocate(size: int) -> Memory:
 
 
 def _map_file(directory: str, size: int) -> Memory:
+    if count_faults():
+        raise OSError(errno.EIO, "the disk has failed")
     if shutil.disk_usage(directory).free < size + MIN_FREE_BYTES:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     with tempfile.TemporaryFile(prefix="gradientmail-", dir=directory) as file:
         # Writing to a mapped page for which the disk has no space would kill the process.
         os.posix_fallocate(file.fileno(), 0, size)
-        memory = np.frombuffer(_MappedFile(file.fileno(), size), np.uint8)
+        memory = np.frombuffer(MappedFile(file.fileno(), size), np.uint8)
     # Once the system has written a page to disk, the next change to it is slow. Large pages make that ten times faster.
     _advise(memory, MADV_HUGEPAGE)
     if not _advise(memory, MADV_POPULATE_WRITE):
@@ -192,25 +192,38 @@ def is_readable(array: NDArray[Any]) -> bool:
     return _advise(array, MADV_POPULATE_READ)
 
 
+@contextmanager
+def requiring_disk(*inputs: NDArray[Any]) -> Iterator[None]:
+    """Raise :class:`DiskFailed` if the ``inputs`` are lost, or if any array is lost inside this context.
+
+    Use this for work that can't be repeated, such as changing the model.
+    """
+    faults = count_faults()
+    is_intact = all(map(is_readable, inputs))
+    if is_intact:
+        with surviving():
+            yield
+    if not is_intact or count_faults() != faults:
+        raise DiskFailed(
+            "The disk for temporary files has failed, with parameters that the model needs.",
+            "Start the node again, with TMPDIR on another disk. It continues from the last merge.",
+        )
+
+
 def is_in_file(array: NDArray[Any]) -> bool:
     """Return whether using the array may have to wait for a disk."""
     return _find_file(array) is not None
 
 
 def _advise(array: NDArray[Any], advice: int) -> bool:
-    """Tell the system how the array's file will be used, if it has one. Return False if that would kill the process."""
+    """Tell the system how the array's file will be used, if it has one. Return False if its disk has failed."""
     file = _find_file(array)
-    if file is None:
-        return True
-    # Python's own madvise keeps the interpreter lock, so a slow disk would stop all threads.
-    address = ctypes.c_void_p(np.frombuffer(file, np.uint8).ctypes.data)
-    has_failed = ctypes.CDLL(None, use_errno=True).madvise(address, ctypes.c_size_t(len(file)), advice) != 0
-    return not has_failed or ctypes.get_errno() != errno.EFAULT  # Linux before 5.14 doesn't know all requests
+    return file is None or file.advise(advice)
 
 
-def _find_file(array: NDArray[Any]) -> _MappedFile | None:
+def _find_file(array: NDArray[Any]) -> MappedFile | None:
     owner: object = array
-    while owner is not None and not isinstance(owner, _MappedFile):
+    while owner is not None and not isinstance(owner, MappedFile):
         match owner:
             case _PooledMemory():
                 owner = owner.memory

@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gradientmail_core import large_arrays
+from gradientmail_core import large_arrays, mapped_files
 from gradientmail_core.large_arrays import MIN_LARGE_BYTES, ArrayPool
 from gradientmail_core.tensors.model import FlatArray
 
@@ -207,7 +207,7 @@ def test_memory_on_failed_disk_is_not_reused(disk: Path) -> None:
 
 
 def test_open_files_are_limited(disk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(large_arrays, "MAX_FILES", large_arrays._MappedFile.count + 2)
+    monkeypatch.setattr(large_arrays, "MAX_FILES", mapped_files.count_files() + 2)
     pool = ArrayPool(max_arrays=0)
     before = len(os.listdir("/proc/self/fd"))
     arrays = [pool.empty(SIZE, np.float32) for _ in range(4)]

@@ -5,24 +5,18 @@ the process is killed. They are mapped into memory, because reading them into bu
 """
 
 import logging
-import mmap
 import tempfile
 from collections.abc import Sequence
-from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
 import numpy as np
 
-from gradientmail_core.errors import ConfigurationError, GradientMailError
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mapped_files import MappedFile
 from gradientmail_core.tensors.codec_base import Uint8Array
-from gradientmail_core.tensors.encoded_fragment import EncodedFragment, InMemoryFragment
-from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
 
 logger = logging.getLogger("gradientmail")
-
-
-class SpoolFailed(GradientMailError):
-    """A delta on disk was truncated."""
 
 
 class Spool:
@@ -38,7 +32,7 @@ class Spool:
         self.bytes_on_disk = 0
         self._warned = False
 
-    def store(self, fragment: InMemoryFragment) -> EncodedFragment:
+    def store(self, fragment: InMemoryFragment) -> InMemoryFragment:
         """Return the fragment, which may now be on disk instead of in memory.
 
         Raises :class:`OSError` if the disk is full.
@@ -51,7 +45,7 @@ class Spool:
         self.bytes_on_disk += size
         borders = pairwise(accumulate((part.nbytes for part in fragment.parts), initial=0))
         bytes_ = np.frombuffer(file, np.uint8)
-        return OnDiskFragment(file, InMemoryFragment(fragment.codec, [bytes_[begin:end] for begin, end in borders]))
+        return InMemoryFragment(fragment.codec, [bytes_[begin:end] for begin, end in borders])
 
     def warn_disk_full(self, error: OSError) -> None:
         """Log, once for each round, that deltas stay in memory because the disk is full."""
@@ -64,28 +58,9 @@ class Spool:
             )
 
 
-@dataclass(frozen=True, slots=True)
-class OnDiskFragment:
-    """An encoded fragment in a file that is mapped into memory."""
-
-    file: mmap.mmap
-    fragment: InMemoryFragment
-
-    def read(self, start: int, stop: int, out: FlatArray) -> FlatArray:
-        """Return elements ``start`` to ``stop``. Raises :class:`SpoolFailed` if the file was truncated."""
-        # Reading a mapped page that no longer exists would kill the process, so the size is checked first.
-        size = self.file.size()
-        if size < len(self.file):
-            raise SpoolFailed(
-                f"A temporary file of {len(self.file)} bytes was truncated to {size} bytes.",
-                "Choose another directory for temporary files with TMPDIR, or raise merge_memory.",
-            )
-        return self.fragment.read(start, stop, out)
-
-
-def _write_mapped_file(parts: Sequence[Uint8Array]) -> mmap.mmap:
+def _write_mapped_file(parts: Sequence[Uint8Array]) -> MappedFile:
     with tempfile.TemporaryFile(prefix="gradientmail-") as file:
         for part in parts:
             file.write(part.data)
         file.flush()
-        return mmap.mmap(file.fileno(), file.tell(), access=mmap.ACCESS_READ)
+        return MappedFile(file.fileno(), file.tell())

@@ -9,7 +9,7 @@ payloads.
 import asyncio
 import math
 from collections.abc import Collection, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.spool import Spool
@@ -55,6 +55,7 @@ from gradientmail_core.engine.aggregator_election import choose_next_aggregator,
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.events import REFUSAL_EXPLANATIONS, CommitRaceLost, RoundCommitted
 from gradientmail_core.mailbox.base import Body, list_all
+from gradientmail_core.mapped_files import count_faults
 from gradientmail_core.protocol.commit_log import CommittedRound, commit_round, read_round
 from gradientmail_core.protocol.committed_payloads import get_section, store_participants
 from gradientmail_core.protocol.create_once import get_payload
@@ -104,6 +105,16 @@ class Aggregator:
 
     async def aggregate(self) -> RoundOutcome:
         """Aggregate the open round; return its commit, which may be another node's."""
+        while (outcome := await self._try_to_aggregate()) is None:
+            round = self._state.round
+            round.collected, round.is_merging = CollectedSnapshots(), False
+            if round.own_snapshot is not None:
+                round.own_snapshot = replace(round.own_snapshot, trained=None)
+        return outcome
+
+    async def _try_to_aggregate(self) -> RoundOutcome | None:
+        """Return the round's commit; None if a failing disk may have spoiled what was collected or merged."""
+        faults = count_faults()
         await self._state.restore_lost_memory()
         collector = SnapshotCollector(self._state, self._prompter, self._usual_lag)
         commit = await collector.collect()
@@ -116,9 +127,9 @@ class Aggregator:
                 if isinstance(found, CommittedRound):
                     return RoundOutcome(found, self._host.clock.now())
             self._state.round.is_merging = True
-            return await self._merge_and_commit(collector.parameter_norm)
+            return await self._merge_and_commit(collector.parameter_norm, faults)
 
-    async def _merge_and_commit(self, parameter_norm: float) -> RoundOutcome:
+    async def _merge_and_commit(self, parameter_norm: float, faults: int) -> RoundOutcome | None:
         clock, state, latest = self._host.clock, self._state, self._state.latest
         started_at = clock.now()
         if (replacing := await self._find_replacing_commit()) is not None:
@@ -132,6 +143,8 @@ class Aggregator:
             sections = tuple(section for section in latest.sections if section.name != "participants")
         else:
             sections = await write_sections(self._host, self._run, latest, result, full=state.needs_full_version)
+        if count_faults() != faults:
+            return None
         grace = compute_grace(state.settings, latest.estimates, median_step_seconds(collected, latest.estimates))
         record = make_round_record(
             self._host,
@@ -485,7 +498,8 @@ class SnapshotCollector:
         checked = await self._host.clock.compute(lambda: check_snapshot(body, node, latest, run, spool, signer))
         if node in self._round.collected.reported:
             return
-        if signer is not None and isinstance(checked, Refusal) and checked.reason in UNVERIFIABLE_REASONS:
+        may_be_forged = signer is not None and node != self._host.node
+        if may_be_forged and isinstance(checked, Refusal) and checked.reason in UNVERIFIABLE_REASONS:
             # Its node didn't write this, and uploads its snapshot again if the round waits for it.
             key = SnapshotKey(self._round.number, node).path
             self._run_view.report_ignored(key, REFUSAL_EXPLANATIONS[checked.reason])

@@ -4,6 +4,7 @@
 needs of one fragment, such as its last snapshot, and copies parameters from and to the model.
 """
 
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -27,6 +28,7 @@ from gradientmail_core.algorithms.alignment import (
 )
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import Nesterov, OuterOptimizer
+from gradientmail_core.mapped_files import count_faults
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codec_float import round_to_bf16
 from gradientmail_core.tensors.kernels import for_blocks, scratch
@@ -152,8 +154,9 @@ class Aligner:
             return
         self._snapshot = self._anchor = values
         if isinstance(self._policy.alignment, Eager):
-            self._delta = compute_delta(self.base, values, self.rounded_spans)
-            self._predict_commit(self._delta, version)
+            with large_arrays.requiring_disk(self.base):
+                self._delta = compute_delta(self.base, values, self.rounded_spans)
+                self._predict_commit(self._delta, version)
 
     @property
     def can_prepare(self) -> bool:
@@ -167,8 +170,16 @@ class Aligner:
 
         The change replaces the values of the last snapshot if that was merged, because nothing else needs them then.
         """
-        if not self.can_prepare:
+        faults = count_faults()
+        if not self.can_prepare or not large_arrays.is_readable(parameters):
             return None
+        change = self._compute_change(parameters, merged)
+        if count_faults() == faults:
+            return change
+        self._snapshot = self._anchor = None  # a failing disk may have spoiled the change that took their place
+        return None
+
+    def _compute_change(self, parameters: FlatArray, merged: bool) -> PreparedChange | None:
         if merged:
             anchor = self._anchor
             if anchor is None or not isinstance(self._policy.alignment, Carry | Adaptive):
@@ -204,14 +215,18 @@ class Aligner:
         rebase = self._policy.rebase and not merged and not drop_work and self._rebases < MAX_REBASES
         rebase = rebase and large_arrays.is_readable(self.base)
         kept, origin = KeptWork.NOTHING, self._find_origin(merged, rebase)
-        if drop_work or (origin is None and not isinstance(alignment, Blend)):
-            self._model.write(self._layout, parameters)
-        elif change is not None and change.origin is origin and not (rebase and self._has_left_snapshot):
+        is_prepared = change is not None and change.origin is origin and not (rebase and self._has_left_snapshot)
+        if change is not None and is_prepared and not drop_work and large_arrays.is_readable(change.values):
             assert isinstance(self._model, AddableModel)
-            self._model.add(self._layout, change.values)
+            with large_arrays.requiring_disk() if rebase else nullcontext():  # only that change is in a file
+                self._model.add(self._layout, change.values)
             kept = KeptWork.EVERYTHING if rebase else KeptWork.SINCE_SNAPSHOT
-        else:
-            kept = self._align_model(parameters, merged, rebase)
+        elif large_arrays.is_readable(parameters):  # otherwise the model trains on as it is, until the next commit
+            with large_arrays.requiring_disk(parameters, *(() if origin is None else (origin,))):
+                if drop_work or (origin is None and not isinstance(alignment, Blend)):
+                    self._model.write(self._layout, parameters)
+                else:
+                    kept = self._align_model(parameters, merged, rebase)
         self.base = parameters
         self._rebases = self._rebases + 1 if kept is KeptWork.EVERYTHING else 0
         self._remember_round(outcome if merged else None)
@@ -276,7 +291,8 @@ class Aligner:
 
     def load_commit(self) -> None:
         """Set the model to the last commit."""
-        self._model.write(self._layout, self.base)
+        with large_arrays.requiring_disk(self.base):
+            self._model.write(self._layout, self.base)
 
     def _predict_commit(self, delta: FlatArray, version: int) -> None:
         """Set the model to the predicted commit, if this node took part in the last round."""

@@ -31,12 +31,14 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.token_accounting import UNKNOWN_PARTICIPANTS, count_round
 from gradientmail_core.events import CommitSkipped, SnapshotPublished, SnapshotRefused
 from gradientmail_core.mailbox.base import Body
+from gradientmail_core.mapped_files import surviving
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.committed_payloads import load_participants
 from gradientmail_core.protocol.keys import SnapshotKey, commit_key
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codec_buffers import wire_codec
+from gradientmail_core.tensors.error_feedback import ErrorFeedback
 from gradientmail_core.tensors.model import FlatArray
 
 PARTICIPANTS_READ_ATTEMPTS = 5
@@ -71,12 +73,7 @@ class Fragment:
         # What a node trains alone is committed as it is, so that it trains as it would without the run.
         is_alone = {self._host.node}.issuperset(self._run_view.nodes.live_learners())
         keep_trained = is_alone and self.state.is_aggregator
-        if self.state.latest.version == snapshot.version:
-            await self.state.restore_lost_memory()
-            snapshot = replace(snapshot, base=self.state.parameters)
-        own = await self._host.clock.compute(
-            partial(encode_snapshot, self._host, self._run, snapshot, feedback, keep_trained=keep_trained)
-        )
+        own = await self.state.repeat_after_faults(partial(self._encode, snapshot, feedback, keep_trained))
         fragment, version, steps, tokens = snapshot.fragment, snapshot.version, snapshot.steps, snapshot.tokens
         del snapshot  # the next one may use its memory
         if self.state.latest.version != version:
@@ -93,6 +90,13 @@ class Fragment:
         self._run_view.nodes.mark_active([self._host.node])
         seconds = self._host.clock.now() - started_at
         self._host.emit(SnapshotPublished(fragment, round.number, steps, tokens, uploaded_bytes, seconds))
+
+    async def _encode(self, snapshot: Snapshot, feedback: ErrorFeedback | None, keep_trained: bool) -> EncodedSnapshot:
+        if self.state.latest.version == snapshot.version:  # the learner's base may be lost with a disk
+            snapshot = replace(snapshot, base=self.state.parameters)
+        return await self._host.clock.compute(
+            partial(encode_snapshot, self._host, self._run, snapshot, feedback, keep_trained=keep_trained)
+        )
 
     def set_own_snapshot(self, snapshot: EncodedSnapshot) -> None:
         """Make an encoded snapshot part of the open round."""
@@ -132,12 +136,13 @@ class Fragment:
 
     async def run(self) -> None:
         """Bring about or wait for one commit after the other, until cancelled."""
-        while True:
-            if self.state.is_aggregator:
-                outcome = await self._aggregator.aggregate()
-            else:
-                outcome = await self._follower.follow()
-            await self._adopt_commit(outcome)
+        with surviving():
+            while True:
+                if self.state.is_aggregator:
+                    outcome = await self._aggregator.aggregate()
+                else:
+                    outcome = await self._follower.follow()
+                await self._adopt_commit(outcome)
 
     async def adopt_next_commit(self) -> bool:
         """Ask once for the next commit and adopt it; return whether there was one."""
@@ -218,9 +223,12 @@ class Fragment:
 
     async def _load_parameters(self, latest: LatestCommit) -> tuple[LatestCommit, FlatArray | None]:
         """Load the parameters of ``latest`` or of a newer commit; None if the store has lost them."""
-        await self.state.restore_lost_memory()
-        held = HeldVersion(self.state.latest.version, self.state.latest.sections, self.state.parameters)
-        latest, parameters = await load_commit(self._host, self._run, self.state.source, latest, held)
+
+        async def load() -> tuple[LatestCommit, FlatArray | Rejected]:
+            held = HeldVersion(self.state.latest.version, self.state.latest.sections, self.state.parameters)
+            return await load_commit(self._host, self._run, self.state.source, latest, held)
+
+        latest, parameters = await self.state.repeat_after_faults(load)
         if not isinstance(parameters, Rejected):
             return latest, parameters
         self._host.emit(CommitSkipped(latest.fragment, latest.round, parameters.reason))
@@ -253,7 +261,7 @@ class Fragment:
         """Return what :class:`Eager` needs to know of the latest merge in order to predict the next one."""
         state = self.state
         if state.outer_state is None:
-            outer_state = await self._aggregator.read_outer_state()
+            outer_state = await state.repeat_after_faults(self._aggregator.read_outer_state)
             if isinstance(outer_state, Rejected):
                 return None
             state.outer_state = outer_state

@@ -5,8 +5,9 @@ crash loses nothing that other nodes need.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from gradientmail_core import large_arrays
 from gradientmail_core.diloco.latest_commit import LatestCommit
@@ -19,16 +20,15 @@ from gradientmail_core.diloco.timing import overdue_after
 from gradientmail_core.diloco.versions import VersionSource, load_parameters
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView, Waker
-from gradientmail_core.errors import GradientMailError
+from gradientmail_core.errors import DiskFailed
+from gradientmail_core.mapped_files import count_faults
 from gradientmail_core.protocol.keys import SnapshotKey, parse_live_key, snapshot_prefix
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 
+T = TypeVar("T")
+
 NEVER = float("inf")
-
-
-class DiskFailed(GradientMailError):
-    """Values were written to a disk that has failed, and can't be read from the store either."""
 
 
 @dataclass(slots=True)
@@ -90,7 +90,10 @@ class FragmentState:
             self.outer_state = None  # it is read when it is needed
         if await self._are_readable((self.parameters,)):
             return
+        faults = count_faults()
         parameters = await load_parameters(self.source, latest.version, latest.sections)
+        if count_faults() != faults:
+            return await self.restore_lost_memory()
         if isinstance(parameters, Rejected):
             raise DiskFailed(
                 f"Parameters were lost with a disk, and {latest.sections[0].key} is {parameters.reason}.",
@@ -99,6 +102,15 @@ class FragmentState:
         if self.latest is latest:
             self.parameters = parameters
             self.on_restored(parameters)
+
+    async def repeat_after_faults(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Return a result of ``work`` that comes from intact parameters, and that no failing disk has spoiled."""
+        while True:
+            faults = count_faults()
+            await self.restore_lost_memory()
+            result = await work()
+            if count_faults() == faults:
+                return result
 
     async def _are_readable(self, arrays: tuple[FlatArray, ...]) -> bool:
         if not any(map(large_arrays.is_in_file, arrays)):

@@ -57,6 +57,7 @@ from gradientmail_core.events import (
     SyncerRoleChanged,
 )
 from gradientmail_core.mailbox.base import CreateGuarantee
+from gradientmail_core.mapped_files import surviving
 from gradientmail_core.protocol.keys import LIVE
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout, Schema
@@ -434,8 +435,9 @@ class Node(NodeBase[Learner]):
             for fragment in fragments:
                 while await fragment.adopt_next_commit():
                     pass
+                await fragment.state.restore_lost_memory()
 
-        with contextlib.suppress(DeadlineExceeded):
+        with contextlib.suppress(DeadlineExceeded), surviving():
             for fragments in [self.fragments] if self.is_hurried else [[one] for one in self.fragments]:
                 await self._host.clock.within(patience, load(fragments))
 

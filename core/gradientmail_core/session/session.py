@@ -563,7 +563,8 @@ class Session:
             write_back = backup_parameters(self._model, layouts)
             try:
                 for layout, values in zip(layouts, learner.merged_parameters(), strict=True):
-                    self._model.write(layout, values)
+                    with large_arrays.requiring_disk(values):
+                        self._model.write(layout, values)
                 yield self.global_step
             finally:
                 self._update_model(write_back)

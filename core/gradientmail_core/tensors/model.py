@@ -66,6 +66,7 @@ def backup_parameters(model: Model, layouts: Sequence[FragmentLayout]) -> Callab
 
     def write_back() -> None:
         for layout, copy in zip(layouts, copies, strict=True):
-            model.write(layout, copy)
+            with large_arrays.requiring_disk(copy):
+                model.write(layout, copy)
 
     return write_back

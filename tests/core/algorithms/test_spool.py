@@ -1,7 +1,6 @@
 """Deltas are kept exactly, in memory or in a temporary file."""
 
 import gc
-import os
 import shutil
 import tempfile
 import threading
@@ -11,8 +10,9 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.merge import Contribution, Rda
-from gradientmail_core.algorithms.spool import OnDiskFragment, Spool, SpoolFailed
+from gradientmail_core.algorithms.spool import Spool
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.large_arrays import is_in_file
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment, InMemoryFragment
 from gradientmail_core.tensors.kernels import BLOCK, SPAN
@@ -46,7 +46,7 @@ def count_mapped_files() -> int:
 def test_deltas_within_budget_stay_in_memory() -> None:
     spool, first = Spool(100), encode("F32", make_noise(25))
     assert spool.store(first) is first and spool.bytes_on_disk == 0
-    assert isinstance(spool.store(encode("F32", make_noise(1))), OnDiskFragment) and spool.bytes_on_disk == 4
+    assert is_in_file(spool.store(encode("F32", make_noise(1))).parts[0]) and spool.bytes_on_disk == 4
     assert spool.store(encode("F32", make_noise(0))).read(0, 0, np.empty(0, np.float32)).size == 0
 
 
@@ -73,16 +73,6 @@ def test_deleted_directory_does_not_matter(tmp_path: Path, monkeypatch: pytest.M
     kept = Spool(0).store(encode("F32", values))
     shutil.rmtree(folder)
     assert read(kept, 0, 1000) == values.tobytes()
-
-
-def test_truncated_file_raises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    path = tmp_path / "spooled"
-    monkeypatch.setattr(tempfile, "TemporaryFile", lambda prefix: path.open("w+b"))
-    layout = FragmentLayout(0, (Piece("w", (3 * SPAN,), 0),))
-    kept = Spool(0).store(encode("F32", make_noise(layout.size)))
-    os.truncate(path, 4 * SPAN)
-    with pytest.raises(SpoolFailed, match=r"3145728 bytes was truncated to 1048576 bytes.*TMPDIR"):
-        Rda()([Contribution("a", 1.0, kept.read)], layout)
 
 
 def test_full_disk_raises(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gradientmail_core import large_arrays
+from gradientmail_core import large_arrays, mapped_files
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.fragment_state import PublishPrompter
 from gradientmail_core.diloco.learner import LearnerLink, PublishRequest, RestoredBase, RoundOverdue
@@ -121,7 +121,7 @@ async def test_parameters_on_failed_disk_are_read_from_store(bench: Bench, tmp_p
     before = bench.state.parameters.copy()
     with (tmp_path / "file").open("w+b") as file:
         file.truncate(mmap.PAGESIZE)
-        mapped = np.frombuffer(large_arrays._MappedFile(file.fileno(), mmap.PAGESIZE), np.float32)[: before.size]
+        mapped = np.frombuffer(mapped_files.MappedFile(file.fileno(), mmap.PAGESIZE), np.float32)[: before.size]
         mapped[:] = before
         assert large_arrays.is_readable(mapped)
         file.truncate(0)  # reading the mapped file would now kill the process

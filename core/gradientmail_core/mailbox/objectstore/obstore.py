@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from obstore.store import AzureConfig, ClientConfig, RetryConfig
 
 PART_BYTES = 8 << 20
+UPLOAD_PART_BYTES = 5 << 20
+"""The least that stores accept, because obstore copies the parts that it sends."""
 CONCURRENT_PARTS = 4
 LIST_PAGE_SIZE = 1000
 
@@ -66,7 +68,7 @@ class ObstoreTransport:
         return await self._get_in_ranges(path, limit)
 
     async def put(self, path: str, body: Body) -> None:
-        part_size = choose_part_size(memoryview(body).nbytes, PART_BYTES)
+        part_size = choose_part_size(memoryview(body).nbytes, UPLOAD_PART_BYTES)
         await obstore.put_async(self._store, path, body, chunk_size=part_size, max_concurrency=CONCURRENT_PARTS)
         self._has_succeeded = True
 

@@ -1,0 +1,120 @@
+"""Files that are mapped into memory, and what happens if their disk fails.
+
+A process that touches a page which its disk can't supply gets the signal SIGBUS, and dies. Inside :func:`surviving`, a
+handler puts zeros in the place of the whole file instead, and counts a *fault*. The interrupted code continues with
+those zeros. So a result may only be used if its inputs were intact before, and :func:`count_faults` hasn't changed.
+
+This needs Linux on x86-64 or ARM64. Every other SIGBUS has the effect that it would have without this module.
+"""
+
+import ctypes
+import errno
+import functools
+import mmap
+import platform
+import signal
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+
+MADV_HUGEPAGE, MADV_POPULATE_READ, MADV_POPULATE_WRITE = 14, 22, 23  # Python doesn't have all of these names
+MAP_FIXED, SA_SIGINFO = 0x10, 4
+
+# The handler may interrupt any thread, so it takes no lock. Each operation on these is atomic.
+_ranges: dict[object, range] = {}
+_lost: list[object] = []
+_survivors: list[None] = []
+_installed = threading.Lock()
+
+
+class MappedFile(mmap.mmap):
+    """The first bytes of an open file: ``MappedFile(descriptor, size)``."""
+
+    _key: object = None
+
+    def __init__(self, descriptor: int, size: int) -> None:
+        self._key, self._address = object(), np.frombuffer(self, np.uint8).ctypes.data
+        _ranges[self._key] = range(self._address, self._address + size)
+        _install_handler()
+
+    def __del__(self, ranges: dict[object, range] = _ranges) -> None:  # the module may be gone when Python exits
+        ranges.pop(self._key, None)
+
+    def advise(self, advice: int) -> bool:
+        """Tell Linux how the file will be used. Return False if that would be a fault, or there was one."""
+        # Python's own madvise keeps the interpreter lock, so a slow disk would stop all threads.
+        result = _load_libc().madvise(ctypes.c_void_p(self._address), ctypes.c_size_t(len(self)), advice)
+        has_failed = result != 0 and ctypes.get_errno() == errno.EFAULT  # Linux before 5.14 doesn't know all requests
+        return not has_failed and self._key not in _lost
+
+
+def count_files() -> int:
+    """Return how many files are mapped."""
+    return len(_ranges)
+
+
+def count_faults() -> int:
+    """Return how often this process has lost the content of a file."""
+    return len(_lost)
+
+
+@contextmanager
+def surviving() -> Iterator[None]:
+    """Inside this context, no fault kills the process, on any thread."""
+    _survivors.append(None)
+    try:
+        yield
+    finally:
+        _survivors.pop()
+
+
+# -- the signal handler ------------------------------------------------------------------------------------
+
+
+class _SignalInfo(ctypes.Structure):
+    _fields_ = (("number", ctypes.c_int), ("errno", ctypes.c_int), ("code", ctypes.c_int), ("address", ctypes.c_size_t))
+
+
+class _SignalAction(ctypes.Structure):
+    _fields_ = (
+        ("handler", ctypes.c_void_p),
+        ("mask", ctypes.c_char * 128),
+        ("flags", ctypes.c_int),
+        ("restorer", ctypes.c_void_p),
+    )
+
+
+def _handle_signal(number: int, info_address: int, context: int) -> None:
+    """Replace the file that has failed. The instruction that touched it is repeated afterwards."""
+    info, libc = _SignalInfo.from_address(info_address), _load_libc()
+    was_sent = info.code <= 0  # by a program, such as kill
+    for key, addresses in _ranges.copy().items():
+        if _survivors and not was_sent and info.address in addresses:
+            _lost.append(key)  # before another thread can read the zeros
+            place = ctypes.c_void_p(addresses.start), ctypes.c_size_t(len(addresses))
+            flags = MAP_FIXED | mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS
+            if libc.mmap(*place, mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, ctypes.c_long(0)) != -1:
+                return
+    libc.sigaction(number, ctypes.byref(_previous_action), None)
+    if was_sent:
+        signal.raise_signal(number)
+
+
+# A handler of the signal module only runs after the interrupted function has returned, which this one never would.
+_handler = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p)(_handle_signal)
+_previous_action = _SignalAction()
+
+
+def _install_handler() -> None:
+    is_supported = sys.platform == "linux" and platform.machine() in ("x86_64", "aarch64") and sys.maxsize > 2**32
+    if is_supported and _installed.acquire(blocking=False):
+        action = _SignalAction(handler=ctypes.cast(_handler, ctypes.c_void_p), flags=SA_SIGINFO)
+        _load_libc().sigaction(signal.SIGBUS, ctypes.byref(action), ctypes.byref(_previous_action))
+
+
+@functools.cache
+def _load_libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)

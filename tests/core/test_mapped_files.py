@@ -1,0 +1,140 @@
+"""A disk that fails under mapped files. Truncating the files causes the same signal."""
+
+import asyncio
+import itertools
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from gradientmail_core import DiLoCo, DirectoryMailbox, large_arrays, mapped_files
+from gradientmail_core.errors import DiskFailed
+from gradientmail_core.sim.node import ToyModel, wait_until_done
+from gradientmail_core.sim.stored_run import read_commit_log, read_committed_parameters
+from gradientmail_core.sim.virtual_time import VirtualClock
+from gradientmail_core.tensors.kernels import sum_of_squares
+from gradientmail_core.tensors.model_formats import ModelArray
+from gradientmail_core.tensors.schema import FragmentLayout
+from tests.core.engine.parts import Place
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has arrays in files")
+
+
+@pytest.fixture
+def fail_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], None]]:
+    """Puts even small arrays into files, and gives a function that destroys them all."""
+    monkeypatch.setattr(large_arrays, "find_disk_directory", lambda: str(tmp_path))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(large_arrays, "MIN_LARGE_BYTES", 1)
+    monkeypatch.setattr(large_arrays, "_shared_pool", large_arrays.ArrayPool())
+    monkeypatch.setattr(mapped_files, "_lost", [])
+
+    def fail() -> None:
+        for link in list(Path("/proc/self/fd").iterdir()):
+            if link.resolve().parent == tmp_path:
+                os.truncate(link, 0)
+
+    yield fail
+    large_arrays._warn_of_disk.cache_clear()
+
+
+def test_threads_survive_and_later_arrays_avoid_the_disk(
+    fail_disk: Callable[[], None], caplog: pytest.LogCaptureFixture
+) -> None:
+    array = large_arrays.copy(np.ones(2**22, np.float32))
+    fail_disk()
+    with mapped_files.surviving():
+        assert sum_of_squares(array) == 0.0
+    assert mapped_files.count_faults() and not large_arrays.is_readable(array)
+    del array
+    assert not large_arrays.is_in_file(large_arrays.empty(2**22))
+    assert "the disk has failed" in caplog.text
+
+
+def test_work_that_cannot_be_repeated_raises(fail_disk: Callable[[], None]) -> None:
+    array = large_arrays.zeros(10)
+
+    @large_arrays.requiring_disk(array)
+    def read() -> None:
+        fail_disk()
+        array.sum()
+
+    for _ in ("during the work", "before it"):
+        with pytest.raises(DiskFailed, match="TMPDIR"):
+            read()
+
+
+def test_upload_of_lost_payload_ends(fail_disk: Callable[[], None], tmp_path: Path) -> None:
+    """Readers refuse it by its digest."""
+    body, mailbox = large_arrays.empty_bytes(100).data, DirectoryMailbox(tmp_path / "run")
+    fail_disk()
+    with mapped_files.surviving():
+        asyncio.run(mailbox.put("payload", body))
+    asyncio.run(mailbox.close())
+    assert (tmp_path / "run" / "payload").read_bytes() == bytes(100)
+
+
+@pytest.mark.parametrize(
+    "action", ["with surviving(): foreign[0]", "with surviving(): signal.raise_signal(signal.SIGBUS)", "own[0]"]
+)
+def test_other_signals_still_kill(action: str, tmp_path: Path) -> None:
+    program = f"""
+import mmap, signal
+from gradientmail_core.mapped_files import MappedFile, surviving
+file = open("file", "w+b")
+file.truncate(10)
+own, foreign = MappedFile(file.fileno(), 10), mmap.mmap(file.fileno(), 10)
+file.truncate(0)
+{action}
+"""
+    ended = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=60, check=False)
+    assert ended.returncode == -signal.SIGBUS
+
+
+class AddingModel(ToyModel):
+    """Gets prepared changes, like the models of PyTorch."""
+
+    def add(self, layout: FragmentLayout, change: ModelArray) -> None:
+        self._flat += change
+
+
+@pytest.mark.parametrize("moment", range(20, 60))
+@pytest.mark.parametrize("model", [ToyModel, AddingModel])
+@pytest.mark.parametrize("names", ["a", "ab"])
+async def test_run_survives_disk_that_fails_at_any_moment_of_a_round(
+    place: Place,
+    fail_disk: Callable[[], None],
+    monkeypatch: pytest.MonkeyPatch,
+    moment: int,
+    model: type[ToyModel],
+    names: str,
+) -> None:
+    moments = itertools.count()
+
+    def pass_moment() -> None:
+        if next(moments) == moment + 20 * len(names):
+            fail_disk()
+
+    async def compute(clock: VirtualClock, work: Callable[[], object]) -> object:
+        pass_moment()
+        result = work()
+        pass_moment()
+        return result
+
+    monkeypatch.setattr(VirtualClock, "compute", compute)
+    settings = DiLoCo(sync_every=10, merge_memory=0).for_size(10**7)
+    nodes = [
+        place.launch(name, settings=settings, steps=60, min_nodes=len(names), model=model(fill=100.0)) for name in names
+    ]
+    await wait_until_done(nodes)
+    assert next(moments) > moment + 20 * len(names), "the disk has failed"
+    assert len(await read_commit_log(place.mailbox)) >= 6
+    for name, values in (await read_committed_parameters(place.mailbox)).items():
+        assert np.abs(values - 99.9).max() < 0.099, "trained, and never mixed with zeros"
+        assert all(np.array_equal(node.model.values[name], values) for node in nodes)
