@@ -57,7 +57,7 @@ def choose_interval(
     interval = max(step // 100, math.ceil(LAG_FACTOR * lag_steps), shortest)
     if step_seconds > 0:
         # Short merges may follow each other closely, because they cost little. Long ones occupy the connection.
-        least_seconds = cycle_seconds * min(max(10.0 * cycle_seconds, 2.0), 10.0)
+        least_seconds = cycle_seconds * min(max(10.0 * cycle_seconds, 2.0), 20.0)
         interval = max(interval, math.ceil(least_seconds / step_seconds))
     return min(interval, max(LONGEST_INTERVAL, shortest))
 

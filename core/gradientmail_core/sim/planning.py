@@ -273,7 +273,7 @@ def parse_max_cost(text: str) -> float:
     try:
         return parse_budget(text)
     except ConfigurationError:
-        raise ValueError(f"{text!r} is not a budget such as 20/day") from None
+        raise ValueError(f"{text!r} is not an amount of dollars such as 20/day") from None
 
 
 # -- the size of a model -----------------------------------------------------------------------------------

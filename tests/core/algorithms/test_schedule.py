@@ -73,7 +73,7 @@ def test_interval_grows_with_training() -> None:
 
 
 @pytest.mark.parametrize(
-    ("cycle_seconds", "interval"), [(0.1, 5), (0.5, 5), (2.0, 20), (30.0, 300), (60.0, 500), (10_000.0, 500)]
+    ("cycle_seconds", "interval"), [(0.1, 5), (0.5, 5), (2.0, 40), (15.0, 300), (60.0, 500), (10_000.0, 500)]
 )
 def test_long_merges_lengthen_the_interval(cycle_seconds: float, interval: int) -> None:
     assert choose_interval(20, 5, 1.0, cycle_seconds) == interval
