@@ -166,10 +166,13 @@ def format_lora(loss: Loss) -> str:
 
 
 def format_settings(loss: Loss) -> str:
-    """The gain of a real trainer without settings and with fixed ones."""
-    trainings = {"none": REAL[0]} | {f"`{name}`": replace(REAL[0], method=name) for name in FIXED_SETTINGS}
-    rows = [[name, f"{compute_gain(loss, each):.2f}", f"{loss(each):.3f}"] for name, each in trainings.items()]
-    return _format_table(["setting", "gain", "loss"], rows)
+    """The gain of real trainers without settings and with fixed ones."""
+    methods = {"none": "default"} | {f"`{name}`": name for name in FIXED_SETTINGS}
+    rows = [
+        [name, *_format_gains(compute_gain(loss, replace(training, method=method)) for training in REAL)]
+        for name, method in methods.items()
+    ]
+    return _format_table(["setting", *(training.task for training in REAL)], rows)
 
 
 def _describe(training: Training) -> str:

@@ -27,7 +27,7 @@ LEARNING_RATE, LORA_LEARNING_RATE = 3e-3, 2e-3
 LORA: Final = "TRL with LoRA"
 BASE_TRAINING: Final = Training("plain loop", 1000, "warmup, cosine").alone
 FIXED_SETTINGS: Final[Mapping[str, DiLoCo]] = {
-    "DiLoCo(sync_every=5)": DiLoCo(sync_every=5),
+    "DiLoCo(sync_every=5, overlap_steps=None)": DiLoCo(sync_every=5, overlap_steps=None),
     "DiLoCo(sync_every=5, overlap_steps=0)": DiLoCo(sync_every=5, overlap_steps=0),
     "DiLoCo.standard(sync_every=20)": DiLoCo.standard(sync_every=20),
 }

@@ -12,6 +12,7 @@ from gradientmail_core.algorithms.partition import ByBytes, Strided
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import (
     ConfigurationError,
+    DiskFailed,
     GradientMailError,
     MailboxDenied,
     MailboxError,
@@ -44,6 +45,7 @@ __all__ = [
     "Credentials",
     "DiLoCo",
     "DirectoryMailbox",
+    "DiskFailed",
     "Eager",
     "Event",
     "FactoredGossip",

@@ -65,6 +65,7 @@ MIN_REPORTED_BYTES = 2**27
 MAX_FILES = 512
 """Programs may usually open 1024 files."""
 
+FAILED_DISK = "the disk has failed"
 DISK_FILE_SYSTEMS = frozenset({"ext4", "xfs", "overlay"})
 """File systems on which reserved space can always be written."""
 
@@ -162,7 +163,7 @@ def _allocate(size: int) -> Memory:
 
 def _map_file(directory: str, size: int) -> Memory:
     if count_faults():
-        raise OSError(errno.EIO, "the disk has failed")
+        raise OSError(errno.EIO, FAILED_DISK)
     if shutil.disk_usage(directory).free < size + MIN_FREE_BYTES:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     with tempfile.TemporaryFile(prefix="gradientmail-", dir=directory) as file:
@@ -218,7 +219,10 @@ def is_in_file(array: NDArray[Any]) -> bool:
 def _advise(array: NDArray[Any], advice: int) -> bool:
     """Tell the system how the array's file will be used, if it has one. Return False if its disk has failed."""
     file = _find_file(array)
-    return file is None or file.advise(advice)
+    if file is None or file.advise(advice):
+        return True
+    _warn_of_disk(find_disk_directory(), FAILED_DISK)
+    return False
 
 
 def _find_file(array: NDArray[Any]) -> MappedFile | None:
@@ -249,7 +253,7 @@ def _find_file_system(directory: str) -> str:
 
 
 @functools.cache
-def _warn_of_disk(directory: str, reason: str) -> None:
+def _warn_of_disk(directory: str | None, reason: str) -> None:
     """Say once for each reason that arrays are in ordinary memory."""
     logger.warning(
         "Using more memory than necessary, because %s can't hold temporary files: %s. "

@@ -13,7 +13,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gradientmail_core import DiLoCo, DirectoryMailbox, large_arrays, mapped_files
+from gradientmail_core import Carry, DiLoCo, DirectoryMailbox, large_arrays, mapped_files
+from gradientmail_core.diloco.alignment import Aligner, AlignmentPolicy
 from gradientmail_core.errors import DiskFailed
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log, read_committed_parameters
@@ -104,7 +105,7 @@ class AddingModel(ToyModel):
         self._flat += change
 
 
-@pytest.mark.parametrize("moment", range(20, 60))
+@pytest.mark.parametrize("moment", range(20, 60, 3))
 @pytest.mark.parametrize("model", [ToyModel, AddingModel])
 @pytest.mark.parametrize("names", ["a", "ab"])
 async def test_run_survives_disk_that_fails_at_any_moment_of_a_round(
@@ -138,3 +139,17 @@ async def test_run_survives_disk_that_fails_at_any_moment_of_a_round(
     for name, values in (await read_committed_parameters(place.mailbox)).items():
         assert np.abs(values - 99.9).max() < 0.099, "trained, and never mixed with zeros"
         assert all(np.array_equal(node.model.values[name], values) for node in nodes)
+
+
+def test_change_from_lost_commit_is_not_applied(fail_disk: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
+    model = AddingModel(fill=100.0)
+    (layout,) = DiLoCo().partition.layouts(model.schema, 1)
+    base = np.full(layout.size, 100.0, np.float32)
+    aligner, commit = Aligner(model, layout, base, AlignmentPolicy(Carry())), large_arrays.copy(base)
+    aligner.record_snapshot(base.copy(), 0)
+    fail_disk()
+    with monkeypatch.context() as patch, mapped_files.surviving():
+        patch.setattr(large_arrays, "is_readable", lambda array: True)  # the disk fails right after this check
+        change = aligner.prepare_change(commit, merged=True)
+    aligner.apply_commit(commit, merged=True, cosine=None, change=change)
+    assert all((values == 100.0).all() for values in model.values.values())

@@ -108,6 +108,9 @@ def sections(record: Record) -> tuple[Section, ...]:
 @settings(deadline=None, suppress_health_check=[HealthCheck.too_slow])
 def test_round_record_round_trip(record: RoundRecord) -> None:
     assert parse_round(record.encode(), RUN, 7) == record
+    earlier = json.loads(record.encode())
+    del earlier["estimates"]["slowest_step_seconds"]
+    assert isinstance(parse_round(json.dumps(earlier).encode(), RUN, 7), RoundRecord), "earlier runs can continue"
 
 
 @given(SNAPSHOTS)

@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 
 from gradientmail_core.tensors.codecs import CODECS, get_codec
-from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, is_plain_fp32
-from gradientmail_core.tensors.kernels import BLOCK
+from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_computed, is_plain_fp32
+from gradientmail_core.tensors.kernels import BLOCK, SPAN
+from tests.core.tensors.encoding import encode
 
 SIZE = 2 * BLOCK + 4097
 
@@ -33,3 +34,12 @@ def test_only_fp32_is_read_without_copy(name: str) -> None:
     assert is_plain_fp32(fragment.codec) == (name == "F32")
     assert np.shares_memory(values, fragment.parts[0]) == (name == "F32")
     assert (values is out) == (name != "F32")
+
+
+@pytest.mark.parametrize("name", [*CODECS, "TOPK(64/4096,INT2)", "TOPK(12/4096,INT4)"])
+def test_computed_values_are_encoded_like_an_array(name: str) -> None:
+    codec, values = get_codec(name), np.random.default_rng(0).standard_normal(2 * SPAN + 4097, np.float32)
+    expected = encode(codec, values)
+    parts = [np.zeros_like(part) for part in expected]
+    encode_computed(codec, values.size, lambda start, out: np.copyto(out, values[start : start + out.size]), parts)
+    assert all(map(np.array_equal, parts, expected))
