@@ -61,6 +61,11 @@ def count_faults() -> int:
     return len(_lost)
 
 
+def touch_pages(memory: bytes | bytearray | memoryview) -> None:
+    """Read a byte of each page. A system call causes no fault: it would fail again and again on a lost page."""
+    bytes(memoryview(memory)[:: mmap.PAGESIZE])
+
+
 @contextmanager
 def surviving() -> Iterator[None]:
     """Inside this context, no fault kills the process, on any thread."""

@@ -9,13 +9,16 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from random import Random
 
 import numpy as np
 import pytest
 
-from gradientmail_core import Carry, DiLoCo, DirectoryMailbox, large_arrays, mapped_files
+from gradientmail_core import Carry, DiLoCo, DirectoryMailbox, MemoryMailbox, Session, large_arrays, mapped_files
+from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.alignment import Aligner, AlignmentPolicy
 from gradientmail_core.errors import DiskFailed
+from gradientmail_core.mailbox.retrying import RetryingMailbox
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log, read_committed_parameters
 from gradientmail_core.sim.virtual_time import VirtualClock
@@ -76,7 +79,7 @@ def test_upload_of_lost_payload_ends(fail_disk: Callable[[], None], tmp_path: Pa
     body, mailbox = large_arrays.empty_bytes(100).data, DirectoryMailbox(tmp_path / "run")
     fail_disk()
     with mapped_files.surviving():
-        asyncio.run(mailbox.put("payload", body))
+        asyncio.run(asyncio.wait_for(RetryingMailbox(mailbox, SystemClock(), Random(0)).put("payload", body), 30))
     asyncio.run(mailbox.close())
     assert (tmp_path / "run" / "payload").read_bytes() == bytes(100)
 
@@ -151,5 +154,30 @@ def test_change_from_lost_commit_is_not_applied(fail_disk: Callable[[], None], m
     with monkeypatch.context() as patch, mapped_files.surviving():
         patch.setattr(large_arrays, "is_readable", lambda array: True)  # the disk fails right after this check
         change = aligner.prepare_change(commit, merged=True)
-    aligner.apply_commit(commit, merged=True, cosine=None, change=change)
+    aligner.apply_commit(base, merged=True, cosine=None, change=change)
     assert all((values == 100.0).all() for values in model.values.values())
+
+
+async def test_lost_commit_reaches_the_model_later(place: Place, fail_disk: Callable[[], None]) -> None:
+    settings = DiLoCo(sync_every=2, overlap_steps=None)
+    nodes = [place.launch(name, settings=settings, steps=100, min_nodes=2, step_seconds=1.0) for name in "ab"]
+    await asyncio.sleep(10.0)
+    node, learner = nodes[0], nodes[0].learner
+    assert learner is not None
+    while not learner.pending_commits():
+        await asyncio.sleep(0.01)
+    (version,), node.paused = learner.versions, True
+    fail_disk()
+    assert not learner.align() and learner.versions == (version,)
+    await asyncio.sleep(0.5)
+    assert learner.align() and learner.versions == (version + 1,)
+    await asyncio.gather(*(node.kill() for node in nodes))
+
+
+def test_merged_model_can_be_evaluated_after_disk_has_failed(fail_disk: Callable[[], None]) -> None:
+    model = ToyModel(fill=100.0)
+    with Session(model, mailbox=MemoryMailbox(), algorithm=DiLoCo(sync_every=1, overlap_steps=0)) as session:
+        session.step()
+        fail_disk()
+        with session.global_model():
+            assert all((values == 100.0).all() for values in model.values.values())

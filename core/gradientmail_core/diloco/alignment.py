@@ -221,7 +221,7 @@ class Aligner:
             with large_arrays.requiring_disk() if rebase else nullcontext():  # only that change is in a file
                 self._model.add(self._layout, change.values)
             kept = KeptWork.EVERYTHING if rebase else KeptWork.SINCE_SNAPSHOT
-        elif large_arrays.is_readable(parameters):  # otherwise the model trains on as it is, until the next commit
+        else:
             with large_arrays.requiring_disk(parameters, *(() if origin is None else (origin,))):
                 if drop_work or (origin is None and not isinstance(alignment, Blend)):
                     self._model.write(self._layout, parameters)

@@ -147,7 +147,8 @@ class Follower:
         seconds = overdue_after(latest, self._host.timeouts.lease)
         overdue_at = self._state.merges.overdue_at(latest.next_aggregator, round.quorum_known_at, seconds)
         # Taking over a large fragment repeats its transfers. So an aggregator that is busy with them gets their time.
-        if transfers := allow_for_transfers(latest.estimates, len(self._run_view.nodes.live_learners())):
+        learners = len(self._run_view.nodes.live_learners())
+        if transfers := allow_for_transfers(latest.estimates, learners, latest.fragment_count):
             until_due = max(latest.next_expected_at - round.quorum_known_at, 0.0)
             return overdue_at + min(until_due, MAX_TRANSFER_SECONDS) + 2 * transfers
         return overdue_at

@@ -296,6 +296,11 @@ class Fragment:
         else:
             await self._garbage_collector.delete_pending()
 
+    async def restore_parameters(self) -> None:
+        """Give the learner intact parameters of the latest commit, because it has lost them with a disk."""
+        await self.state.restore_lost_memory()
+        self.state.on_restored(self.state.parameters)  # they may have been restored before it got the commit
+
     async def repair(self) -> None:
         """Restore the latest payloads if another node misses them."""
         await self._repairer.repair()

@@ -36,7 +36,7 @@ from gradientmail_core.engine.token_accounting import (
     make_zero_totals,
 )
 from gradientmail_core.events import TokensAccounted
-from gradientmail_core.large_arrays import ArrayPool
+from gradientmail_core.large_arrays import ArrayPool, is_readable
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.tensors.error_feedback import RESET_REASONS
 from gradientmail_core.tensors.model import FlatArray, Model
@@ -404,6 +404,7 @@ class Learner:
         on_delivery: Callable[[], None] = lambda: None,
         on_tokens_accounted: Callable[[TokensAccounted], None] = lambda event: None,
         count_live_learners: Callable[[], int] = lambda: 1,
+        request_restore: Callable[[int], None] = lambda fragment: None,
         resumed_state: LearnerState | None = None,
         kept_fragments: frozenset[int] = frozenset(),
         alignment_states: Sequence[AlignmentState] = (),
@@ -421,6 +422,8 @@ class Learner:
         self._on_delivery = on_delivery
         self._on_tokens_accounted = on_tokens_accounted
         self._count_live_learners = count_live_learners
+        self._request_restore = request_restore
+        self._lost_commits: dict[int, list[LoadedCommit]] = {}
         self._inbox: deque[Message] = deque()
         self._finishing = self._is_preempted = self._has_left = False
         self._ages = [RESUMED_AGE if resumed_state is not None else 0] * len(layouts)
@@ -485,11 +488,14 @@ class Learner:
         match message:
             case LoadedCommit():
                 if message.latest.version > self.state.counters[message.latest.fragment].version:
-                    self._apply_commit(message)
+                    self._receive_commit(message)
             case RoundOverdue():
                 self.state = mark_overdue(self.state, message.fragment)
             case RestoredBase():
-                if self.state.counters[message.fragment].version == message.version:
+                lost = self._lost_commits.get(message.fragment)
+                if lost and lost[-1].latest.version == message.version:
+                    self._receive_commit(replace(lost.pop(), parameters=message.parameters))
+                elif self.state.counters[message.fragment].version == message.version:
                     self._aligners[message.fragment].base = message.parameters
             case PublishRequest():
                 # Unless training stops until a merge, each node publishes in time by itself. Publishing before that
@@ -499,6 +505,20 @@ class Learner:
                     self._publish_one(message.fragment)
             case _:
                 assert_never(message)
+
+    def _receive_commit(self, commit: LoadedCommit) -> None:
+        """Apply a commit. If its parameters are lost with a disk, training continues until there are intact ones."""
+        fragment = commit.latest.fragment
+        commits = [*self._lost_commits.pop(fragment, ()), commit]
+        if len(commits) == 1 and commit.change is not None and is_readable(commit.change.values):
+            self._apply_commit(commit)
+        elif is_readable(commit.parameters):
+            for each in commits:  # each one says what became of this node's training
+                self._apply_commit(replace(each, parameters=commit.parameters, change=None))
+        else:
+            self._lost_commits[fragment] = commits
+            if not self._has_left:
+                self._request_restore(fragment)
 
     def _apply_commit(self, commit: LoadedCommit) -> None:
         """Write a commit into the model and update the counters."""
@@ -626,8 +646,11 @@ class Learner:
 
     def merged_parameters(self) -> list[FlatArray]:
         newest = [aligner.base for aligner in self._aligners]
-        for commit in self.pending_commits():
-            newest[commit.latest.fragment] = commit.parameters
+        for message in tuple(self._inbox):
+            if isinstance(message, LoadedCommit):
+                newest[message.latest.fragment] = message.parameters
+            elif isinstance(message, RestoredBase):
+                newest[message.fragment] = message.parameters
         return newest
 
     @property

@@ -181,6 +181,7 @@ class Node(NodeBase[Learner]):
             on_delivery=wake,
             on_tokens_accounted=self._host.emit,
             count_live_learners=lambda: self.live_learners,
+            request_restore=lambda fragment: loop.call_soon(lambda: self.request_restore(fragment)),
             resumed_state=resumed.state,
             kept_fragments=resumed.kept_fragments,
             alignment_states=resumed.alignment_states,
@@ -285,6 +286,14 @@ class Node(NodeBase[Learner]):
             self._publications_running -= 1
 
         self._start_task(fragment.publish(snapshot)).add_done_callback(count_end)
+
+    def request_restore(self, fragment: int) -> None:
+        """Start to restore a fragment's parameters, which the learner has lost with a disk."""
+        self._start_task(self.fragments[fragment].restore_parameters())
+
+    async def restore_parameters(self) -> None:
+        for fragment in self.fragments:
+            await fragment.restore_parameters()
 
     async def state_dict(self) -> dict[str, object]:
         assert self._learner is not None, "training comes first"
@@ -461,7 +470,7 @@ class Node(NodeBase[Learner]):
         longest = max(min(usual, 1.5 * patience), MAX_COMMON_END_SECONDS)
         while self._host.clock.now() - started_at < longest:
             nodes, waited = self.run_view.nodes, self._host.clock.now() - started_at
-            is_anyone_close = any(waited < self._seconds_behind(node) + 1.0 for node in nodes.other_active_nodes())
+            is_anyone_close = any(waited < self._seconds_behind(node) + 1.5 for node in nodes.other_active_nodes())
             if not nodes.finishing_nodes() and not is_anyone_close:
                 break
             has_waited = True
@@ -476,7 +485,8 @@ class Node(NodeBase[Learner]):
         merged, trained_seconds = self.run_view.node_totals.merged, self._host.clock.now() - self._started_at
         own = merged.get(self._host.node, 0)
         behind = (own - merged.get(node, 0)) / own * trained_seconds if own else -math.inf
-        return behind if abs(behind) < MAX_COMMON_END_SECONDS / 2 else -math.inf
+        # A node that seems to be a little ahead still trains, so it may have joined earlier.
+        return max(behind, 0.0) if abs(behind) < MAX_COMMON_END_SECONDS / 2 else -math.inf
 
     # -- upkeep --------------------------------------------------------------------------------------------
 

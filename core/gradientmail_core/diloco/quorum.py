@@ -135,7 +135,7 @@ def compute_merge_time(
     is_waiting_free = settings.overlap_limit is None and not isinstance(settings.alignment, Overwrite)
     if settings.grace_seconds is None and is_waiting_free:
         # The aggregator's own snapshot is there at once. On a slow connection, it would always merge that one alone.
-        least = max(least, allow_for_transfers(estimates, len(live_learners)))
+        least = max(least, allow_for_transfers(estimates, len(live_learners), settings.fragments))
     grace = compute_grace(settings, estimates, median_step_seconds(collected, estimates))
     return collected.quorum_at + max(grace, least)
 

@@ -24,7 +24,7 @@ OWN_UPLOAD_DELAY_FACTOR = 1.5
 MIN_LONE_SECONDS, MAX_LONE_SECONDS = 1.0, 10.0
 MIN_OWN_UPLOAD_DELAY_SECONDS = 2.0
 QUICK_COMMIT_SECONDS = 1.0
-"""A commit that takes longer is limited by the connection, and not by the latency of requests."""
+"""If the commits of all fragments take longer together, the connection limits them, and not its latency."""
 QUEUED_COMMITS, SNAPSHOTS_PER_COMMIT = 40, 4
 MAX_TRANSFER_SECONDS = 3600.0
 
@@ -114,14 +114,14 @@ def overdue_after(latest: LatestCommit, lease_timeout: float) -> float:
     return min(max(usual, MIN_OVERDUE_SECONDS), lease_timeout / 2)
 
 
-def allow_for_transfers(estimates: Estimates, nodes: int) -> float:
+def allow_for_transfers(estimates: Estimates, nodes: int, fragments: int = 1) -> float:
     """Return how many seconds the snapshots of so many nodes may need to reach the aggregator; 0 for small models.
 
     The usual upload of a commit shows how slow connections are for this fragment. A snapshot may wait behind many such
     uploads, or come over a far slower connection, and the aggregator downloads all snapshots. A generous time costs
     little, because a round waits only for nodes that are up and train.
     """
-    upload_seconds = max(estimates.commit_seconds - QUICK_COMMIT_SECONDS, 0.0)
+    upload_seconds = max(estimates.commit_seconds - QUICK_COMMIT_SECONDS / fragments, 0.0)
     return min(upload_seconds * (QUEUED_COMMITS + nodes / SNAPSHOTS_PER_COMMIT), MAX_TRANSFER_SECONDS)
 
 

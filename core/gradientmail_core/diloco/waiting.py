@@ -14,7 +14,7 @@ LONGEST_FIRST_WAIT = 1.5
 ALLOWANCE, ALLOWED_SHARE = 5.0, 0.02
 """In any period, a node waits at most so many seconds, plus this share of the period."""
 LONG_INTERVAL_STEPS, LONG_INTERVAL_SECONDS = 20, 1.0
-SIMILAR_SPEED = 1.5
+SIMILAR_SPEED = 1.3
 BACKOFF, MOST_SKIPPED = 4, 255
 
 

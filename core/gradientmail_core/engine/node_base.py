@@ -127,6 +127,9 @@ class NodeBase(ABC, Generic[L]):
 
     # -- training ------------------------------------------------------------------------------------------
 
+    async def restore_parameters(self) -> None:
+        """Give the learner the merged parameters again, because it has lost some with a disk."""
+
     def pause_training(self) -> None:
         """Tell the other nodes that training pauses here, so that no round waits for this node."""
         self._start_task(self._heartbeats.send("e"))

@@ -329,7 +329,6 @@ def _scan_directory(directory: Path) -> list[os.DirEntry[str]]:
 def _write_all(file: int, body: Body) -> None:
     rest = memoryview(body).cast("B")
     while rest:
-        _ = rest[0]  # if its memory is lost with a disk, only reading it here replaces it; every write would fail
         rest = rest[os.write(file, rest[:_WRITE_CHUNK]) :]
 
 

@@ -28,6 +28,7 @@ from gradientmail_core.mailbox.base import (
     Page,
     SupportsFullListing,
 )
+from gradientmail_core.mapped_files import touch_pages
 
 T = TypeVar("T")
 
@@ -165,7 +166,15 @@ class RetryingMailbox:
 
     async def put(self, key: str, body: Body) -> None:
         """See :meth:`Mailbox.put`."""
-        await self._retry_with_deadline(memoryview(body).nbytes, lambda: self._inner.put(key, body), self._uploads)
+
+        async def put_once() -> None:
+            try:
+                await self._inner.put(key, body)
+            except MailboxUnavailable:
+                touch_pages(body)  # it may be lost with a disk
+                raise
+
+        await self._retry_with_deadline(memoryview(body).nbytes, put_once, self._uploads)
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
         """See :meth:`Mailbox.create`."""

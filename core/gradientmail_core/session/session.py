@@ -553,13 +553,15 @@ class Session:
         if self._ended and self._learner is not None:
             yield self.global_step
             return
-        learner, _ = self._require_joined()
+        learner, loop = self._require_joined()
         with self.pause():
             if not any(self.versions) and not learner.pending_commits():
                 logger.warning("Nothing was merged yet: the model keeps this node's own parameters.")
                 yield None
                 return
             layouts = self._engine.layouts
+            if not all(map(large_arrays.is_readable, learner.merged_parameters())):
+                loop.run(self._engine.restore_parameters())
             write_back = backup_parameters(self._model, layouts)
             try:
                 for layout, values in zip(layouts, learner.merged_parameters(), strict=True):

@@ -223,6 +223,7 @@ class SimulatedNode:
             on_aligned=self._on_applied,
             on_tokens_accounted=self._emit,
             count_live_learners=lambda: engine.live_learners,
+            request_restore=engine.request_restore,
             now=self.clock.now,
         )
         engine.start(self.learner, commits, lambda failure: None)

@@ -59,7 +59,12 @@ def test_slow_connection_merges_all_nodes_without_repeating_downloads() -> None:
     plan = simulate_default(request)
     needed = estimate_download(request.parameters, 4, "INT4", "INT8") * 86_400 / (0.2 * plan.interval)
     assert 0.99 < plan.useful_share < 1.0001 and plan.outcome.participants > 3.8
-    assert plan.interval > 1000 and plan.bytes_down == pytest.approx(needed, rel=0.1)
+    assert plan.interval > 750 and plan.bytes_down == pytest.approx(needed, rel=0.1)
+
+
+def test_many_quick_commits_that_fill_the_connection_merge_all_nodes() -> None:
+    plan = simulate_default(PlanRequest(parameters=7 * 10**9, nodes=2, bandwidth=1e9 / 8, step_seconds=0.2))
+    assert plan.useful_share > 0.99 and plan.outcome.participants > 1.9
 
 
 @pytest.mark.soak
