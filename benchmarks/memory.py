@@ -53,6 +53,10 @@ def train(millions: int, dtype: str, steps: int, mailbox: str | None) -> None:
         *(torch.nn.Linear(side, side, bias=False, dtype=getattr(torch, dtype)) for _ in range(layers))
     )
     optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    # Gradients are kept. Freed ones would hide what a node needs meanwhile, and leave gaps of random size in the heap.
+    gradients = [torch.ones_like(parameter) for parameter in model.parameters()]
+    for parameter, gradient in zip(model.parameters(), gradients, strict=True):
+        parameter.grad = gradient
     with contextlib.ExitStack() as stack:
         session = None
         if mailbox is not None:
@@ -63,10 +67,9 @@ def train(millions: int, dtype: str, steps: int, mailbox: str | None) -> None:
         for step in range(steps):
             started = time.monotonic()
             if step % BACKWARD_EVERY == 0:
-                for parameter in model.parameters():  # as much memory as a backward pass, in less time
-                    parameter.grad = torch.full_like(parameter, random.gauss(0.0, 1.0))
+                for gradient in gradients:
+                    gradient.fill_(random.gauss(0.0, 1.0))
                 optimizer.step()
-                optimizer.zero_grad(set_to_none=True)
             time.sleep(max(STEP_SECONDS - (time.monotonic() - started), 0.0))
             if session is not None:
                 session.step(1)

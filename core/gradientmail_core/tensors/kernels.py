@@ -117,6 +117,7 @@ def for_each(count: int, work: Callable[[int], None], inline: int = 1) -> None:
                 work(index)
         finally:
             _thread.is_busy = False
+            _thread.buffers.clear()  # those of all kinds of work would add up to 20 MB on each thread
 
     helpers = _pool.submit(work_through, threads - 1)
     try:

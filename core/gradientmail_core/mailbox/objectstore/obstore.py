@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from obstore.store import AzureConfig, ClientConfig, RetryConfig
 
 PART_BYTES = 8 << 20
-UPLOAD_PART_BYTES = 5 << 20
-"""The least that stores accept, because obstore copies the parts that it sends."""
+CHUNK_BYTES = 1 << 19
+"""Downloads are received in chunks, because the allocator would keep the memory of whole parts."""
 CONCURRENT_PARTS = 4
 LIST_PAGE_SIZE = 1000
 
@@ -68,7 +68,7 @@ class ObstoreTransport:
         return await self._get_in_ranges(path, limit)
 
     async def put(self, path: str, body: Body) -> None:
-        part_size = choose_part_size(memoryview(body).nbytes, UPLOAD_PART_BYTES)
+        part_size = choose_part_size(memoryview(body).nbytes, PART_BYTES)
         await obstore.put_async(self._store, path, body, chunk_size=part_size, max_concurrency=CONCURRENT_PARTS)
         self._has_succeeded = True
 
@@ -144,15 +144,21 @@ class ObstoreTransport:
         async def get_range(start: int) -> None:
             stop = min(start + PART_BYTES, size)
             async with slots:
-                part = await obstore.get_range_async(self._store, path, start=start, end=stop)
-            _store_part(buffer[start:stop], part)
+                part = await obstore.get_async(self._store, path, options={"range": (start, stop)})
+                await _receive(part, buffer[start:stop])
 
-        _store_part(buffer[:PART_BYTES], await result.bytes_async())
+        await _receive(result, buffer[:PART_BYTES])
         await asyncio.gather(*map(get_range, range(PART_BYTES, size, PART_BYTES)))
         return as_bytes(buffer)
 
 
-def _store_part(place: memoryview, part: obstore.Bytes) -> None:
-    if len(part) != len(place):
-        raise MailboxUnavailable(f"The store sent {len(part)} bytes instead of {len(place)}.")
-    place[:] = memoryview(part)
+async def _receive(result: "obstore.GetResult", place: memoryview) -> None:
+    """Fill ``place`` with a response's body as it arrives."""
+    received = 0
+    async for chunk in result.stream(min_chunk_size=CHUNK_BYTES):
+        start, received = received, received + len(chunk)
+        if received > len(place):
+            break
+        place[start:received] = memoryview(chunk)
+    if received != len(place):
+        raise MailboxUnavailable(f"The store sent {received} bytes instead of {len(place)}.")
