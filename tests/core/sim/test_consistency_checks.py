@@ -19,6 +19,8 @@ from gradientmail_core.sim.consistency_checks import (
 from gradientmail_core.sim.node import SimulatedNode
 from gradientmail_core.sim.stored_run import read_commit_log, read_manifest
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop
+from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment
+from gradientmail_core.tensors.model import FlatArray
 
 NARROW = DiLoCo(sync_every=4, fragments=2, master_dtype="BF16", momentum_dtype="BF16", residual_dtype="BF16")
 SETTINGS = [NARROW, DiLoCo(sync_every=4, fragments=2), replace(NARROW, commit_codec="INT8", full_every=3)]
@@ -59,7 +61,13 @@ async def test_different_state_is_found(clock: VirtualClock) -> None:
 
 
 async def test_unrounded_outer_state_is_found(clock: VirtualClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(merging, "round_trip", lambda values, codec: None)
+    class NeverDecoded(InMemoryFragment):
+        def read(self, start: int, stop: int, out: FlatArray) -> FlatArray:
+            return out
+
+    monkeypatch.setattr(
+        merging, "encode_fragment", lambda codec, values: NeverDecoded(codec, encode_fragment(codec, values).parts)
+    )
     store, node = await start_node(clock, NARROW)
     SimulatedNode("b", store, NARROW, clock, seed=2, steps=10**6).launch()  # a node alone takes no outer steps
     await clock.sleep(60.0)
