@@ -12,9 +12,9 @@ that shows the end. For exceptions, the callback wraps some of the trainer's met
 import os
 import sys
 import weakref
-from collections.abc import Callable, Collection, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping, Sequence
 from pathlib import Path
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias, cast
 
 import torch.distributed as dist
 from torch import nn
@@ -38,7 +38,9 @@ from gradientmail_core.session.environment import (
     mailbox_from_env,
     resolve_checkpoint_interval,
     resolve_role,
+    resolve_split_work,
 )
+from gradientmail_core.session.job import check_splitting
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
@@ -49,6 +51,7 @@ from gradientmail_hf.checkpoint import Progress, read_progress, write_progress
 from gradientmail_hf.data import batches_done_in_epoch, resize_batches, seed_sampler, why_batches_fixed, why_order_fixed
 from gradientmail_hf.fast_forward import FastForward, fast_forward_trainer, resume_trainer, shift_epoch_arguments
 from gradientmail_hf.remote_checkpoint import TrainerCheckpoint
+from gradientmail_hf.split_work import TrainerJob, check_splittable
 from gradientmail_hf.trainer_access import Method, check_trainer, find_caller, insert_callback, wrap_method
 
 TokenCounter: TypeAlias = Callable[[object], int]
@@ -68,6 +71,8 @@ class GradientMailCallback(TrainerCallback):
 
     * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
       (default: ``GRADIENTMAIL_MAILBOX`` in the environment).
+    * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; the same on every node
+      (default: ``GRADIENTMAIL_SPLIT_WORK``, else every node makes all the steps).
     * ``algorithm``: how the models are merged, the same on every node
       (default: ``DiLoCo()`` with the settings in the environment).
     * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
@@ -110,6 +115,7 @@ class GradientMailCallback(TrainerCallback):
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
         algorithm: Algorithm | None = None,
         *,
+        split_work: bool | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
         min_nodes: int = 1,
@@ -139,6 +145,9 @@ class GradientMailCallback(TrainerCallback):
         self.min_nodes = min_nodes
         self.syncer = syncer or os.environ.get(ENV_PREFIX + "SYNCER")
         self.role = resolve_role(role, os.environ)
+        self.split_work = resolve_split_work(split_work, os.environ)
+        if self.split_work:
+            check_splitting(self.algorithm, self.role)
         self._secret, self._encrypt = secret, encrypt
         self.lease_timeout = lease_timeout
         self.progress_timeout = progress_timeout
@@ -167,6 +176,7 @@ class GradientMailCallback(TrainerCallback):
         self._remote_checkpoint: TrainerCheckpoint | None = None
         self._batches: ElasticBatchSampler | None = None
         self._fast_forward: FastForward | None = None
+        self._job: TrainerJob | None = None
         self._metrics: dict[str, float] = {}
         self._trainer_tokens: int | None = None
         self._step_hook: RemovableHandle | None = None
@@ -207,6 +217,8 @@ class GradientMailCallback(TrainerCallback):
 
         def run_epoch_of_run(*args: object, **kwargs: object) -> object:
             """Skip the part of the epochs that the run has behind it."""
+            if self._job is not None:
+                return self._abort_on_exception(self._job.run_epoch)(stock, kwargs)
             if self._fast_forward is None:
                 return run_epoch(*args, **kwargs)
             assert self._trainer is not None
@@ -264,7 +276,7 @@ class GradientMailCallback(TrainerCallback):
         """Join the run. A checkpoint is restored by now, and no batch was read yet."""
         # auto_find_batch_size starts again without an end, and so does a notebook whose cell was interrupted.
         self._abort("a new training started")
-        self._fast_forward = None
+        self._fast_forward = self._job = None
         caller = find_caller(self)
         if caller is None:
             raise ConfigurationError(
@@ -302,8 +314,13 @@ class GradientMailCallback(TrainerCallback):
             return
         is_skipped = self._has_overflow or getattr(kwargs["optimizer"], "step_was_skipped", False)
         self._has_overflow = False
-        if not is_skipped and self._step(self._node_session, state):
+        has_merged = not is_skipped and self._step(self._node_session, state)
+        if self._job is not None:
+            self._job.finish_step()
+        if has_merged:
             self._begin_next_stage_if_needed(state, kwargs)
+        if self._job is not None:
+            self._job.wait_for_step(control)
         if state.global_step >= state.max_steps:
             self._leave()
 
@@ -355,6 +372,8 @@ class GradientMailCallback(TrainerCallback):
         """Join the run with the trainer's ``parts``, which may have been restored from the directory ``checkpoint``."""
         model, optimizer, loader = parts["model"], parts["optimizer"], parts["train_dataloader"]
         assert isinstance(model, nn.Module) and self._trainer is not None
+        if self.split_work:
+            check_splittable(self._trainer)
         progress = read_progress(Path(checkpoint)) if checkpoint is not None else None
         self._node_name = self.node or self._node_name or new_node_name()
         if progress is not None:
@@ -370,6 +389,13 @@ class GradientMailCallback(TrainerCallback):
         if self._buffers is None and node.is_leader and self._adapter is not None:
             _warn_about_buffers(self._adapter.unmerged_buffers)
         self._trainer_tokens = state.num_input_tokens_seen if self._does_trainer_count_tokens(args) else None
+        if self.split_work:
+            self._job = job = TrainerJob(self._trainer, cast("Iterable[object]", loader))
+            check_steps_left(
+                self.mailbox, run_step=job.join(node), trained_steps=state.global_step, last_step=state.max_steps
+            )
+            job.begin()
+            return
         if self._remote_checkpoint is not None and self._remote_checkpoint.restored is not None:
             self._fast_forward = resume_trainer(self._trainer, loader, self._remote_checkpoint.restored.step)
         if self._follow_run and state.global_step >= self._follows_from:
@@ -383,12 +409,13 @@ class GradientMailCallback(TrainerCallback):
         """Choose a new run if this training doesn't continue the one that has just finished."""
         finished, step = self._finished, state.global_step
         is_same_model = self._finished_model is not None and self._finished_model() is _unwrap_compiled(model)
-        if finished is None or finished.is_continued(
-            step, from_checkpoint=from_checkpoint, is_same_model=is_same_model
-        ):
+        if finished is None:
+            return
+        is_continued = finished.is_continued(step, from_checkpoint=from_checkpoint, is_same_model=is_same_model)
+        if is_continued and not self.split_work:  # a run has one job
             return
         self._stage, self._follows_from = finished.stage.next(step), 0
-        if state.is_world_process_zero:
+        if state.is_world_process_zero and not is_continued:
             logger.warning("GradientMail: %s", STARTING_OVER)
 
     def _join_stage(
@@ -431,6 +458,8 @@ class GradientMailCallback(TrainerCallback):
         if not unfrozen or self._adapter is None or self._node_session is None or self._trainer is None:
             return
         trained = self._adapter.parameter_names
+        if self._job is not None:
+            self._job.leave_stage(self._node_session)
         self._node_session.close()
         if self._step_hook is not None:
             self._step_hook.remove()
@@ -440,6 +469,9 @@ class GradientMailCallback(TrainerCallback):
         model = parts["model"]
         assert isinstance(model, nn.Module)
         node = self._join_stage(model, parts["optimizer"], None, is_resumed=True, trained=trained)
+        if self._job is not None:
+            self._job.join(node)
+            return
         if self._follow_run:
             fast_forward_trainer(self._trainer, parts["train_dataloader"], self._find_run_step(node))
         node.expect_steps(state.max_steps - state.global_step)
@@ -473,6 +505,8 @@ class GradientMailCallback(TrainerCallback):
             node.abort(reason)
 
     def _forget_run(self) -> None:
+        if self._job is not None:
+            self._job.close()
         self._node_session = self._adapter = self._batches = self._remote_checkpoint = None
         if self._step_hook is not None:
             self._step_hook.remove()
@@ -483,6 +517,7 @@ class GradientMailCallback(TrainerCallback):
         return Session(
             model,
             mailbox=self._stage.mailbox(self.mailbox, model.schema),
+            split_work=self.split_work,
             algorithm=self.algorithm,
             node=self._node_name,
             min_nodes=self.min_nodes,

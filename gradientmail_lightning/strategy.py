@@ -11,7 +11,7 @@ several optimizers step in one batch, as in a GAN, that is one step.
 
 import logging
 import os
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeAlias, cast
@@ -42,7 +42,9 @@ from gradientmail_core.session.environment import (
     mailbox_from_env,
     resolve_checkpoint_interval,
     resolve_role,
+    resolve_split_work,
 )
+from gradientmail_core.session.job import check_splitting
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
@@ -56,6 +58,7 @@ from gradientmail_lightning.hooks import SessionHooks
 from gradientmail_lightning.interrupts import interruptible_waits
 from gradientmail_lightning.remote_checkpoint import RestoreMixin, TrainerCheckpoint
 from gradientmail_lightning.shared_datasets import SharedDatasets
+from gradientmail_lightning.split_work import JobLoader, TrainerJob
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -79,6 +82,8 @@ class GradientMailMixin(RestoreMixin):
 
     * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
       (default: ``GRADIENTMAIL_MAILBOX`` in the environment).
+    * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; the same on every node
+      (default: ``GRADIENTMAIL_SPLIT_WORK``, else every node makes all the steps).
     * ``algorithm``: how the models are merged, the same on every node; also a dictionary of ``DiLoCo``'s settings
       (default: ``DiLoCo()`` with the settings in the environment).
     * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
@@ -122,6 +127,7 @@ class GradientMailMixin(RestoreMixin):
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
         algorithm: dict[str, SettingValue | dict[str, SettingValue]] | Algorithm | None = None,
         *,
+        split_work: bool | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
         min_nodes: int = 1,
@@ -162,6 +168,9 @@ class GradientMailMixin(RestoreMixin):
         self.min_nodes = min_nodes
         self.syncer = syncer or os.environ.get(ENV_PREFIX + "SYNCER")
         self.role = resolve_role(role, os.environ)
+        self.split_work = resolve_split_work(split_work, os.environ)
+        if self.split_work:
+            check_splitting(self.algorithm, self.role)
         self._secret, self._encrypt = secret, encrypt
         self.lease_timeout = lease_timeout
         self.progress_timeout = progress_timeout
@@ -191,6 +200,7 @@ class GradientMailMixin(RestoreMixin):
 
         self._node_session: NodeSession[Session] | None = None
         self._adapter: TorchModel | None = None
+        self._job: TrainerJob | None = None
         self._stage = Stage()
         self._finished: tuple[FinishedTraining, LightningModule] | None = None
         self._follows_from = 0
@@ -253,6 +263,8 @@ class GradientMailMixin(RestoreMixin):
         trainer = self.lightning_module.trainer if self.lightning_module is not None else None
         if trainer is None or not trainer.training:
             return loader
+        if self.split_work:
+            return JobLoader(cast("Iterable[object]", loader), trainer)
         is_shared = isinstance(getattr(loader, "dataset", None), SharedQueueDataset)
         if self._own_order and not is_shared and not trainer.overfit_batches:  # type: ignore[attr-defined]  # set later
             loader = self._shuffled_loaders.add(loader, trainer.current_epoch)
@@ -315,6 +327,8 @@ class GradientMailMixin(RestoreMixin):
         """
         assert self.lightning_module is not None
         self._joins_late = not any(parameter.requires_grad for parameter in self.lightning_module.parameters())
+        if self.split_work:
+            return self._begin_job(trainer)
         if self._joins_late:
             return
         if not self._joined_for_data:
@@ -331,12 +345,28 @@ class GradientMailMixin(RestoreMixin):
             self._shared_datasets.fast_forward_epoch(trainer)
         self._warn_about_found_rate()
 
+    def _begin_job(self, trainer: "Trainer") -> None:
+        if self._joins_late:
+            raise ConfigurationError(
+                "All parameters are frozen when training begins, so split_work can't join the run yet.",
+                "Unfreeze the first ones before trainer.fit().",
+            )
+        job = None if trainer.fast_dev_run else TrainerJob(trainer, lambda: self._begin_next_stage_if_needed(trainer))  # type: ignore[attr-defined]  # set later
+        self._join_run(trainer)
+        if job is not None and self._node_session is not None:
+            self._job, (trained, last) = job, count_steps(trainer)
+            with interruptible_waits():
+                step = job.join(self._node_session)
+                check_steps_left(self.mailbox, run_step=step, trained_steps=trained, last_step=last)
+                job.begin()
+        self._warn_about_found_rate()
+
     def count_batch(self, trainer: "Trainer", batch: object, *, is_first: bool) -> None:
         """Count the samples of a batch before it is trained on. Before an epoch, also look for unfrozen parameters."""
         if self._joins_late:
             self._joins_late = False
             self._join_run(trainer)
-        if is_first:
+        if is_first and self._job is None:
             self._begin_next_stage_if_needed(trainer)
         skipped, self._skipped_batches = self._skipped_batches, 0
         if skipped:
@@ -357,19 +387,28 @@ class GradientMailMixin(RestoreMixin):
             return
         if not self._batch_counted and batch is not None:
             self._node_session.add_samples(self._tokens(batch))
-        if not self._optimizer_stepped:
+        changed = self._optimizer_stepped and self._step(trainer, module, self._node_session)
+        if self._job is not None and not self._job.finish_batch():
             return
+        if changed:
+            self._begin_next_stage_if_needed(trainer)
+        if self._job is not None and not trainer.received_sigterm:
+            with interruptible_waits():
+                self._job.wait_for_step()
+
+    def _step(self, trainer: "Trainer", module: "LightningModule", node: NodeSession[Session]) -> bool:
+        """Count a step; whether merged parameters were written into the model."""
         self._optimizer_stepped = False
         with interruptible_waits():
-            changed = self._node_session.step()
-        self._batch_share = self._node_session.batch_share
+            changed = node.step()
+        self._batch_share = node.batch_share
         self._steps += 1
         if changed:
             self._log_metrics(trainer, module, PROGRESS_BAR_METRICS)
-        if self._steps % (trainer.log_every_n_steps or 50) == 0:  # type: ignore[attr-defined]  # set later
+        steps = self._steps if self._job is None else count_steps(trainer)[0]
+        if steps % (trainer.log_every_n_steps or 50) == 0:  # type: ignore[attr-defined]  # set later
             self._log_metrics(trainer, module)
-        if changed:
-            self._begin_next_stage_if_needed(trainer)
+        return changed
 
     def report_loss(self, trainer: "Trainer", outputs: object) -> None:
         """Show the loss in ``gradientmail status``, if the training step returned one."""
@@ -505,10 +544,11 @@ class GradientMailMixin(RestoreMixin):
         (finished, module), self._finished = self._finished, None
         step, _ = count_steps(trainer)
         from_checkpoint, is_same_model = trainer.ckpt_path is not None, module is self.lightning_module
-        if finished.is_continued(step, from_checkpoint=from_checkpoint, is_same_model=is_same_model):
+        is_continued = finished.is_continued(step, from_checkpoint=from_checkpoint, is_same_model=is_same_model)
+        if is_continued and not self.split_work:  # a run has one job
             return
         self._stage, self._follows_from = finished.stage.next(step), 0
-        if self.is_global_zero:
+        if self.is_global_zero and not is_continued:
             self._logger.warning("GradientMail: %s", STARTING_OVER)
 
     def _join_stage(self, trainer: "Trainer", saved: object = None, trained: Collection[str] = ()) -> None:
@@ -527,6 +567,8 @@ class GradientMailMixin(RestoreMixin):
         )
         with interruptible_waits():
             self._node_session.join(saved if isinstance(saved, dict) else None)
+        if self.split_work:
+            return
         _, last_step = count_steps(trainer)
         self._batch_share = self._node_session.batch_share
         if self.follows_run and not self._is_repeated:
@@ -543,13 +585,18 @@ class GradientMailMixin(RestoreMixin):
         unfrozen = self._adapter.find_newly_trainable() if self._adapter is not None else []
         if self._adapter is None or not unfrozen:
             return
-        trained = self._adapter.parameter_names
+        trained, job, self._job = self._adapter.parameter_names, self._job, None
+        if job is not None and self._node_session is not None:
+            job.leave_stage(self._node_session)
         self.leave_run()
         self._stage = self._stage.next(count_steps(trainer)[0])
         self._shared_datasets.begin()
         if self.is_global_zero:
             self._logger.warning("GradientMail: %s", describe_next_stage(unfrozen))
         self._join_stage(trainer, trained=trained)
+        if job is not None and self._node_session is not None:
+            self._job = job
+            job.join(self._node_session)
 
     def _join_for_data(self, trainer: "Trainer") -> NodeSession[Session] | None:
         """The node's session for a loader that needs it before training begins; None outside of a run."""
@@ -568,7 +615,9 @@ class GradientMailMixin(RestoreMixin):
 
     def _forget_run(self) -> None:
         self.progress()
-        self._node_session = self._adapter = None
+        if self._job is not None:
+            self._job.close()
+        self._node_session = self._adapter = self._job = None
         self._evaluation.pop_all()  # after an exception, abort() has restored the parameters
         self._joined_for_data = False
         self._saved_files = {}
@@ -583,6 +632,7 @@ class GradientMailMixin(RestoreMixin):
         return Session(
             model,
             mailbox=self._stage.mailbox(self.mailbox, model.schema),
+            split_work=self.split_work,
             algorithm=self.algorithm,
             node=self.node,
             min_nodes=self.min_nodes,

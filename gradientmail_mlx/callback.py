@@ -33,6 +33,7 @@ from gradientmail_mlx.data import (
     rows_per_iteration,
 )
 from gradientmail_mlx.remote_checkpoint import DataPosition
+from gradientmail_mlx.split_work import TrainerJob
 
 _NO_BATCH: Final[Batch] = ()
 
@@ -65,6 +66,7 @@ class NodeCallback(TrainingCallback):
 
     With a ``position``, training continues where that is, and keeps it up to date for remote checkpoints. With
     ``defers_close_error``, an error of the close is stored in ``close_error``, so that mlx-lm can still write its file.
+    With a ``job``, that chooses the batches and steps the node.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class NodeCallback(TrainingCallback):
         position: DataPosition | None = None,
         *,
         defers_close_error: bool = False,
+        job: TrainerJob | None = None,
     ) -> None:
         self.close_error: Exception | None = None
         self._node = node
@@ -83,6 +86,7 @@ class NodeCallback(TrainingCallback):
         self._options = options
         self._next_callback = next_callback
         self._position = position
+        self._job = job
         self._defers_close_error = defers_close_error
         self._previous_iterations = position.iterations if position is not None else 0
         self._sees_batches = False
@@ -101,6 +105,8 @@ class NodeCallback(TrainingCallback):
         comm_group: mx.distributed.Group | None = None,
     ) -> Iterator[Batch]:
         """Batches for mlx-lm. Those for training step the session, and those for validation pause it."""
+        if loop and self._job is not None:
+            return self._iterate_job(self._job)
         if loop:
             return self._iterate_training(dataset, batch_size, max_seq_length, comm_group)
         return self._iterate_validation(dataset, batch_size, max_seq_length, comm_group)
@@ -110,7 +116,9 @@ class NodeCallback(TrainingCallback):
         self._node.report_loss(train_info["train_loss"])
         iteration = int(train_info["iteration"])
         is_last = iteration >= self._args.iters
-        if not self._sees_batches:
+        if self._job is not None:
+            is_last = is_last and self._job.finish()
+        elif not self._sees_batches:
             self._count_steps_until(iteration, int(train_info["trained_tokens"]))
         elif is_last:
             self._finish_iteration(iteration)
@@ -132,6 +140,12 @@ class NodeCallback(TrainingCallback):
             self._next_callback.on_val_loss_report({**val_info, "iteration": iteration})
 
     # -- batches -------------------------------------------------------------------------------------------
+
+    def _iterate_job(self, job: TrainerJob) -> Iterator[Batch]:
+        while True:
+            batch = job.read_batch()
+            self._node.add_samples(self._options.tokens(batch))
+            yield batch
 
     def _iterate_training(
         self, dataset: Sized, batch_size: int, length: int, group: mx.distributed.Group | None
@@ -287,6 +301,11 @@ class GradientMailCallback(NodeCallback):
             raise ConfigurationError(
                 "The session is not joined.",
                 "Train inside `with Session(...) as session`, or use gradientmail_mlx.train.",
+            )
+        if session.splits_work:
+            raise ConfigurationError(
+                "With split_work, the run decides how many iterations this node trains, which a callback can't.",
+                "Call gradientmail_mlx.train(..., session=session) in place of mlx-lm's train.",
             )
         model = model_of(session)
         if optimizer is not None:

@@ -22,6 +22,7 @@ from gradientmail_core.session.environment import (
     mailbox_from_env,
     resolve_checkpoint_interval,
     resolve_role,
+    resolve_split_work,
 )
 from gradientmail_mlx.training import train
 
@@ -78,6 +79,12 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument("-h", "--help", action="store_true", help="show this help, and the options of mlx_lm.lora")
     for name, description in _OPTIONS.items():
         parser.add_argument(f"--{name}", help=description)
+    parser.add_argument(
+        "--split-work",
+        action="store_true",
+        default=None,
+        help="share the iterations among the machines to finish sooner",
+    )
     parser.add_argument("--min-nodes", type=int, default=1, help="wait for this many nodes before training starts")
     parser.add_argument("--max-batch-size", type=int, help="with --global-batch-size, the most rows of an iteration")
     return parser
@@ -95,6 +102,7 @@ def _make_train(options: argparse.Namespace, stock_arguments: Sequence[str]) -> 
     return partial(
         train,
         mailbox=mailbox_from_env(environment),
+        split_work=resolve_split_work(options.split_work, environment),
         algorithm=algorithm_from_env(environment),
         node=environment.get(ENV_PREFIX + "NODE"),
         syncer=environment.get(ENV_PREFIX + "SYNCER"),

@@ -9,6 +9,7 @@ afterwards: hours of training aren't lost.
 import os
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import replace
+from functools import partial
 
 import mlx.core as mx
 from mlx.nn import Module
@@ -34,10 +35,12 @@ from gradientmail_core.session.environment import (
     resolve_role,
 )
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
+from gradientmail_core.session.old_run import check_steps_left
 from gradientmail_core.tensors.schema import BufferMode
 from gradientmail_mlx.callback import DataOptions, EvaluationMode, NodeCallback, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.remote_checkpoint import DataPosition
+from gradientmail_mlx.split_work import Schedules, TrainerJob
 
 
 def train(
@@ -52,6 +55,7 @@ def train(
     *,
     session: Session | None = None,
     mailbox: str | os.PathLike[str] | Mailbox | None = None,
+    split_work: bool | None = None,
     algorithm: Algorithm | None = None,
     max_cost: float | str | None = None,
     node: str | None = None,
@@ -75,6 +79,8 @@ def train(
 
     * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
       (default: ``GRADIENTMAIL_MAILBOX`` in the environment).
+    * ``split_work``: the machines share the ``iters``, and so finish sooner; the same on every node
+      (default: ``GRADIENTMAIL_SPLIT_WORK``, else every node makes all of them).
     * ``algorithm``: how the models are merged, the same on every node
       (default: ``DiLoCo()`` with the settings in the environment).
     * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
@@ -109,7 +115,7 @@ def train(
     :meth:`Session.step` and :meth:`Session.close` raise, and what mlx-lm raises.
     """
     args = stock.TrainingArgs() if args is None else args
-    settings = (mailbox, algorithm, max_cost, node, remote_checkpoint_every, buffers)
+    settings = (mailbox, split_work, algorithm, max_cost, node, remote_checkpoint_every, buffers)
     if session is not None and any(setting is not None for setting in settings):
         raise ConfigurationError(
             "Both a session and the settings of a new one were passed.",
@@ -133,6 +139,7 @@ def train(
         session = Session(
             adapter,
             mailbox=mailbox_from_env(os.environ) if mailbox is None else mailbox,
+            split_work=split_work,
             algorithm=with_budget(algorithm_from_env(os.environ) if algorithm is None else algorithm, max_cost),
             node=node,
             min_nodes=min_nodes,
@@ -149,14 +156,34 @@ def train(
             callbacks=callbacks,
         )
     node_session = NodeSession(processes, lambda _: session)
+    schedules = Schedules(optimizer) if session.splits_work else None  # joining may restore the optimizer
     sigterm.exit_on_sigterm()
     try:
         node_session.join()
-        session.expect_last_step(args.iters)
+        job = None
+        if schedules is not None:
+            open_batches = partial(
+                iterate_batches,
+                dataset=train_dataset,
+                batch_size=args.batch_size,
+                max_seq_length=args.max_seq_length,
+                loop=True,
+                comm_group=mx.distributed.init(),
+            )
+            job = TrainerJob(node_session, args, schedules, len(train_dataset), open_batches)
+            is_resumed = position is not None and position.is_restored
+            check_steps_left(
+                session.mailbox_url, run_step=job.position, trained_steps=int(is_resumed), last_step=job.steps
+            )
+            args, position = replace(args, iters=job.steps * args.grad_accumulation_steps), None
+        else:
+            session.expect_last_step(args.iters)
         if position is not None:
             args = replace(args, iters=max(args.iters - position.iterations, 0))
-        callback = NodeCallback(node_session, args, options, training_callback, position, defers_close_error=True)
-        stock.train(
+        callback = NodeCallback(
+            node_session, args, options, training_callback, position, defers_close_error=True, job=job
+        )
+        (stock.train if job is None else job.make_train())(
             model,
             optimizer,
             train_dataset,

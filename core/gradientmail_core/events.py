@@ -407,6 +407,63 @@ class IdenticalData:
 
 
 @dataclass(frozen=True, slots=True)
+class WorkRepeated:
+    """Several nodes train, and each makes all the steps of its script. Emitted at the first merge that they share."""
+
+    nodes: int
+
+    def __str__(self) -> str:
+        return (
+            f"each of the {self.nodes} nodes trains all steps and epochs of its script. To share them and finish "
+            "sooner, start a new run with split_work=True"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class JobStepsFreed:
+    """With ``split_work``: ``node`` is gone, so the others train the ``steps`` that it held and that weren't merged."""
+
+    node: str
+    steps: int
+
+    def __str__(self) -> str:
+        return f"the other nodes take over {count_of(self.steps, 'unmerged step')} of node {self.node}"
+
+
+@dataclass(frozen=True, slots=True)
+class JobSummary:
+    """With ``split_work``: what the run bought, emitted when the session ends.
+
+    Of the job's ``steps``, ``finished_steps`` were merged while this node took part, and ``missing_steps`` aren't yet.
+    The node trained ``own_steps``. It took part for ``seconds``, with joining and leaving. Alone, it would have needed
+    ``alone_seconds`` for the finished steps, as estimated from its usual step.
+    """
+
+    steps: int
+    finished_steps: int
+    missing_steps: int
+    own_steps: int
+    seconds: float
+    alone_seconds: float
+
+    def __str__(self) -> str:
+        share = min(self.own_steps / max(self.finished_steps, 1), 1.0)
+        during = "of the job" if self.finished_steps == self.steps else "that were merged while it took part"
+        text = f"this machine trained {self.own_steps:,} of the {count_of(self.finished_steps, 'step')} {during}"
+        text += f" ({share:.0%})"
+        if self.own_steps >= self.finished_steps:
+            text = f"this machine trained {count_of(self.own_steps, 'step')} of the job in {_precise(self.seconds)}"
+        elif self.own_steps:
+            text += f". They took {_precise(self.seconds)}; alone it would have needed about "
+            text += _precise(self.alone_seconds)
+            if self.seconds >= self.alone_seconds:
+                text += ", so the other machines saved no time. `gradientmail plan` shows when they do"
+        if self.missing_steps:
+            text += f". The job isn't finished: {self.missing_steps:,} of its {self.steps:,} steps aren't merged yet"
+        return text
+
+
+@dataclass(frozen=True, slots=True)
 class TokensAccounted:
     """What happened to the tokens this node trained a fragment on, counted when a commit is written into the model.
 
@@ -705,6 +762,9 @@ Event: TypeAlias = (
     | RareMerges
     | BudgetTooSmall
     | IdenticalData
+    | WorkRepeated
+    | JobStepsFreed
+    | JobSummary
     | TokensAccounted
     | SyncerRoleChanged
     | BatchShareChanged
@@ -769,6 +829,9 @@ def event_level(event: Event) -> int:
             | NodeGone()
             | SyncerRoleChanged()
             | BatchShareChanged()
+            | WorkRepeated()
+            | JobStepsFreed()
+            | JobSummary()
             | NodeInterrupted()
             | NodePreempted()
             | HandoverTaken()
@@ -812,6 +875,13 @@ def format_duration(seconds: float) -> str:
         if seconds >= 2 * length:
             return count_of(round(seconds / length), unit)
     return f"{seconds:.0f} s"
+
+
+def _precise(seconds: float) -> str:
+    """A duration with enough digits to compare it with a similar one."""
+    if seconds < 600:
+        return f"{seconds:.0f} s"
+    return f"{seconds / 60:.0f} minutes" if seconds < 7200 else f"{seconds / 3600:.1f} hours"
 
 
 def suggest_url(url: str) -> str:

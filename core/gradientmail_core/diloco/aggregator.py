@@ -18,6 +18,7 @@ from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompt
 from gradientmail_core.diloco.merging import (
     AggregationResult,
     OuterState,
+    collect_job_steps,
     make_outer_layout,
     make_round_record,
     merge_snapshots,
@@ -364,6 +365,9 @@ class SnapshotCollector:
         return self._state.latest.next_expected_at
 
     def _merge_at(self) -> float:
+        wanted, collected = self._run_view.job_steps, self._round.collected
+        if wanted is not None and collected.accepted and not wanted - collect_job_steps(self._state.latest, collected):
+            return -NEVER  # no node has anything to add
         return compute_merge_time(
             self._round.collected,
             self._run_view.nodes.live_learners(),
@@ -419,9 +423,9 @@ class SnapshotCollector:
         if self._host.has_free_requests and own is not None:
             delay = free_poll_delay(self._fetched_at - own.encoded_at, is_paused=self._state.paused_since is not None)
             return max(self._fetched_at + delay, own.encoded_at)
-        if own is not None and self._state.paused_since is not None:
-            delay = min(paused_poll_delay(max(self._fetched_at - own.encoded_at, 0.0)), interval)
-            return max(self._fetched_at, own.encoded_at) + self._host.add_jitter(delay)
+        if (paused_since := self._state.paused_since) is not None:
+            delay = min(paused_poll_delay(max(self._fetched_at - paused_since, 0.0)), interval)
+            return max(self._fetched_at, paused_since) + self._host.add_jitter(delay)
         if self._fetches:
             quorum_at = self._round.collected.quorum_at
             grace = merge_at - quorum_at if merge_at < NEVER and quorum_at else None

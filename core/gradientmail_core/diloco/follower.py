@@ -115,7 +115,8 @@ class Follower:
         """Return when this node should aggregate the round in the aggregator's place, and why."""
         latest, round = self._state.latest, self._state.round
         # A node that only trains merges its own last steps if all aggregators have left.
-        is_last = self._run_view.leaving and not self._run_view.nodes.live_aggregators()
+        has_finished = self._run_view.leaving or self._run_view.resting_since is not None
+        is_last = has_finished and not self._run_view.nodes.live_aggregators()
         can_aggregate = self._run_view.can_aggregate or (is_last and self._host.can_commit(self._host.node))
         may_aggregate = self._run.manifest.create_guarantee != "none" and can_aggregate
         if not may_aggregate or (self._run_view.leaving and round.own_snapshot is None):

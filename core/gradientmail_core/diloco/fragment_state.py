@@ -152,6 +152,8 @@ class FragmentState:
     def paused_since(self) -> float | None:
         """When training stopped to wait for the open round (by ``overlap_steps``, or at its end); otherwise None."""
         own, is_paused = self.round.own_snapshot, self.run.settings.overlap_steps == 0 or self.run_view.leaving
+        if (resting_since := self.run_view.resting_since) is not None:
+            return own.encoded_at if own is not None else max(resting_since, self.latest.committed_at)
         is_paused = is_paused or self.host.clock.now() < self.round.paused_until
         return own.encoded_at if own is not None and is_paused else None
 
@@ -163,9 +165,9 @@ class FragmentState:
     @property
     def has_leaving_participant(self) -> bool:
         """Whether a node that leaves waits for the open round with its last snapshot."""
-        return not self.reported_nodes.isdisjoint(self.run_view.nodes.finishing_nodes()) or any(
-            snapshot.record.final for snapshot in self.round.collected.accepted
-        )
+        # In a shared job, the last snapshots of the other nodes follow in a moment, and one round can merge them all.
+        has_final = not self.run.splits_work and any(one.record.final for one in self.round.collected.accepted)
+        return has_final or not self.reported_nodes.isdisjoint(self.run_view.nodes.finishing_nodes())
 
     def quorum_needed(self) -> int:
         """Return how many accepted snapshots make a quorum: ``quorum_size``, or fewer if fewer nodes can publish."""

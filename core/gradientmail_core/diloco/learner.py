@@ -10,8 +10,9 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import TypeAlias, assert_never
 
-from gradientmail_core.algorithms.alignment import KeptWork
+from gradientmail_core.algorithms.alignment import Carry, KeptWork
 from gradientmail_core.algorithms.diloco import AUTOMATIC, Automatic
+from gradientmail_core.diloco import job_ledger
 from gradientmail_core.diloco.alignment import (
     INITIAL_ALIGNMENT_STATE,
     Aligner,
@@ -20,6 +21,7 @@ from gradientmail_core.diloco.alignment import (
     MergeOutcome,
     PreparedChange,
 )
+from gradientmail_core.diloco.job_ledger import FragmentSteps, JobLedger
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.waiting import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.engine.learner_interface import MAX_POISONED
@@ -38,6 +40,7 @@ from gradientmail_core.engine.token_accounting import (
 from gradientmail_core.events import TokensAccounted
 from gradientmail_core.large_arrays import ArrayPool, is_readable
 from gradientmail_core.protocol.records import RoundRecord
+from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.tensors.error_feedback import RESET_REASONS
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.model_formats import ModelArray, RoundedSpan, read_fragment
@@ -64,7 +67,7 @@ class Snapshot:
     due step, ``final`` if it is the last one of a node that leaves, and ``preempted`` if that node doesn't wait for the
     merge. ``age`` is the number of commits of the fragment that the node has loaded since it joined, ``clock`` its step
     on the run's clock, and ``lag_steps`` the steps that it usually makes until a commit arrives. Training pauses for
-    this one for at most ``wait_seconds``.
+    this one for at most ``wait_seconds``. ``job_steps`` are the steps of a shared job that it contains.
     """
 
     fragment: int
@@ -84,6 +87,7 @@ class Snapshot:
     lag_steps: int = 0
     wait_seconds: float = 0.0
     rounded_spans: tuple[RoundedSpan, ...] = ()
+    job_steps: StepSet | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -441,6 +445,12 @@ class Learner:
         ]
         self.state = resumed_state or make_initial_state([commit.latest for commit in commits])
         self._next_due_step = find_next_due_step(self.state)
+        self._carries = isinstance(policy.alignment, Carry)
+        self._merged_at_start = [job_ledger.read_merged_steps(commit.latest) for commit in commits]
+        self.job: JobLedger | None = None
+        """Where the steps of a shared job are."""
+        self.steps_left = NEVER
+        """How many steps this node will probably still train."""
 
     # -- called by the engine ------------------------------------------------------------------------------
 
@@ -541,6 +551,12 @@ class Learner:
                 drop_work=is_uncertain or is_poison(commit.refusal),
                 change=commit.change,
             )
+        if self.job is not None:
+            # Other alignments overwrite the steps during a merge on purpose, so these aren't trained again.
+            keeps_rest = kept is not KeptWork.NOTHING or (commit.merged and not self._carries)
+            self.job = job_ledger.add_commit(
+                self.job, commit.latest, keeps_published=kept is KeptWork.EVERYTHING, keeps_rest=keeps_rest
+            )
         outstanding = before.counters[fragment].outstanding
         steps_since_commit = sum(ended_at > commit.latest.committed_at for ended_at in self._step_ends)
         if outstanding is not None:  # the time of the commit is an estimate, but it came after the snapshot
@@ -562,6 +578,8 @@ class Learner:
             aligner.roll_back()
         self._model.reset_optimizer()
         self.state = drop_unpublished(self.state, ROLLED_BACK)
+        if self.job is not None:
+            self.job = job_ledger.drop_unmerged(self.job)
 
     def reset_step_timer(self) -> None:
         self._last_step_at = None
@@ -576,6 +594,8 @@ class Learner:
     # -- publishing ----------------------------------------------------------------------------------------
 
     def _publish_due(self) -> None:
+        if self._lags and self.steps_left < median(self._lags):
+            return  # the commit would arrive after the last step, and the last snapshot would have to wait for it
         for fragment in find_due_fragments(self.state, self._in_flight, self._early_fragments):
             # A node alone gets back what it has trained.
             self._publish_one(fragment, may_wait=self._waits_briefly and self._count_live_learners() > 1)
@@ -592,7 +612,12 @@ class Learner:
                 self._publish_one(fragment)
 
     def _publish_one(self, fragment: int, *, may_wait: bool = False) -> None:
+        if self.job is not None and self.job.is_complete(fragment):
+            return
         snapshot = self._take_snapshot(fragment)
+        if self.job is not None:
+            snapshot = replace(snapshot, job_steps=self.job.fragments[fragment].unpublished)
+            self.job = job_ledger.add_snapshot(self.job, fragment)
         self._aligners[fragment].record_snapshot(snapshot.values, snapshot.version)
         if may_wait and is_worth_waiting(snapshot.steps, snapshot.step_seconds, self._slowest_step_seconds):
             now = self._now()
@@ -624,6 +649,25 @@ class Learner:
             rounded_spans=aligner.rounded_spans,
         )
 
+    # -- a shared job ----------------------------------------------------------------------------------------
+
+    def begin_job(self, wanted: StepSet) -> None:
+        """Follow the steps of a shared job from now on. Call it before the first step and before :meth:`align`."""
+        self.job = JobLedger(wanted, tuple(map(FragmentSteps, self._merged_at_start)))
+
+    def rest(self) -> None:
+        """Publish as :meth:`finish` does, until :meth:`resume`. Load the result if the job is complete."""
+        self.finish()
+        if self.job is not None and not self.outstanding:
+            self.job = job_ledger.drop_unmerged(self.job)
+            if not self.job.wanted - self.job.merged:
+                self._load_commits()
+
+    def resume(self) -> None:
+        """Continue to train after :meth:`rest`."""
+        self._finishing = False
+        self.reset_step_timer()
+
     # -- leaving -------------------------------------------------------------------------------------------
 
     def finish(self, *, is_preempted: bool = False) -> None:
@@ -635,6 +679,9 @@ class Learner:
     def load_newest(self) -> None:
         self._has_left = True
         self.align()
+        self._load_commits()
+
+    def _load_commits(self) -> None:
         for aligner in self._aligners:
             aligner.load_commit()
         self.state = drop_unpublished(self.state, NODE_LEFT)
@@ -668,9 +715,10 @@ class Learner:
         """Whether steps were trained that are in no snapshot yet."""
         last_steps = [
             counters.outstanding.local_step if counters.outstanding else counters.aligned_step
-            for counters in self.state.counters
+            for fragment, counters in enumerate(self.state.counters)
+            if self.job is None or not self.job.is_complete(fragment)
         ]
-        return self.state.local_step > min(last_steps)
+        return self.state.local_step > min(last_steps, default=NEVER)
 
     @property
     def outstanding(self) -> tuple[int, ...]:

@@ -18,6 +18,7 @@ from gradientmail_core.algorithms.batch_shares import update_shares
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import Contribution, Rda, WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge, round_trip
+from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.quorum import (
     AcceptedSnapshot,
@@ -30,6 +31,7 @@ from gradientmail_core.diloco.versions import apply_change, digest_parameters
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.records import BatchShare, Estimates, Participant, Refusal, RoundRecord, Section
+from gradientmail_core.protocol.step_sets import MAX_RANGES, NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codecs import get_codec
@@ -301,7 +303,17 @@ def make_round_record(
         merged_tokens=min(latest.merged_tokens + sum(participant.tokens for participant in participants), MAX_COUNT),
         final=collected.is_final,
         shares=_compute_batch_shares(run, latest, collected, live_learners),
+        job_steps=collect_job_steps(latest, collected) if run.splits_work else None,
     )
+
+
+def collect_job_steps(latest: LatestCommit, collected: CollectedSnapshots) -> StepSet:
+    """Return the steps of a shared job that the fragment contains if the accepted snapshots are merged."""
+    steps = read_merged_steps(latest)
+    for snapshot in collected.accepted:
+        joined = steps | (snapshot.record.job_steps or NO_STEPS)
+        steps = joined if len(joined.ranges) <= MAX_RANGES else steps  # other nodes would reject the record
+    return steps
 
 
 def _compute_weights(run: Run, latest: LatestCommit, accepted: Sequence[AcceptedSnapshot]) -> tuple[float, ...]:

@@ -17,6 +17,8 @@ from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.alignment import AlignmentPolicy
 from gradientmail_core.diloco.budget import find_shortfall
 from gradientmail_core.diloco.fragment import Fragment
+from gradientmail_core.diloco.job_claims import JobClaims
+from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.learner import (
     Learner,
     LearnerLink,
@@ -43,7 +45,7 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create_on
 from gradientmail_core.engine.syncer_election import SyncerElection
-from gradientmail_core.errors import RunMismatch
+from gradientmail_core.errors import MailboxUnsupported, RunMismatch
 from gradientmail_core.events import (
     BatchShareChanged,
     FragmentAligned,
@@ -99,6 +101,7 @@ class Node(NodeBase[Learner]):
         self._reported_share: int | None = None
         self._has_reported_units = self._has_reported_data = self._has_reported_shortfall = False
         self._started_at = self._finished_at = 0.0
+        self._rest: asyncio.Task[None] | None = None
 
     # -- joining -------------------------------------------------------------------------------------------
 
@@ -121,6 +124,7 @@ class Node(NodeBase[Learner]):
             settings = self._settings or parse_diloco(found.manifest.algorithm)
             self._run = run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
             await self._apply_store_capabilities(run)
+            self._check_splitting(run)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
             await self._heartbeats.list_nodes()
             self._commits = commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds)
@@ -129,6 +133,20 @@ class Node(NodeBase[Learner]):
         self.run_view.newest_step = max(commit.latest.newest_step for commit in commits)
         self._run_has_commits = any(commit.latest.version > 0 for commit in commits)
         return commits
+
+    def _check_splitting(self, run: Run) -> None:
+        """Raise unless this node and the run agree on whether they share a job, and the store allows it."""
+        url = self._host.mailbox.url
+        if self._role != "syncer" and run.splits_work != self._host.splits_work:
+            raise RunMismatch(
+                f"split_work is {self._host.splits_work} here, and {run.splits_work} in the run at {url}.",
+                "Use the same value on every node. For a new run, use another mailbox.",
+            )
+        if run.splits_work and run.manifest.create_guarantee == "none":
+            raise MailboxUnsupported(
+                f"split_work needs a store with conditional writes, and {url} has none.",
+                "Use another store (check it with gradientmail doctor), or leave split_work out.",
+            )
 
     async def _apply_store_capabilities(self, run: Run) -> None:
         """Adapt the mailbox to the store's capabilities, and check that this node's connection has them too."""
@@ -159,6 +177,10 @@ class Node(NodeBase[Learner]):
             return
         if checkpoint.run != self.run_id or len(checkpoint.state.counters) != len(commits):
             self._host.emit(NodeWaiting("the loaded state is of another run: starting from the run's newest commits"))
+            return
+        if self._run.splits_work:  # unmerged steps are trained again, so the model must not have them already
+            step = self.run_view.newest_step
+            self._host.emit(RunResumed(self.run_id, self._host.node, step, 0, len(commits)))
             return
         merged_tokens = await read_merged_tokens(self._host, self._run, checkpoint.state, commits)
         self._resumed_state = resumed = resume_from(checkpoint, commits, merged_tokens)
@@ -343,6 +365,57 @@ class Node(NodeBase[Learner]):
     def merged_tokens(self) -> int:
         return sum(fragment.state.latest.merged_tokens for fragment in self.fragments) // max(len(self.fragments), 1)
 
+    # -- a shared job ----------------------------------------------------------------------------------------
+
+    def open_claims(self) -> JobClaims:
+        """Return this node's claims on the run's job."""
+        assert self._run is not None, "join comes first"
+        return JobClaims(
+            self._run,
+            self.run_view,
+            lambda: [fragment.state.latest for fragment in self.fragments],
+            self._heartbeats.list_nodes,
+            self._start_task,
+        )
+
+    def begin_rest(self) -> None:
+        """Watch closely for commits and for other nodes, because the job has no step for this one."""
+        self.run_view.resting_since = self._host.clock.now()
+        self.run_view.wake_all()
+        self._rest = self._start_task(self._keep_resting())
+
+    def end_rest(self) -> None:
+        """Continue to train after :meth:`begin_rest`."""
+        self._stop_resting()
+        self.resume_training()
+
+    def _stop_resting(self) -> None:
+        self.run_view.resting_since = None
+        if self._rest is not None:
+            self._rest.cancel()
+
+    async def _keep_resting(self) -> None:
+        """Let rounds wait for this node only while it has snapshots to merge, and list the nodes often."""
+        learner, clock = self._learner, self._host.clock
+        assert learner is not None
+        state, versions, changed_at, listed_at = "t", learner.versions, clock.now(), clock.now()
+        while True:
+            if versions != learner.versions:
+                versions, changed_at = learner.versions, clock.now()
+            is_merged = not learner.outstanding and not learner.has_unpublished_steps
+            if state != (state := "e" if is_merged else "w"):
+                await self._heartbeats.send("e" if is_merged else "w")
+            pause = min(MIN_WATCH_SECONDS + (listed_at - changed_at) / 4, self._host.timeouts.heartbeat_interval)
+            if clock.now() >= listed_at + max(pause, MIN_WATCH_SECONDS):
+                await self._heartbeats.list_nodes()
+                listed_at = clock.now()
+            await clock.sleep(LEAVE_POLL_SECONDS)
+
+    @property
+    def _has_finished_job(self) -> bool:
+        wanted = self.run_view.job_steps
+        return wanted is not None and not any(wanted - read_merged_steps(one.state.latest) for one in self.fragments)
+
     # -- leaving -------------------------------------------------------------------------------------------
 
     @property
@@ -367,6 +440,7 @@ class Node(NodeBase[Learner]):
         return not self._publications_running and self._learner is not None and not self._learner.has_unpublished_steps
 
     def prepare_to_leave(self) -> None:
+        self._stop_resting()
         self.run_view.leaving = True
         self._finished_at = self._host.clock.now()
         for fragment in self.fragments:
@@ -424,7 +498,7 @@ class Node(NodeBase[Learner]):
         for fragment in self.fragments:
             await self._within(patience, fragment.write_hint())
         await self._heartbeats.send("x")
-        if not self.is_hurried:
+        if not self.is_hurried and not self._has_finished_job:
             await self._load_last_commits(patience)
         self._host.emit(SessionEnded(self._host.node, self.rounds_seen, ""))
 

@@ -103,6 +103,7 @@ def encode_snapshot(
             run_step=snapshot.clock,
             lag_steps=snapshot.lag_steps,
             loss=host.loss.average(),
+            job_steps=snapshot.job_steps,
         )
         record_text = record.encode()
         signature = {} if host.signer is None else {SIGNATURE_METADATA: host.signer.sign(host.node, record_text)}

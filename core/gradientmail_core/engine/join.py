@@ -24,9 +24,11 @@ from gradientmail_core.mailbox.protected import MAX_PROTECTION_BYTES, PROTECTION
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema, manifest_layouts, manifest_schema
-from gradientmail_core.protocol.keys import HEARTBEATS, MANIFEST, HeartbeatKey, creation_key, parse_live_key
+from gradientmail_core.protocol.keys import HEARTBEATS, JOB, MANIFEST, HeartbeatKey, creation_key, parse_live_key
 from gradientmail_core.protocol.liveness import KnownNodes, is_alive, observe_heartbeats
 from gradientmail_core.protocol.records import (
+    FORMAT,
+    JOB_FORMAT,
     MAX_MANIFEST_BYTES,
     Claim,
     Manifest,
@@ -52,6 +54,7 @@ RUN_PREFIXES = (
     "syncer/",
     "checkpoints/",
     HANDOVERS,
+    JOB,
     PROBE_PREFIX,
     DOCTOR_PREFIX,
 )
@@ -265,6 +268,7 @@ async def _create_manifest(
         parameters=tuple(sections),
         list_before_get=capabilities.needs_listing,
         attribute=schema.attribute,
+        format=JOB_FORMAT if host.splits_work else FORMAT,
     )
     body = manifest.encode()
     outcome = await create_once(adapt_mailbox(host, capabilities), host.clock, MANIFEST, body, MAX_MANIFEST_BYTES)

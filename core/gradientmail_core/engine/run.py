@@ -12,7 +12,7 @@ from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import PayloadUploader
-from gradientmail_core.protocol.records import Manifest
+from gradientmail_core.protocol.records import JOB_FORMAT, Manifest
 from gradientmail_core.tensors.schema import FragmentLayout
 
 
@@ -50,6 +50,8 @@ class Host:
     has_free_requests: bool = False
     """Whether the store charges nothing for requests, so that nodes can ask more often."""
     prices: Prices = OWN_STORE
+    splits_work: bool = False
+    """Whether this process trains a share of a job, instead of all its steps."""
 
     def can_commit(self, node: str) -> bool:
         """Return False if ``node`` hasn't got the run's secret, which commits need."""
@@ -78,6 +80,11 @@ class Run:
     def id(self) -> str:
         """128 random bits in hex that tell runs apart."""
         return self.manifest.run
+
+    @property
+    def splits_work(self) -> bool:
+        """True if the nodes share one job."""
+        return self.manifest.format == JOB_FORMAT
 
     @property
     def has_single_aggregator(self) -> bool:

@@ -21,6 +21,7 @@ from gradientmail_core.protocol.keys import (
     MissingPayloadKey,
     SnapshotKey,
 )
+from gradientmail_core.protocol.step_sets import StepSet
 
 MAX_IGNORED_KEYS = 10_000
 
@@ -53,6 +54,10 @@ class RunView:
         # This node itself.
         self.can_aggregate = can_aggregate
         self.leaving = False
+        self.resting_since: float | None = None
+        """Since when a shared job has had no step for this node."""
+        self.job_steps: StepSet | None = None
+        """The steps of a shared job that the run has to merge."""
         self.get_global_step: Callable[[], int] = lambda: 0
         self.last_step: int | None = None
         """The step at which training ends, if the trainer has said so."""

@@ -39,6 +39,7 @@ BLOBS = "blobs/"
 COMMITS = "commits/"
 MEMBERS = "live/members/"
 SYNCERS = "syncer/"
+JOB = "job/"
 ROUNDS_PER_DIRECTORY = 10_000
 MAX_ROUND = 10**10
 

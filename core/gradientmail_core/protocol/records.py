@@ -16,6 +16,7 @@ from typing import Literal, TypeAlias, get_args
 
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.protocol.keys import MAX_ROUND, is_blob_key
+from gradientmail_core.protocol.step_sets import StepSet, parse_steps
 from gradientmail_core.protocol.strict_json import (
     HEX,
     MAX_COUNT,
@@ -31,6 +32,9 @@ from gradientmail_core.tensors.schema import ROLES
 
 FORMAT = 1
 """Version of all record formats. Records with another number are rejected."""
+
+JOB_FORMAT = 2
+"""The format of a run whose nodes share a job: its snapshots and commits name the job's steps that they contain."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
 MAX_RECORD_BYTES = 2**20
@@ -212,6 +216,7 @@ class RoundRecord:
     * ``cosine``: mean cosine similarity over all pairs of merged deltas; None if there were fewer than two.
     * ``merged_tokens``: tokens merged into the fragment since the run began.
     * ``final``: only nodes that were leaving took part, and the outer optimizer's state is unchanged.
+    * ``job_steps``: only with a shared job: its steps that were merged into the fragment since the run began.
     * ``skipped``: the previous version, if its parameters were lost and this one is based on an older one.
 
     Next round:
@@ -241,11 +246,12 @@ class RoundRecord:
     unlisted_participants: int = 0
     skipped: int | None = None
     reached_step: int = 0
+    job_steps: StepSet | None = None
     format: int = FORMAT
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
-        return canonical_json(self)
+        return _encode_with_job_steps(self)
 
     @property
     def participant_count(self) -> int:
@@ -277,6 +283,7 @@ class SnapshotRecord:
     Training that the delta contains:
 
     * ``steps``, ``tokens``: optimizer steps and tokens since the fragment was last aligned.
+    * ``job_steps``: only with a shared job: which of its steps these are.
     * ``commits_since_join``: commits of the fragment that the node has aligned with since it joined the run.
     * ``early``: taken before its due step, because the round was about to close without it.
     * ``final``: taken because the node is leaving, and waits for the merge.
@@ -309,6 +316,7 @@ class SnapshotRecord:
     run_step: int = 0
     lag_steps: int = 0
     loss: float | None = None
+    job_steps: StepSet | None = None
     format: int = FORMAT
 
     @property
@@ -318,7 +326,7 @@ class SnapshotRecord:
 
     def encode(self) -> str:
         """Return the canonical text. Its sha256 identifies the snapshot in the round record."""
-        return canonical_json(self).decode()
+        return _encode_with_job_steps(self).decode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -338,8 +346,21 @@ class Claim:
 
 def _check_format(fields: Fields) -> None:
     version = fields.count("format")
-    if version != FORMAT:
+    if version not in (FORMAT, JOB_FORMAT):
         raise InvalidField(f"it has format {version}, but this version of the library reads format {FORMAT}")
+
+
+def _encode_with_job_steps(record: RoundRecord | SnapshotRecord) -> bytes:
+    """Return the bytes of a record: in format 1 unless it names steps of a job."""
+    fields = {name: getattr(record, name) for name in record.__slots__}
+    if record.job_steps is None:
+        del fields["job_steps"]
+        return canonical_json(fields)
+    return canonical_json(fields | {"format": JOB_FORMAT})
+
+
+def _parse_job_steps(fields: Fields) -> StepSet | None:
+    return parse_steps(fields, "job_steps") if fields.count("format") == JOB_FORMAT else None
 
 
 def _check_run(fields: Fields, run: str) -> None:
@@ -469,6 +490,7 @@ def parse_manifest(body: bytes) -> Manifest | Rejected:
             parameters=_parse_sections(fields, "parameters", 1000),
             list_before_get=fields.flag("list_before_get"),
             attribute=fields.optional_text("attribute"),
+            format=fields.count("format"),
         )
         if not len(manifest.plan) == len(manifest.aggregators) == len(manifest.parameters) > 0:
             raise InvalidField("plan, aggregators and parameters must have one entry for each fragment")
@@ -509,6 +531,7 @@ def _parse_round(body: bytes, run: str, round: int) -> RoundRecord | Rejected:
             unlisted_participants=fields.count("unlisted_participants", MAX_PARTICIPANTS),
             skipped=fields.optional_count("skipped"),
             reached_step=fields.count("reached_step"),
+            job_steps=_parse_job_steps(fields),
         )
         if record.round != round:
             raise InvalidField(f"it is the record of round {record.round}")
@@ -594,6 +617,7 @@ def parse_snapshot(text: str, run: str) -> SnapshotRecord | Rejected:
             run_step=fields.count("run_step"),
             lag_steps=fields.count("lag_steps"),
             loss=fields.optional_number("loss"),
+            job_steps=_parse_job_steps(fields),
         )
 
     return parse_or_reject(parse)

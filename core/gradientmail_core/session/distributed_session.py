@@ -1,7 +1,7 @@
 """One session for several processes that train replicas of a model."""
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, NoReturn, Self, SupportsFloat, TypeVar, cast
 
@@ -12,13 +12,23 @@ from gradientmail_core.errors import ConfigurationError, GradientMailError, Sess
 from gradientmail_core.session.arguments import parse_sample_count
 from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.session import Session
+from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.tensors.model import Model
 
 T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
 
-_SHARED_PROPERTIES: Final = ("global_step", "rounds_seen", "versions", "merged_tokens", "batch_size", "rank")
+_SHARED_PROPERTIES: Final = (
+    "global_step",
+    "rounds_seen",
+    "versions",
+    "merged_tokens",
+    "batch_size",
+    "rank",
+    "splits_work",
+    "mailbox_url",
+)
 
 
 class _Failure(NamedTuple):
@@ -36,9 +46,9 @@ class DistributedSession(Session):
     equal, and the run sees one node.
 
     Call these on all processes, in the same order: the constructor, :meth:`join`, :meth:`step`, :meth:`close`,
-    :meth:`run`, :meth:`global_model`, :meth:`expect_last_step`, :meth:`barrier`, :meth:`data_seed` and
-    :meth:`take_rank`. Pass :meth:`step` the samples of its own process. An error in one of them is raised on all
-    processes.
+    :meth:`run`, :meth:`global_model`, :meth:`expect_last_step`, :meth:`split` and the loop over its result,
+    :meth:`barrier`, :meth:`data_seed` and :meth:`take_rank`. Pass :meth:`step` the samples of its own process. An error
+    in one of them is raised on all processes.
 
     All other methods can be called on any process. :meth:`metrics`, :meth:`state_dict` and :attr:`token_accounting` are
     empty except on the first one. The other properties are equal on all processes: they are those of the last step.
@@ -76,7 +86,7 @@ class DistributedSession(Session):
         self._was_joined = True
         # Replicas that the program initialized differently would never become equal.
         self._processes.copy_leader()
-        if self._own_order and not self._saved_state:
+        if self._own_order and not self._saved_state and not self.splits_work:
             shift_random_seeds(self.data_seed(0))
         return self
 
@@ -140,6 +150,28 @@ class DistributedSession(Session):
         self._run_on_leader(lambda session: session.expect_last_step(step))
 
     # -- shared work ---------------------------------------------------------------------------------------
+
+    def split(
+        self, data: Iterable[T], *, epochs: int | None = None, steps: int | None = None, accumulate: int = 1
+    ) -> SplitData[T]:
+        self._require_session()
+        return SplitData(
+            lambda work: self._run_on_leader(lambda session: work(session.job)),
+            data,
+            epochs=epochs,
+            steps=steps,
+            accumulate=accumulate,
+            processes=self._processes.size,
+            use_own_seeds=self._use_own_seeds,
+        )
+
+    @property
+    def mailbox_url(self) -> str:
+        return str(self._shared["mailbox_url"])
+
+    @property
+    def splits_work(self) -> bool:
+        return bool(self._shared["splits_work"])
 
     def shared_queue(self, *args: object, **options: object) -> NoReturn:
         raise ConfigurationError(

@@ -40,6 +40,7 @@ _ENV_ARGUMENTS: Final = (
     "secret",
     "grace",
     "preemption_file",
+    "split_work",
 )
 
 
@@ -59,6 +60,22 @@ def resolve_role(role: str | None, environment: Mapping[str, str]) -> str:
     Raises :class:`ConfigurationError` if there is no such role.
     """
     return check_training_role(role or environment.get(ENV_PREFIX + "ROLE") or "both")
+
+
+def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) -> bool:
+    """Return whether the nodes share one job: ``split_work``, or the value in the environment, or False.
+
+    Raises :class:`ConfigurationError` for values that are neither true nor false.
+    """
+    if isinstance(split_work, bool):
+        return split_work
+    if split_work is not None:
+        raise ConfigurationError(f"split_work is {split_work!r}.", "Use True or False.")
+    text = environment.get(name := ENV_PREFIX + "SPLIT_WORK", "")
+    word = text.strip().strip("\"'").lower()
+    if word not in ("1", "true", "yes", "on", "0", "false", "no", "off", ""):
+        raise ConfigurationError(f"{name} is {text!r}.", "Set it to 1 or 0.")
+    return word in ("1", "true", "yes", "on")
 
 
 def resolve_checkpoint_interval(every: int | None, node: str | None, environment: Mapping[str, str]) -> int | None:
@@ -144,6 +161,8 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
         case "role":
             return used == text
     try:
+        if setting == "split_work":
+            return used == resolve_split_work(None, {variable: text})
         if setting == "remote_checkpoint_every":
             return used == _parse_value(variable, text)
         return bool(used == getattr(algorithm_from_env({variable: text}), setting))

@@ -25,6 +25,9 @@ from gradientmail_core.adapters.optimizer_steps import call_after_steps
 from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.diloco.job_share import JobShare
+from gradientmail_core.diloco.learner import Learner
+from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.learner_interface import MAX_POISONED, LearnerInterface
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, NodeBase
 from gradientmail_core.engine.roles import check_training_role
@@ -34,11 +37,13 @@ from gradientmail_core.errors import ConfigurationError, GradientMailError, Sess
 from gradientmail_core.events import (
     Callback,
     Event,
+    FragmentAligned,
     NodeInterrupted,
     NodePreempted,
     NodeWaiting,
     OldRunContinued,
     SessionSummary,
+    WorkRepeated,
     combine_callbacks,
     join_names,
 )
@@ -61,14 +66,16 @@ from gradientmail_core.session.arguments import (
 )
 from gradientmail_core.session.background import BackgroundLoop, call_at_exit, make_fork_error
 from gradientmail_core.session.download import resolve_mailbox
-from gradientmail_core.session.environment import find_ignored_variables
+from gradientmail_core.session.environment import find_ignored_variables, resolve_split_work
 from gradientmail_core.session.handover import SessionHandover
+from gradientmail_core.session.job import SessionJob, check_splitting
 from gradientmail_core.session.old_run import EarlierNodes, find_earlier_nodes
 from gradientmail_core.session.patterns import SessionPatterns, load_unit_number
 from gradientmail_core.session.preemption import WATCHER
 from gradientmail_core.session.protection import name_node, protect_mailbox
 from gradientmail_core.session.remote_checkpoint import Checkpointable, RemoteCheckpointer
 from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
+from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.statistics import SessionStatistics
 from gradientmail_core.sinks.reporter import Reporter
 from gradientmail_core.tensors.kernels import stop_threads
@@ -115,6 +122,8 @@ class Session:
     * ``model``: a PyTorch or MLX module, or an object with the methods of
       :class:`gradientmail_core.tensors.model.Model`.
     * ``mailbox``: the URL or path that all nodes share, such as ``s3://bucket/run``, or a :class:`Mailbox`.
+    * ``split_work``: the script describes one job, and the nodes share its steps; see :meth:`split`. The same on every
+      node. By default ``GRADIENTMAIL_SPLIT_WORK``, or else False: then every node makes all the steps.
     * ``algorithm``: :class:`DiLoCo` or :class:`FactoredGossip`, with the same settings on every node.
     * ``max_cost``: most dollars for each node, such as ``"20/day"``, see :class:`DiLoCo`.
     * ``node``: this node's name in the run. By default the host name and six random digits.
@@ -160,6 +169,7 @@ class Session:
         model: object,
         *,
         mailbox: str | os.PathLike[str] | Mailbox,
+        split_work: bool | None = None,
         algorithm: Algorithm | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
@@ -190,7 +200,11 @@ class Session:
                 f"remote_checkpoint_every={remote_checkpoint_every} saves nothing without remote_checkpoint.",
                 "Pass the state to save too, such as remote_checkpoint=TorchCheckpoint(model, optimizer).",
             )
+        split_work = resolve_split_work(split_work, os.environ)
+        if split_work:
+            check_splitting(algorithm or DiLoCo(), role, ranks)
         arguments = {
+            "split_work": split_work,
             "node": node,
             "syncer": syncer,
             "role": role,
@@ -208,7 +222,7 @@ class Session:
         self._statistics = SessionStatistics(self.node)
         callbacks = (Reporter(),) if callbacks is None else callbacks
         entropy = random.Random(secrets.randbits(64))
-        emit = _serialize_calls(combine_callbacks((self._statistics.add_event, *callbacks)))
+        emit = _serialize_calls(combine_callbacks((self._statistics.add_event, *callbacks, self._note_merge)))
         store = protect_mailbox(self._meter, secret, self._clock, emit, encrypt=encrypt)
         prices = find_prices(self._meter.url)
         self._host = Host(
@@ -223,6 +237,7 @@ class Session:
             framework=framework_of(self._model),
             has_free_requests=prices == OWN_STORE,
             prices=prices,
+            splits_work=split_work,
             uploader=PayloadUploader(OWN_STORE_SPEED if prices == OWN_STORE else None),
         )
         self._engine: NodeBase[LearnerInterface] = create_node(
@@ -249,6 +264,8 @@ class Session:
         self._loop: BackgroundLoop | None = None
         self._learner: LearnerInterface | None = None
         self._patterns: SessionPatterns | None = None
+        self._job: SessionJob | None = None
+        self._may_repeat_work = not split_work and ranks is None and algorithm.global_batch_size is None
         self._wakeup = threading.Event()
         self._pause_depth = 0
         self._waiting = False
@@ -282,6 +299,7 @@ class Session:
         """
         if self._ended or self._learner is not None:
             raise SessionClosed("This session was already used.", "Make a new Session.")
+        started_at = time.monotonic()
         layouts = self._algorithm.partition.layouts(self._model.schema, self._algorithm.fragments)
         self._loop = loop = BackgroundLoop()
         call_at_exit(self._leave_at_exit)
@@ -320,7 +338,9 @@ class Session:
             self._patterns = SessionPatterns(self._host, engine, loop, self._pause_and_wait)
             if self._ranks is not None:
                 self._patterns.take_rank(self._ranks)
-            if self._own_order and not self._statistics.has_resumed:
+            if self._host.splits_work:
+                self._job = self._make_job(loop, started_at)
+            elif self._own_order and not self._statistics.has_resumed:
                 shift_random_seeds(self.data_seed(0))
         except BaseException as error:
             self.abort(f"{type(error).__name__} while joining")
@@ -483,6 +503,8 @@ class Session:
             raise SessionClosed("step() outside a joined session.", "Use it between join() and close().")
         if self._pause_depth:
             raise SessionClosed("step() while the session is paused.", "Train outside pause() and global_model().")
+        if self._job is not None:
+            self._job.count_step()
         self._is_aligning = True
         changed = learner.step(samples)
         self._is_aligning = False
@@ -600,6 +622,85 @@ class Session:
 
     # -- shared work ---------------------------------------------------------------------------------------
 
+    def split(
+        self, data: Iterable[T], *, epochs: int | None = None, steps: int | None = None, accumulate: int = 1
+    ) -> SplitData[T]:
+        """Share the training on ``data`` with the other nodes. Call it once, before your loop. Needs ``split_work``.
+
+            loader = session.split(loader, epochs=3)
+            for epoch in range(3):
+                for batch in loader: ...
+
+        Each batch of each epoch goes to one node. ``data`` is a ``DataLoader``, a list, a range of step numbers, or a
+        stream. The job ends after so many ``epochs`` or optimizer ``steps``. Without ``epochs``, one loop gets all the
+        steps. ``accumulate`` is the number of batches in an optimizer step.
+
+        PyTorch's learning rate schedulers follow the steps of all nodes. After the loop, the model holds the result of
+        the whole job. Raises :class:`RunMismatch` if the run shares another job.
+        """
+        return SplitData(
+            lambda work: work(self.job),
+            data,
+            epochs=epochs,
+            steps=steps,
+            accumulate=accumulate,
+            processes=1,
+            use_own_seeds=self._use_own_seeds,
+        )
+
+    def _use_own_seeds(self) -> None:
+        if self._own_order:
+            shift_random_seeds(self.data_seed(0))
+
+    @property
+    def mailbox_url(self) -> str:
+        """The address of the run."""
+        return self._meter.url
+
+    @property
+    def splits_work(self) -> bool:
+        """Whether the nodes share one job."""
+        return self._host.splits_work
+
+    @property
+    def job(self) -> SessionJob:
+        """This node's part in the shared job, for integrations. Loops use :meth:`split`."""
+        if self._job is None:
+            self._require_joined()
+            raise ConfigurationError("This session doesn't share a job.", "Give Session(..., split_work=True).")
+        return self._job
+
+    def _make_job(self, loop: BackgroundLoop, started_at: float) -> SessionJob:
+        engine, learner = self._engine, self._learner
+        assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
+        share = JobShare(engine, learner, loop.call_soon)
+
+        def run(work: Coroutine[object, None, T]) -> T:
+            if not self.is_joined:
+                work.close()
+            self._require_joined()
+            result = self._wait_for(work)
+            self._raise_failure()
+            return result
+
+        def wait_for_news() -> None:
+            if learner.poisoned:
+                self._fail_poisoned()
+            if TERMINATION.is_requested:
+                self.close()
+            self._wait_for_news(learner)
+
+        def rest() -> None:
+            self._update_model(share.rest)
+
+        return SessionJob(share, engine.host, run, rest, wait_for_news, self._statistics, started_at)
+
+    def _note_merge(self, event: Event) -> None:
+        """Say once how to finish sooner, if several nodes train and nothing divides the data among them."""
+        if self._may_repeat_work and isinstance(event, FragmentAligned) and event.participants > 1:
+            self._may_repeat_work = False
+            self._host.emit(WorkRepeated(event.participants))
+
     def shared_queue(
         self,
         units: int,
@@ -618,6 +719,7 @@ class Session:
         before they are needed. A node claims ``block`` units at once; choose some minutes of training. Every queue of a
         run needs its own ``name``, for example one for each epoch.
         """
+        self._may_repeat_work = False
         return self._require_patterns().shared_queue(units, load, name=name, block=block, ahead=ahead)
 
     def shared_passes(self, units: int, *, name: str = "data", block: int = 1) -> SharedPasses:
@@ -625,6 +727,7 @@ class Session:
 
         Nodes share with each other if they give the same ``units``, ``name`` and ``block``.
         """
+        self._may_repeat_work = False
         return self._require_patterns().shared_passes(units, name=f"{name}-{units}x{block}", block=block)
 
     def barrier(self, name: str, count: int, timeout: float | None = None) -> None:
@@ -877,6 +980,8 @@ class Session:
         self._patterns = None
         if self._learner is not None:
             TERMINATION.end_session(self._estimate_leaving)
+            if self._job is not None and self._job.is_open:
+                self._host.emit(self._job.summarize())
             self._host.emit(self._summarize(self._learner))
         ends_on_sigterm, self._ends_on_sigterm = self._ends_on_sigterm, False
         if ends_on_sigterm:
@@ -891,6 +996,8 @@ class Session:
 
     def _summarize(self, learner: LearnerInterface) -> SessionSummary:
         statistics, usage, prices = self._statistics, self._meter.usage, self._host.prices
+        is_complete = self._job is not None and self._job.is_open and self._job.share.is_complete
+        training = () if is_complete else self._engine.run_view.nodes.live_learners()
         return SessionSummary(
             node=self.node,
             url=self._host.mailbox.url,
@@ -906,7 +1013,7 @@ class Session:
             tokens_of_others=max(statistics.tokens_of_others, 0) // len(learner.versions),
             other_nodes=tuple(name for name in statistics.other_nodes if name != self.node),
             refusals=tuple(statistics.refusals),
-            still_training=tuple(name for name in self._engine.run_view.nodes.live_learners() if name != self.node),
+            still_training=tuple(name for name in training if name != self.node),
         )
 
     def _leave_at_exit(self) -> None:

@@ -11,7 +11,9 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.job_position import choose_position
 from gradientmail_core.diloco.alignment import AlignmentPolicy
+from gradientmail_core.diloco.job_share import JobShare
 from gradientmail_core.diloco.learner import STEP_TIMES_KEPT, Learner, LoadedCommit, Snapshot
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.handover import Handover, HandoverWriter, OptimizerAccess, take_handover
@@ -22,6 +24,7 @@ from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retrying import RetryingMailbox, RetryPolicy
+from gradientmail_core.protocol.job import Job
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import PayloadUploader
 from gradientmail_core.sim.virtual_time import VirtualClock
@@ -69,6 +72,10 @@ class ToyModel:
         """One training step: a small constant change plus noise."""
         self._flat -= 1e-3 + 1e-3 * noise.standard_normal(self._flat.size, np.float32)
 
+    def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
+        """Train on the data of this step of a shared job."""
+        self.train(noise)
+
 
 class StridingLearner(Learner):
     """A learner that can count many steps at once, which saves most of the time of a long simulation."""
@@ -89,12 +96,22 @@ class NodeProcess:
     incarnation: str
 
 
+@dataclass(frozen=True, slots=True)
+class TrainedStep:
+    """A ``step`` of a shared job, trained after ``local_step`` others. A trainer shows ``position`` after it."""
+
+    step: int
+    local_step: int
+    position: int
+
+
 @dataclass(slots=True)
 class SimulatedNode:
     """A node in a simulation. ``step_seconds`` and ``paused`` may be changed while it runs.
 
     ``ends_at`` is when its machine is taken away, if it knows that. ``handover`` is what it continues from.
-    ``stride`` steps are simulated at once.
+    ``stride`` steps are simulated at once. With a ``job``, it trains its share of that instead of ``steps`` steps;
+    each step of the job is then a stride.
     """
 
     name: str
@@ -122,6 +139,8 @@ class SimulatedNode:
     ends_at: float | None = None
     handover: Handover | None = None
     records_events: bool = True
+    job: Job | None = None
+    on_job_step: Callable[[TrainedStep], None] = lambda step: None
     stall_seconds: float = 0.0
     started_at: float | None = None
     engine: Node | None = None
@@ -195,6 +214,7 @@ class SimulatedNode:
             emit=self._emit,
             uploader=self.uploader,
             prices=self.prices,
+            splits_work=self.job is not None,
             signer=self.mailbox if isinstance(self.mailbox, ProtectedMailbox) else None,
         )
         self.settings = self.settings.for_model(self.model.schema)
@@ -235,21 +255,12 @@ class SimulatedNode:
     async def _train(self, engine: Node, learner: StridingLearner) -> None:
         noise = np.random.default_rng(self.seed)
         self.started_at = self.clock.now()
-        while learner.state.local_step < self.steps and self.ends_at is None:
-            await self._spend_step_time(self.stride * self.step_seconds)
-            if self.stride > 1:
-                learner.skip(self.stride - 1, self.tokens, self.step_seconds)
-            while self.paused:
-                await self.clock.sleep(WAIT_POLL_SECONDS)
+        if self.job is not None:
+            await self._train_job(engine, learner, self.job, noise)
+        while self.job is None and learner.state.local_step < self.steps and self.ends_at is None:
+            await self._spend_stride(learner)
             self.model.train(noise)
-            learner.step(self.tokens)
-            if engine.is_elected_syncer:
-                learner.publish_trained()
-                await self._wait_until(engine, lambda: not engine.is_elected_syncer)
-                learner.reset_step_timer()
-            if learner.blocked:
-                await self._wait_until(engine, lambda: not learner.blocked)
-                learner.reset_step_timer()
+            await self._count_step(engine, learner)
         if self.ends_at is not None:
             return await self._leave_in_time(engine, learner, self.ends_at)
         if engine.dependent_nodes:
@@ -261,6 +272,51 @@ class SimulatedNode:
         await self._wait_until(engine, lambda: not learner.outstanding)
         await engine.leave(self.timeouts.lease)
         learner.load_newest()
+
+    async def _spend_stride(self, learner: StridingLearner) -> None:
+        await self._spend_step_time(self.stride * self.step_seconds)
+        if self.stride > 1:
+            learner.skip(self.stride - 1, self.tokens, self.step_seconds)
+        while self.paused:
+            await self.clock.sleep(WAIT_POLL_SECONDS)
+
+    async def _count_step(self, engine: Node, learner: StridingLearner) -> None:
+        learner.step(self.tokens)
+        if engine.is_elected_syncer:
+            learner.publish_trained()
+            await self._wait_until(engine, lambda: not engine.is_elected_syncer)
+            learner.reset_step_timer()
+        if learner.blocked:
+            await self._wait_until(engine, lambda: not learner.blocked)
+            learner.reset_step_timer()
+
+    async def _train_job(self, engine: Node, learner: StridingLearner, job: Job, noise: np.random.Generator) -> None:
+        """Train this node's share of the job as a trainer does, which asks for its next step in advance."""
+        share = JobShare(engine, learner, lambda work: work())
+        await share.open(job)
+        position = estimate = await share.estimate_position()
+        upcoming: int | None = None
+        while self.ends_at is None:
+            step = await share.take() if upcoming is None else upcoming
+            if engine.failure is not None:
+                raise engine.failure
+            if step is None:
+                share.rest()
+                if share.is_complete:
+                    return
+                await self.clock.sleep(WAIT_POLL_SECONDS)
+                self.stall_seconds += WAIT_POLL_SECONDS
+                continue
+            share.begin_step(step)
+            upcoming, started_at = await share.take(), self.clock.now()
+            position = job.steps if upcoming is None else choose_position(position, estimate + 1, job.steps, ())
+            await self._spend_stride(learner)
+            seconds = self.clock.now() - started_at
+            self.model.train_step_of_job(step, noise)
+            self.on_job_step(TrainedStep(step, learner.state.local_step, position))
+            share.count_begun()
+            await self._count_step(engine, learner)
+            estimate = await share.finish_step(seconds)
 
     def notice_preemption(self, seconds: float) -> None:
         """End training after the current step, because the process will be killed in so many seconds."""

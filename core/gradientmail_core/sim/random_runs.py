@@ -36,10 +36,10 @@ class RunResult:
     digest: str = ""
 
 
-def run_scenario(scenario: Scenario) -> RunResult:
+def run_scenario(scenario: Scenario, make_run: "Callable[[VirtualLoop], RandomRun] | None" = None) -> RunResult:
     """Run a scenario and return the result. Exceptions are returned as violations."""
     try:
-        return run_virtually(lambda loop: RandomRun(loop, scenario).run())
+        return run_virtually(lambda loop: (make_run(loop) if make_run else RandomRun(loop, scenario)).run())
     except Deadlock as deadlock:
         return RunResult(scenario.seed, (f"deadlock: {deadlock}",), 0, 0.0)
     except Exception as error:  # a defect of the engine or of a check
@@ -73,13 +73,12 @@ class RandomRun(SimulatedCluster):
         """Start nodes and inject faults, wait for the run to recover, stop all nodes and check the result."""
         tasks = [asyncio.ensure_future(self._join(node, at)) for node, at in enumerate(self._scenario.join_times)]
         tasks += [asyncio.ensure_future(self.inject_fault(fault)) for fault in self._scenario.faults]
-        checks = asyncio.ensure_future(self._invariants.check_periodically())
+        self._checks = asyncio.ensure_future(self._invariants.check_periodically())
         await asyncio.gather(*tasks)
         await asyncio.sleep(max(FAULT_SECONDS - self.loop.time(), 0.0))
         self._end_faults()
-        await self._invariants.check_recovery(self, RECOVERY_SECONDS, self._scenario.full_calm)
-        checks.cancel()
-        await self._shut_down()
+        await self._finish()
+        self._checks.cancel()
         await self._invariants.check_final_state()
         return RunResult(
             seed=self._scenario.seed,
@@ -89,11 +88,21 @@ class RandomRun(SimulatedCluster):
             digest=await self._invariants.commit_log_digest(),
         )
 
+    async def _finish(self) -> None:
+        await self._invariants.check_recovery(self, RECOVERY_SECONDS, self._scenario.full_calm)
+        self._checks.cancel()
+        await self._shut_down()
+
     async def _join(self, number: int, at: float) -> None:
         await asyncio.sleep(at)
         self.launch(number)
 
     def launch(self, number: int) -> None:
+        self.nodes[number] = node = self._make_node(number)
+        self._invariants.on_launch(node)
+        node.launch()
+
+    def _make_node(self, number: int) -> SimulatedNode:
         self.process_count += 1
         seed = self._scenario.seed * 1000 + self.process_count
         clock = VirtualClock(self.loop, offset=number * 1e5, rate=self._scenario.clock_rates[number])
@@ -113,9 +122,7 @@ class RandomRun(SimulatedCluster):
             policy=RetryPolicy(deadline=REQUEST_DEADLINE_SECONDS),
         )
         node.on_event = lambda event: self._on_event(node, event)
-        self.nodes[number] = node
-        self._invariants.on_launch(node)
-        node.launch()
+        return node
 
     def _network_of(self, number: int) -> NetworkConditions:
         network = self._scenario.network

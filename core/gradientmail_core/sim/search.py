@@ -9,7 +9,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import Literal, TypeAlias
 
-from gradientmail_core.sim import random_gossip_runs
+from gradientmail_core.sim import random_gossip_runs, random_jobs
 from gradientmail_core.sim.random_runs import RunResult, run_scenario, trace_scenario
 from gradientmail_core.sim.scenario import Scenario, draw_scenario
 from gradientmail_core.sim.shrinking import shrink
@@ -18,7 +18,7 @@ REPORT_SECONDS = 5.0
 REPEAT_EVERY = 16
 CHUNK_SIZE = 8
 
-Algorithm: TypeAlias = Literal["diloco", "gossip"]
+Algorithm: TypeAlias = Literal["diloco", "gossip", "split_work"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +42,8 @@ def run_seed(seed: int, algorithm: Algorithm = "diloco") -> RunResult:
 def _run_once(seed: int, algorithm: Algorithm) -> RunResult:
     if algorithm == "gossip":
         return random_gossip_runs.run_scenario(random_gossip_runs.draw_scenario(seed))
+    if algorithm == "split_work":
+        return random_jobs.run_scenario(random_jobs.draw_scenario(seed))
     return run_scenario(draw_scenario(seed))
 
 
@@ -109,6 +111,9 @@ def explain_seed(
     """
     if algorithm == "gossip":
         return random_gossip_runs.trace_scenario(random_gossip_runs.draw_scenario(seed), print_line)
+    if algorithm == "split_work":
+        print_line("\n".join(describe_scenario(job_scenario := random_jobs.draw_scenario(seed))))
+        return random_jobs.run_scenario(job_scenario, print_line)
     scenario = draw_scenario(seed)
     print_line("\n".join(describe_scenario(scenario)))
     result = trace_scenario(scenario, print_line)

@@ -11,6 +11,8 @@ from gradientmail_core.events import (
     FragmentAligned,
     GossipRoundFinished,
     HandoverTaken,
+    JobStepsFreed,
+    JobSummary,
     NodeAppeared,
     NodeGone,
     NodeInterrupted,
@@ -25,6 +27,7 @@ from gradientmail_core.events import (
     SessionSummary,
     SnapshotRefused,
     SyncerRoleChanged,
+    WorkRepeated,
     event_level,
     join_names,
 )
@@ -109,6 +112,9 @@ class Reporter(Sink):
                 | NodeInterrupted()
                 | NodePreempted()
                 | HandoverTaken()
+                | WorkRepeated()
+                | JobStepsFreed()
+                | JobSummary()
             ):
                 return str(event)
             case ObjectIgnored(remedy=remedy) if remedy:

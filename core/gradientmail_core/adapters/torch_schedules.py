@@ -1,0 +1,116 @@
+"""Keeps PyTorch's learning rate schedulers at the position of a shared job, which jumps and may stand still."""
+
+import gc
+import math
+import warnings
+from collections.abc import Callable, Sequence
+from fractions import Fraction
+
+from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+
+class SavedSchedule:
+    """The state of a scheduler, and the settings that it has given its optimizer."""
+
+    def __init__(self, scheduler: LRScheduler) -> None:
+        self._scheduler = scheduler
+        self._state = dict(scheduler.state_dict())
+        self._groups = [
+            (group, {name: _copy(value) for name, value in group.items() if name != "params"})
+            for group in getattr(getattr(scheduler, "optimizer", None), "param_groups", ())
+        ]
+
+    def restore(self) -> None:
+        """Undo the scheduler's steps since then."""
+        self._scheduler.load_state_dict(dict(self._state))
+        for group, settings in self._groups:
+            for name, value in settings.items():
+                if isinstance(group[name], Tensor):  # compiled steps refer to it
+                    group[name].copy_(value)
+                else:
+                    group[name] = value
+
+
+def _copy(value: object) -> object:
+    return value.clone() if isinstance(value, Tensor) else value
+
+
+class TrainerSchedules:
+    """Schedulers that a trainer steps after each step of this node. They have reached the job's ``position``.
+
+    ``skip(start, stop)`` steps them as the trainer would between two positions.
+    """
+
+    def __init__(self, schedulers: Sequence[LRScheduler], skip: Callable[[int, int], None], position: int) -> None:
+        self._schedulers, self._skip, self._position = schedulers, skip, position
+        self._saved: tuple[int, list[SavedSchedule]] = position, []
+
+    def move_to(self, position: int) -> None:
+        """Bring the schedulers forward to ``position``, or back to where they were before the last step."""
+        if position < self._position:
+            position, schedules = self._saved
+            for saved in schedules:
+                saved.restore()
+        elif position > self._position:
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # PyTorch expects an optimizer step before each of these
+                self._skip(self._position, position)
+        self._position = position
+
+    def begin_step(self, position: int) -> None:
+        """Prepare the step after which the job is at ``position``."""
+        self.move_to(position - 1)
+        self._saved = self._position, [SavedSchedule(scheduler) for scheduler in self._schedulers]
+        self._position += 1
+
+
+class ScriptSchedules:
+    """Schedulers that the script steps itself.
+
+    If one moves during the steps of this node, it is moved at the same rate for those of the others. One that the
+    script steps between epochs needs nothing, because every node runs through all epochs.
+    """
+
+    def __init__(self, schedulers: Sequence[LRScheduler]) -> None:
+        self._schedulers = [
+            one for one in schedulers if hasattr(one, "last_epoch") and not isinstance(one, ReduceLROnPlateau)
+        ]
+        self._saved: list[tuple[int, SavedSchedule]] = []
+        self._moves = [0] * len(self._schedulers)
+        self._rates = [Fraction(0)] * len(self._schedulers)
+        self._observed = self._steps = 0
+
+    def move_to(self, position: int) -> None:
+        """Bring the schedulers to ``position``. They go back by one step at most."""
+        if position == self._steps:
+            return
+        for scheduler, rate, (_, saved) in zip(self._schedulers, self._rates, self._saved, strict=False):
+            if rate and scheduler.last_epoch > math.ceil(rate * position):
+                saved.restore()
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # as above
+                for _ in range(math.floor(rate * position) - scheduler.last_epoch if rate else 0):
+                    scheduler.step()
+
+    def begin_step(self, position: int) -> None:
+        """Prepare the step after which the job is at ``position``."""
+        self.move_to(position - 1)
+        self._saved = [(scheduler.last_epoch, SavedSchedule(scheduler)) for scheduler in self._schedulers]
+
+    def finish_step(self, *, is_usual: bool = True) -> None:
+        """Note how far the script has moved the schedulers. It may do more in a step that isn't usual."""
+        self._steps += 1
+        self._observed += is_usual
+        for index, (scheduler, (before, _)) in enumerate(zip(self._schedulers, self._saved, strict=True)):
+            if is_usual and scheduler.last_epoch > before:
+                self._moves[index] += scheduler.last_epoch - before
+                self._rates[index] = Fraction(self._moves[index], self._observed)
+
+
+def find_schedulers() -> list[LRScheduler]:
+    """Return the schedulers of this process, without those that another one steps."""
+    # An optimizer doesn't know its schedulers. isinstance() would make lazy modules load.
+    found = [one for one in gc.get_objects() if issubclass(type(one), LRScheduler) and hasattr(one, "last_epoch")]
+    inner = {id(part) for one in found for part in getattr(one, "_schedulers", ())}
+    return [one for one in found if id(one) not in inner]

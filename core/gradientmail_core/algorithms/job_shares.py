@@ -1,0 +1,75 @@
+"""How many steps of a shared job a node claims, and how much of the job is left.
+
+Nodes claim a few steps at a time, so a faster one claims more often. Claims shrink towards the end, so that all nodes
+finish together (guided self-scheduling, Polychronopoulos and Kuck, 1987).
+"""
+
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from statistics import fmean
+
+from gradientmail_core.protocol.job import Assignment, Holder
+from gradientmail_core.protocol.step_sets import StepSet
+
+CLAIM_SECONDS = 20.0
+"""Training in one claim. So a claim costs as many requests as a heartbeat, and outlasts short outages."""
+CLAIMS_PER_JOB = 50
+"""Fewest claims of a node. Others know only roughly how far it is in one, so the schedule is off by up to 1 %."""
+LATENCY_MARGIN = 2.0
+"""A node claims so many times as early as a claim usually takes, because it may lose the race to another node."""
+
+
+def count_steps_ahead(step_seconds: float, claim_seconds: float) -> int:
+    """Return at how many steps in reserve a node claims more, if that takes ``claim_seconds``."""
+    return int(LATENCY_MARGIN * claim_seconds / step_seconds) if step_seconds > 0 else 0
+
+
+def compute_share(own: Holder, others: Sequence[Holder]) -> float:
+    """Return a node's part of the speed of all. Nodes that haven't measured theirs count as average."""
+    speeds = [1 / one.step_seconds for one in (own, *others) if one.step_seconds > 0] or [1.0]
+    average = fmean(speeds)
+    return (1 / own.step_seconds if own.step_seconds > 0 else average) / (average * (len(others) + 1))
+
+
+def count_untrained(free: int, others: Sequence[Holder]) -> float:
+    """Return how many steps are ``free`` or left to the ``others``, which are on average halfway through a claim."""
+    return free + sum(min(one.untrained, len(one.steps)) for one in others) / 2
+
+
+def choose_claim_size(
+    own: Holder, others: Sequence[Holder], *, free: int, steps: int, trained: int, claim_seconds: float
+) -> int:
+    """Return how many of the ``free`` steps of a job of so many ``steps`` a node claims that has ``trained`` some."""
+    if not free or own.step_seconds <= 0:
+        return min(free, 1)
+    share = compute_share(own, others)
+    # In the time of this node's next step, the others may train all that is left.
+    if share * (count_untrained(free, others) + own.untrained) < (own.untrained + 1) / 2 and any(
+        0 < one.step_seconds < own.step_seconds / 2 for one in others
+    ):
+        return 0
+    by_time = max(CLAIM_SECONDS, len(others)) / own.step_seconds  # many nodes claim more rarely, to collide less
+    size = min(by_time, share * steps / CLAIMS_PER_JOB, share * free / 2)
+    # Training shouldn't wait for claims. But the first steps say little about the speed.
+    size = min(max(size, count_steps_ahead(own.step_seconds, claim_seconds) + 1), trained)
+    return min(max(math.floor(size), 1), free)
+
+
+def release(assignment: Assignment, merged: StepSet, gone: Collection[tuple[str, str]]) -> Assignment:
+    """Return the assignment without the ``merged`` steps. Those of processes that are ``gone`` become free."""
+    free, holders = assignment.free, []
+    for holder in assignment.holders:
+        if holder.process in gone:
+            free |= holder.steps
+        elif steps := holder.steps - merged:
+            holders.append(replace(holder, steps=steps))
+    return replace(assignment, free=free - merged, holders=tuple(holders))
+
+
+def claim(assignment: Assignment, own: Holder, count: int) -> Assignment:
+    """Return the assignment in which ``own`` also holds the lowest ``count`` free steps."""
+    steps = assignment.free.first(count)
+    holder = replace(own, steps=own.steps | steps, untrained=own.untrained + len(steps))
+    others = (one for one in assignment.holders if one.process != own.process)
+    return replace(assignment, free=assignment.free - steps, holders=(*others, holder))

@@ -1,0 +1,293 @@
+"""Claims steps of a shared job for this node, and frees those of nodes that are gone.
+
+Each change writes the whole assignment under the next number, which only one node can create. So no two nodes hold the
+same step. An assignment only divides the work: the commits alone say which steps are done.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from dataclasses import replace
+from statistics import median
+
+from gradientmail_core.algorithms import job_shares
+from gradientmail_core.clock import smooth
+from gradientmail_core.diloco.job_ledger import intersect, read_merged_steps
+from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.engine.run import Run
+from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.events import JobStepsFreed, suggest_url
+from gradientmail_core.protocol.commit_log import find_latest_commit
+from gradientmail_core.protocol.create_once import Created, create_once
+from gradientmail_core.protocol.job import (
+    Assignment,
+    Holder,
+    Job,
+    assignment_key,
+    find_newer_assignment,
+    parse_assignment,
+)
+from gradientmail_core.protocol.liveness import PAUSED_STATES
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+
+STEP_TIMES_KEPT = 64
+"""Their median ignores evaluations, and follows a change of speed within half as many steps."""
+CLAIM_SMOOTHING = 0.3
+CREATOR_POLL_SECONDS = 0.5
+RECONNECT_INTERVALS = 3
+"""After an outage, other nodes get so many heartbeat intervals to show that they are up before they lose steps."""
+
+Process = tuple[str, str]
+
+
+class JobClaims:
+    """One node's claims. All methods run on its event loop.
+
+    ``get_commits`` returns each fragment's latest commit, ``list_nodes`` updates the ``run_view``, and ``start_task``
+    runs work for as long as the node does.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        run_view: RunView,
+        get_commits: Callable[[], Sequence[LatestCommit]],
+        list_nodes: Callable[[], Awaitable[None]],
+        start_task: Callable[[Coroutine[object, object, None]], "asyncio.Task[None]"],
+    ) -> None:
+        self._run, self._run_view, self._host = run, run_view, run_view.host
+        self._get_commits, self._list_nodes, self._start_task = get_commits, list_nodes, start_task
+        self._process: Process = self._host.node, self._host.incarnation
+        self._assignment = Assignment(run.id, "", Job(0), NO_STEPS, NO_STEPS)
+        self._assignments = 0
+        self._read_at = self._connected_at = self._host.clock.now()
+        self._first_seen: dict[Process, float] = {}
+        self._last_rounds: dict[Process, Mapping[int, int]] = {}
+        """For processes that are gone, the last round of each fragment that may merge something of them."""
+        self._claiming: asyncio.Task[None] | None = None
+        self._claim_seconds: float | None = None
+        self._reserve = NO_STEPS
+        self._taken = self.trained = self._trained_at_read = 0
+        self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
+
+    async def open(self, job: Job, earlier: StepSet = NO_STEPS) -> StepSet:
+        """Take part in the run's job, or begin it without the ``earlier`` steps. Return the steps that it merges.
+
+        A longer job continues a shorter one on which no node works. Raises :class:`RunMismatch` for any other job.
+        """
+        clock, is_creator = self._host.clock, self._run.manifest.node == self._host.node
+        self._start_task(self._watch_connection())
+        await self._read()
+        # The run began with the parameters of its creator, so only that node knows which steps they contain.
+        give_up_at = clock.now() + self._host.timeouts.lease
+        while earlier and not is_creator and not self._assignment.nonce and clock.now() < give_up_at:
+            await clock.sleep(CREATOR_POLL_SECONDS)
+            await self._read()
+        while (found := self._assignment).job != job or not found.nonce:
+            if found.nonce:
+                self._check_continues(found.job, job)
+            known = found.earlier if found.nonce else earlier & StepSet.between(0, job.steps)
+            added = StepSet.between(found.job.steps, job.steps) - known
+            await self._write(replace(found, job=job, earlier=known, free=found.free | added))
+        self._run_view.job_steps = found.wanted
+        return found.wanted
+
+    def _check_continues(self, found: Job, job: Job) -> None:
+        is_longer = job.steps > found.steps and replace(job, steps=found.steps) == found
+        if not is_longer or self._split_holders(self._assignment)[0]:
+            url = self._host.mailbox.url
+            raise RunMismatch(
+                f"This script trains {job}, but the run at {url} shares {found}.",
+                "Use the same data, length of training and total batch size (with all GPUs and accumulation) on every "
+                f"machine. For a new run, use another mailbox, for example {suggest_url(url)}.",
+            )
+
+    # -- steps -----------------------------------------------------------------------------------------------
+
+    async def take(self, lost: StepSet = NO_STEPS) -> int | None:
+        """Return the next step to train, or None if there is none for this node now. ``lost`` steps come again."""
+        self._reserve |= lost
+        if not self._keep_own() and (claiming := self._claim_if_useful()) is not None:
+            await asyncio.wait([claiming])
+        step = next(iter(self._keep_own()), None)
+        if step is not None:
+            self._reserve -= StepSet.between(step, step + 1)
+            self._taken += 1
+            if len(self._reserve) <= job_shares.count_steps_ahead(self.step_seconds, self._claim_seconds or 0.0):
+                self._claim_if_useful()
+        return step
+
+    def finish_step(self, seconds: float) -> None:
+        """Count a step that was taken as trained, in so many seconds."""
+        self.trained += 1
+        self._step_times.append(seconds)
+
+    @property
+    def step_seconds(self) -> float:
+        """The usual time of a step on this node; 0 before the first."""
+        return median(self._step_times) if self._step_times else 0.0
+
+    def estimate_rest(self) -> tuple[int, float]:
+        """Return how many steps all nodes still have to train, and this node's share of them."""
+        assignment = job_shares.release(self._assignment, self._find_merged(), ())
+        own, (active, gone) = self._describe_own(assignment), self._split_holders(assignment)
+        share = job_shares.compute_share(own, active)
+        others = job_shares.count_untrained(len(assignment.free) + sum(len(one.steps) for one in gone), active)
+        trained_since = (self.trained - self._trained_at_read) * (1 / share - 1)
+        return own.untrained + round(max(others - trained_since, 0.0)), share
+
+    def _keep_own(self) -> StepSet:
+        """Drop steps from the reserve that were merged or given to another node, and return the rest."""
+        self._reserve = (self._reserve & self._describe_own(self._assignment).steps) - self._find_merged()
+        return self._reserve
+
+    def _find_merged(self) -> StepSet:
+        return intersect(map(read_merged_steps, self._get_commits()))
+
+    def _describe_own(self, assignment: Assignment) -> Holder:
+        steps = next((one.steps for one in assignment.holders if one.process == self._process), NO_STEPS)
+        return Holder(*self._process, steps, len(self._reserve) + self._taken - self.trained, self.step_seconds)
+
+    # -- claiming --------------------------------------------------------------------------------------------
+
+    def _claim_if_useful(self) -> "asyncio.Task[None] | None":
+        """Return the running claim. One starts if it can succeed, or if the assignment wasn't read for long."""
+        if self._claiming is None or self._claiming.done():
+            is_old = self._host.clock.now() - self._read_at >= self._host.timeouts.heartbeat_interval
+            is_useful = is_old or self._find_newly_gone() or self._plan_claim() is not None
+            self._claiming = self._start_task(self._claim()) if is_useful else None
+        return self._claiming
+
+    async def _claim(self) -> None:
+        started_at = self._host.clock.now()
+        await self._read()
+        await self._find_last_rounds()
+        while (planned := self._plan_claim()) is not None:
+            before = self._assignment
+            if await self._write(planned):
+                self._reserve |= self._describe_own(planned).steps - self._describe_own(before).steps
+                self._report_freed(before, planned)
+                self._claim_seconds = smooth(self._claim_seconds, self._host.clock.now() - started_at, CLAIM_SMOOTHING)
+                return
+
+    def _plan_claim(self) -> Assignment | None:
+        """Return the assignment after a claim of this node; None if it shouldn't claim anything."""
+        open_rounds = self._run_view.open_rounds
+        freed = [
+            holder.process
+            for holder in self._split_holders(self._assignment)[1]
+            if (rounds := self._last_rounds.get(holder.process)) is not None
+            and all(open_rounds[fragment] > round for fragment, round in rounds.items())
+        ]
+        assignment = job_shares.release(self._assignment, self._find_merged(), freed)
+        own = self._describe_own(assignment)
+        count = job_shares.choose_claim_size(
+            own,
+            self._split_holders(assignment)[0],
+            free=len(assignment.free),
+            steps=assignment.job.steps,
+            trained=self.trained,
+            claim_seconds=self._claim_seconds or 0.0,
+        )
+        return job_shares.claim(assignment, own, count) if count else None
+
+    async def _read(self) -> None:
+        self._assignments, found = await find_newer_assignment(self._host.mailbox, self._run.id, self._assignments)
+        self._read_at = self._host.clock.now()
+        if found is not None:
+            self._adopt(found)
+
+    async def _write(self, assignment: Assignment) -> bool:
+        """Make this the next assignment. Return False, and continue from the newest one, if another node was first."""
+        host, key = self._host, assignment_key(self._assignments)
+        assignment = replace(assignment, nonce=host.new_nonce())
+        outcome = await create_once(host.mailbox, host.clock, key, assignment.encode())
+        self._assignments += 1
+        if isinstance(outcome, Created):
+            self._adopt(assignment)
+            return True
+        if isinstance(found := parse_assignment(outcome.body, self._run.id), Assignment):
+            self._adopt(found)
+        else:
+            self._run_view.report_ignored(key, found.reason)
+        await self._read()
+        return False
+
+    def _adopt(self, assignment: Assignment) -> None:
+        if self._run_view.job_steps is not None and assignment.job != self._assignment.job:
+            raise RunMismatch(
+                f"Another node has changed the job of this run from {self._assignment.job} to {assignment.job}.",
+                "Start the same script on every machine.",
+            )
+        now, seen = self._host.clock.now(), self._first_seen
+        self._assignment, self._trained_at_read = assignment, self.trained
+        self._first_seen = {one.process: seen.get(one.process, now) for one in assignment.holders}
+
+    # -- nodes that are gone ---------------------------------------------------------------------------------
+
+    def _split_holders(self, assignment: Assignment) -> tuple[list[Holder], list[Holder]]:
+        """Return the other holders of unmerged steps that will train them, and those that won't."""
+        merged, active, gone = self._find_merged(), list[Holder](), list[Holder]()
+        newest = {one.node: one.incarnation for one in assignment.holders} | dict([self._process])
+        for holder in assignment.holders:
+            if holder.process != self._process and holder.steps - merged:
+                is_active = newest[holder.node] == holder.incarnation and self._is_active(holder)
+                (active if is_active else gone).append(holder)
+        return active, gone
+
+    def _is_active(self, holder: Holder) -> bool:
+        nodes, now, timeouts = self._run_view.nodes, self._host.clock.now(), self._host.timeouts
+        heartbeat = nodes.known.heartbeats.get(holder.node)
+        if heartbeat is not None and (heartbeat.incarnation, heartbeat.state) == (holder.incarnation, "x"):
+            return False
+        if now - self._note_connection() < RECONNECT_INTERVALS * timeouts.heartbeat_interval:
+            return True
+        if heartbeat is None or heartbeat.incarnation != holder.incarnation:
+            return now - self._first_seen.get(holder.process, now) < timeouts.lease
+        if heartbeat.state in PAUSED_STATES or heartbeat.state in ("j", "d"):
+            return nodes.may_be_alive(holder.node, now)
+        return holder.node in nodes.live_learners()
+
+    async def _watch_connection(self) -> None:
+        while True:
+            await self._host.clock.sleep(self._host.timeouts.heartbeat_interval)
+            self._note_connection()
+
+    def _note_connection(self) -> float:
+        """Return since when this node has listed the others without a long break."""
+        now = self._host.clock.now()
+        if now - self._run_view.nodes.listed_at > self._host.timeouts.lease / 2:
+            self._connected_at = now
+        return self._connected_at
+
+    def _find_newly_gone(self) -> list[Holder]:
+        gone = self._split_holders(self._assignment)[1]
+        self._last_rounds = {
+            one.process: self._last_rounds[one.process] for one in gone if one.process in self._last_rounds
+        }
+        return [holder for holder in gone if holder.process not in self._last_rounds]
+
+    async def _find_last_rounds(self) -> None:
+        """Find out which rounds must end before the steps of a node that is gone are known to be unmerged."""
+        if not self._find_newly_gone():
+            return
+        await self._list_nodes()
+        gone, count = self._find_newly_gone(), self._run.fragment_count
+        snapshots = [(round, set(nodes)) for round, nodes in self._run_view.snapshot_nodes.items()]
+        committed: list[int] = []
+        for latest in self._get_commits() if gone else ():
+            newer = await find_latest_commit(self._host.mailbox, self._run.id, latest.fragment, count, latest.version)
+            committed.append(latest.round if newer is None else newer.record.round)
+        for holder in gone:
+            # A snapshot for a later round than the next one is no snapshot of this run.
+            waiting = {round for round, nodes in snapshots if holder.node in nodes}
+            self._last_rounds[holder.process] = {
+                round % count: round + count if round + count in waiting else round for round in committed
+            }
+
+    def _report_freed(self, before: Assignment, after: Assignment) -> None:
+        merged, remaining = self._find_merged(), {one.process for one in after.holders}
+        for holder in before.holders:
+            if holder.process not in remaining and (steps := holder.steps - merged):
+                self._host.emit(JobStepsFreed(holder.node, len(steps)))

@@ -1,0 +1,192 @@
+"""Keys and records of a job that the nodes share (``split_work``).
+
+A *job* is the training that a script describes for one machine: optimizer steps from 0, each on certain samples.
+
+Created once and never changed::
+
+    job/assignments/{n:010d}        who is to train which steps; the valid one with the highest n counts
+    job/orders/{name}-{slot}        the digest of an order of the data, such as that of an epoch
+
+Written with a plain put::
+
+    job/orders/{sha256}             that order, compressed
+"""
+
+import zlib
+from dataclasses import dataclass
+
+from gradientmail_core.clock import Clock
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.protocol.keys import JOB
+from gradientmail_core.protocol.records import JOB_FORMAT, MAX_PARTICIPANTS, MAX_RECORD_BYTES, MAX_SECONDS, digest
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet, parse_steps
+from gradientmail_core.protocol.strict_json import (
+    HEX,
+    SHA256,
+    Fields,
+    InvalidField,
+    Rejected,
+    canonical_json,
+    parse_object,
+    parse_or_reject,
+)
+
+MAX_ORDER_BYTES = 2**31
+"""The indices of about 200 million samples."""
+ORDER_READS, ORDER_RETRY_SECONDS = 8, 0.1
+"""An order is written before its digest. With pauses that double, a store that is late gets 25 s to show it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A training of so many ``steps``. An epoch has ``epoch_steps`` steps on ``samples`` samples; 0 if unknown."""
+
+    steps: int
+    epoch_steps: int = 0
+    samples: int = 0
+
+    def __str__(self) -> str:
+        epochs = f" in epochs of {self.epoch_steps:,}" if self.epoch_steps else ""
+        return f"{self.steps:,} steps{epochs}" + (f" on {self.samples:,} samples" if self.samples else "")
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """A process with the ``steps`` that it has claimed and that weren't merged yet.
+
+    At its last claim, ``untrained`` of them were left, and one took ``step_seconds``; 0 if it hadn't measured that.
+    """
+
+    node: str
+    incarnation: str
+    steps: StepSet = NO_STEPS
+    untrained: int = 0
+    step_seconds: float = 0.0
+
+    @property
+    def process(self) -> tuple[str, str]:
+        return self.node, self.incarnation
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """Who is to train which steps. Each step is ``free``, has one holder, or was merged.
+
+    ``earlier`` steps were trained before the run was created, for example up to a checkpoint.
+    """
+
+    run: str
+    nonce: str
+    job: Job
+    earlier: StepSet
+    free: StepSet
+    holders: tuple[Holder, ...] = ()
+    format: int = JOB_FORMAT
+
+    @property
+    def wanted(self) -> StepSet:
+        """The steps that the run has to merge."""
+        return StepSet.between(0, self.job.steps) - self.earlier
+
+    def encode(self) -> bytes:
+        """Return the canonical bytes."""
+        return canonical_json(self)
+
+
+def assignment_key(number: int) -> str:
+    """Return the key of the ``number``-th assignment."""
+    return f"{JOB}assignments/{number:010d}"
+
+
+def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
+    """Return the assignment in ``body`` if it belongs to the run."""
+
+    def parse() -> Assignment:
+        fields = parse_object(body, MAX_RECORD_BYTES)
+        if fields.count("format") != JOB_FORMAT or fields.text("run", HEX) != run:
+            raise InvalidField("it belongs to another run")
+        job = fields.object("job")
+        assignment = Assignment(
+            run=run,
+            nonce=fields.text("nonce", HEX),
+            job=Job(job.count("steps"), job.count("epoch_steps"), job.count("samples")),
+            earlier=parse_steps(fields, "earlier"),
+            free=parse_steps(fields, "free"),
+            holders=tuple(map(_parse_holder, fields.objects("holders", MAX_PARTICIPANTS))),
+        )
+        if any(steps - assignment.wanted for steps in (assignment.free, *(one.steps for one in assignment.holders))):
+            raise InvalidField("it names steps that the job doesn't have")
+        return assignment
+
+    return parse_or_reject(parse)
+
+
+def _parse_holder(fields: Fields) -> Holder:
+    return Holder(
+        node=fields.text("node", longest=64),
+        incarnation=fields.text("incarnation", HEX),
+        steps=parse_steps(fields, "steps"),
+        untrained=fields.count("untrained"),
+        step_seconds=min(max(fields.number("step_seconds"), 0.0), MAX_SECONDS),
+    )
+
+
+async def find_newer_assignment(mailbox: Mailbox, run: str, count: int) -> tuple[int, Assignment | None]:
+    """Return how many assignments were written, and the newest valid one after the first ``count``, if there is one.
+
+    For n new ones this takes O(log n) requests. If the store misses one for a moment, the result is older.
+    """
+    known, body = count, None
+    stride, is_growing = 1, True
+    while stride:
+        found = await bounded_get(mailbox, assignment_key(count + stride - 1), MAX_RECORD_BYTES)
+        if found is None:
+            is_growing = False
+        else:
+            count, body = count + stride, found
+        stride = stride * 2 if is_growing else stride // 2
+    for number in reversed(range(known, count)):
+        # An invalid one is read twice, because the answer may have been damaged.
+        for _ in range(2):
+            body = body or await bounded_get(mailbox, assignment_key(number), MAX_RECORD_BYTES)
+            if isinstance(assignment := parse_assignment(body or b"", run), Assignment):
+                return count, assignment
+            body = None
+    return count, None
+
+
+async def agree_on_order(mailbox: Mailbox, clock: Clock, name: str, proposal: str) -> str:
+    """Return the order that the first node has proposed under this ``name``. That may be the ``proposal``.
+
+    Raises :class:`RunMismatch` if the store has lost it.
+    """
+    own, slot = digest(proposal), 0
+    while True:
+        key = f"{JOB}orders/{name}-{slot}"
+        agreed = await bounded_get(mailbox, key, len(own))
+        if agreed is None:
+            await mailbox.put(f"{JOB}orders/{own}", await clock.compute(lambda: zlib.compress(proposal.encode(), 1)))
+            outcome = await create_once(mailbox, clock, key, own.encode())
+            agreed = own.encode() if isinstance(outcome, Created) else outcome.body
+        if SHA256.match(sha256 := agreed.decode("ascii", "replace")):
+            return proposal if sha256 == own else await _read_order(mailbox, clock, sha256)
+        slot += 1
+
+
+async def _read_order(mailbox: Mailbox, clock: Clock, sha256: str) -> str:
+    key = f"{JOB}orders/{sha256}"
+    for attempt in range(ORDER_READS):
+        body = await bounded_get(mailbox, key, MAX_ORDER_BYTES) or b""
+        try:
+            plain = zlib.decompressobj().decompress(body, MAX_ORDER_BYTES)
+        except zlib.error:
+            plain = b""
+        if digest(plain) == sha256:
+            return plain.decode(errors="replace")
+        await clock.sleep(ORDER_RETRY_SECONDS * 2**attempt)
+    raise RunMismatch(
+        f"The order of the data, {key}, is missing or damaged at {mailbox.url}.",
+        "Export the model, and continue from it with another mailbox.",
+    )
