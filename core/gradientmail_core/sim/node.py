@@ -312,8 +312,8 @@ class SimulatedNode:
             position = job.steps if upcoming is None else choose_position(position, estimate + 1, job.steps, ())
             await self._spend_stride(learner)
             seconds = self.clock.now() - started_at
-            self.model.train_step_of_job(step, noise)
             self.on_job_step(TrainedStep(step, learner.state.local_step, position))
+            self.model.train_step_of_job(step, noise)
             share.count_begun()
             await self._count_step(engine, learner)
             estimate = await share.finish_step(seconds)
