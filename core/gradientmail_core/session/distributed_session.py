@@ -163,6 +163,8 @@ class DistributedSession(Session):
             accumulate=accumulate,
             processes=self._processes.size,
             use_own_seeds=self._use_own_seeds,
+            url=self.mailbox_url,
+            abort=self.abort,
         )
 
     @property

@@ -636,7 +636,8 @@ class Session:
         steps. ``accumulate`` is the number of batches in an optimizer step.
 
         PyTorch's learning rate schedulers follow the steps of all nodes. After the loop, the model holds the result of
-        the whole job. Raises :class:`RunMismatch` if the run shares another job.
+        the whole job. Raises :class:`RunMismatch` if the run shares another job, and :class:`RunFinished` if it has
+        finished this one.
         """
         return SplitData(
             lambda work: work(self.job),
@@ -646,6 +647,8 @@ class Session:
             accumulate=accumulate,
             processes=1,
             use_own_seeds=self._use_own_seeds,
+            url=self.mailbox_url,
+            abort=self.abort,
         )
 
     def _use_own_seeds(self) -> None:

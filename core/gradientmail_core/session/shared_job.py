@@ -69,15 +69,18 @@ class SharedJob:
         self._intervals = (*intervals, Interval(job.epoch_steps))
         self._upcoming: deque[int] = deque()
         self._finished_steps = 0
+        self._is_complete = False
         self._estimate = on_leader(lambda leader: leader.open(job, earlier))
         self.position = max(self._estimate, position)
 
     def wait_for_step(self) -> bool:
         """Return True if there is a step to train, and False once the model holds the result of the whole job."""
+        if self._is_complete:
+            return False
         if not self._upcoming:
             step = self._on_leader(SessionJob.wait_for_step)
             if step is None:
-                self.position = self.job.steps
+                self.position, self._is_complete = self.job.steps, True
                 self.close()
                 return False
             self._upcoming.append(step)

@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 from gradientmail_core.adapters.job_batches import BatchSource, Ranks, SequenceSource, StreamSource
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.protocol.job import Job
+from gradientmail_core.session.old_run import check_steps_left
 from gradientmail_core.session.shared_job import OnLeader, SharedJob
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ class SplitData(Generic[T]):
         accumulate: int,
         processes: int,
         use_own_seeds: Callable[[], None],
+        url: str,
+        abort: Callable[[str], None],
     ) -> None:
         self._data = data
         batches = _count_batches(data)
@@ -40,7 +43,12 @@ class SplitData(Generic[T]):
         epoch_steps = -(-batches // accumulate) if batches is not None and accumulate > 0 else 0
         steps = _count_steps(epochs, steps, accumulate, epoch_steps if batches is not None else None)
         source, samples = _open_source(data, batches, accumulate, steps, processes)
-        self._shared = SharedJob(on_leader, Job(steps, epoch_steps, samples), source)
+        try:
+            self._shared = SharedJob(on_leader, Job(steps, epoch_steps, samples), source)
+            check_steps_left(url, run_step=self._shared.position, trained_steps=0, last_step=steps)
+        except (RunMismatch, RunFinished) as error:
+            abort(f"{type(error).__name__} while joining")  # otherwise the run's rounds would wait for this node
+            raise
         self._epochs, self._epoch = epochs or 1, 0
         self._schedules: ScriptSchedules | None = None
         self._unfinished: Iterator[object] | None = None

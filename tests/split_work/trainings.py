@@ -1,0 +1,298 @@
+"""The same small training with each plugin: ``python -m tests.split_work.trainings FOLDER NAME SETTINGS``.
+
+The model has one weight for each sample, which only that sample changes. So the merged model shows which samples it
+contains. Each node writes what it does to ``FOLDER/NAME.jsonl``.
+"""
+
+import json
+import os
+import signal
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+
+from gradientmail_core import Session
+from gradientmail_core.events import JobSummary
+
+PLUGINS = ["plain", "hf", "lightning", "mlx"]
+
+
+@dataclass
+class Training:
+    plugin: str
+    folder: str
+    name: str
+    samples: int = 120
+    batch: int = 4
+    accumulate: int = 1
+    epochs: int = 3
+    every: int = 10  # steps between evaluations
+    workers: int = 0
+    stream: bool = False
+    seed: int | None = None
+    dropout: bool = False
+    batch_seconds: float = 0.0
+    min_nodes: int = 1
+    lease: float = 120.0
+    dies_after: int = 0  # batches
+    joins_after: str = ""  # a node that must have trained first
+    split_work: bool = True
+    has_run: bool = True
+
+    def __post_init__(self):
+        self.batches = 0
+        self.rank, self.world = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+        self.epoch_steps = -(-self.samples // (self.batch * self.world * self.accumulate))
+        self.steps = self.epochs * self.epoch_steps
+
+    @property
+    def options(self):
+        return {
+            "mailbox": f"{self.folder}/run",
+            "split_work": self.split_work,
+            "node": self.name,
+            "min_nodes": self.min_nodes,
+            "lease_timeout": self.lease,
+            "callbacks": [lambda event: self.write("summary", text=str(event)) if type(event) is JobSummary else None],
+        }
+
+    def rate(self, step):
+        return 0.1 * (1 - step / self.steps)
+
+    def write(self, kind, **values):
+        with Path(self.folder, f"{self.name}.jsonl").open("a") as file:
+            file.write(json.dumps({"kind": kind, "at": time.time(), "rank": self.rank, **values}) + "\n")
+
+    def record(self, samples, rate):
+        self.batches += 1
+        if self.batches == self.dies_after:
+            os.kill(os.getpid(), signal.SIGKILL)
+        self.write("batch", samples=samples, rate=rate)
+        time.sleep(self.batch_seconds)
+
+    def dataset(self):
+        return Stream(self.samples) if self.stream else list(range(self.samples))
+
+    def loader(self):
+        data = self.dataset()
+        sampler = DistributedSampler(data) if self.world > 1 and self.plugin == "plain" else None
+        shuffle = None if self.stream or sampler else True
+        return DataLoader(data, self.batch, shuffle, sampler, num_workers=self.workers)
+
+
+class Stream(IterableDataset):
+    """Shuffles with a global generator, and has no length."""
+
+    def __init__(self, samples):
+        self.samples = samples
+
+    def __iter__(self):
+        return iter(np.random.permutation(self.samples).tolist())
+
+
+class Table(torch.nn.Module):
+    def __init__(self, training):
+        super().__init__()
+        self.setup, self.weights = training, torch.nn.Parameter(torch.zeros(training.samples))
+
+    def forward(self, index, labels=None):
+        if self.training:
+            self.setup.record(index.tolist(), self.optimizer.param_groups[0]["lr"])
+        kept = torch.nn.functional.dropout(torch.ones(len(index)), 0.5 * self.setup.dropout, self.training)
+        values = self.weights[index]
+        return {"loss": 5.0 + (kept * (values.detach() - values)).sum()}
+
+    def make_optimizer(self):
+        self.optimizer = torch.optim.SGD(self.parameters(), lr=1.0)
+        return self.optimizer, torch.optim.lr_scheduler.LambdaLR(self.optimizer, self.setup.rate)
+
+    def write_end(self, step):
+        self.setup.write("end", weights=self.weights.tolist(), rate=self.optimizer.param_groups[0]["lr"], step=step)
+
+
+def collate(samples):
+    return {"index": torch.tensor(samples)}
+
+
+def train_plain(training):
+    table = model = Table(training)
+    if training.world > 1:
+        torch.distributed.init_process_group("gloo")
+        model = torch.nn.parallel.DistributedDataParallel(table)
+    (optimizer, scheduler), loader = table.make_optimizer(), training.loader()
+    if training.has_run:
+        session = Session(model, **training.options).attach(optimizer)
+        length = {"steps": training.steps} if training.stream else {"epochs": training.epochs}
+        loader = session.split(loader, accumulate=training.accumulate, **length)
+    for _ in range(1 if training.stream and training.has_run else training.epochs):
+        for number, batch in enumerate(loader, 1):
+            model(batch)["loss"].backward()
+            if number % training.accumulate == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+                scheduler.step()
+        training.write("epoch")
+    table.write_end(scheduler.last_epoch)
+    if training.has_run:
+        session.close()
+
+
+def train_hf(training):
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    from gradientmail_hf import GradientMailCallback
+
+    class Watcher(TrainerCallback):
+        def on_evaluate(self, args, state, control, **_):
+            training.write("evaluation", step=state.global_step)
+
+        def on_epoch_end(self, args, state, control, **_):
+            training.write("epoch")
+
+        def on_log(self, args, state, control, logs, **_):
+            if "loss" in logs:
+                training.write("log", step=state.global_step, loss=logs["loss"])
+
+    model = Table(training)
+    args = TrainingArguments(
+        f"{training.folder}/{training.name}",
+        num_train_epochs=training.epochs,
+        max_steps=training.steps if training.stream else -1,
+        per_device_train_batch_size=training.batch,
+        gradient_accumulation_steps=training.accumulate,
+        dataloader_num_workers=training.workers,
+        eval_strategy="steps",
+        eval_steps=training.every,
+        logging_steps=training.every,
+        save_steps=3 * training.every,
+        seed=os.getpid() if training.seed is None else training.seed,
+        max_grad_norm=0.0,
+        remove_unused_columns=False,
+        disable_tqdm=True,
+        use_cpu=True,
+    )
+    trainer = Trainer(
+        model,
+        args,
+        collate,
+        training.dataset(),
+        eval_dataset=[0, 1],
+        optimizers=model.make_optimizer(),
+        callbacks=[Watcher(), *([GradientMailCallback(**training.options)] if training.has_run else [])],
+    )
+    trainer.train()
+    model.write_end(trainer.state.global_step)
+
+
+def train_lightning(training):
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from gradientmail_lightning import GradientMailDDPStrategy, GradientMailStrategy
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.table = Table(training)
+
+        def training_step(self, batch):
+            return self.table(batch)
+
+        def validation_step(self, batch):
+            training.write("evaluation", step=self.global_step)
+
+        def on_train_epoch_end(self):
+            training.write("epoch")
+
+        def configure_optimizers(self):
+            optimizer, scheduler = self.table.make_optimizer()
+            return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    strategy = GradientMailStrategy if training.world == 1 else GradientMailDDPStrategy
+    folder = f"{training.folder}/{training.name}"
+    trainer = lightning.Trainer(
+        strategy=strategy(**training.options) if training.has_run else "auto",
+        accelerator="cpu",
+        devices=training.world,
+        **({"max_steps": training.steps} if training.stream else {"max_epochs": training.epochs}),
+        accumulate_grad_batches=training.accumulate,
+        val_check_interval=training.every * training.accumulate,
+        check_val_every_n_epoch=None,
+        num_sanity_val_steps=0,
+        callbacks=[ModelCheckpoint(folder, "checkpoint-{step}", auto_insert_metric_name=False, save_top_k=-1,
+                                   every_n_train_steps=3 * training.every)],
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )  # fmt: skip
+    module = Module()
+    trainer.fit(module, training.loader(), DataLoader(list(range(training.world))))
+    module.table.write_end(trainer.global_step)
+
+
+def train_mlx(training):
+    import mlx.core as mx
+    import mlx.nn
+    import mlx.optimizers
+    from mlx_lm.tuner import trainer as stock
+    from mlx_lm.tuner.callbacks import TrainingCallback
+
+    import gradientmail_mlx
+
+    class Watcher(TrainingCallback):
+        def on_val_loss_report(self, report):
+            training.write("evaluation", step=(report["iteration"] + 1) / training.accumulate)
+
+        def on_train_loss_report(self, report):
+            training.write("log", step=report["iteration"] / training.accumulate, loss=report["train_loss"])
+
+    def loss(model, batch, lengths):
+        values = model.table[batch[:, 0]]
+        return 5.0 + (mx.stop_gradient(values) - values).sum(), mx.array(len(batch))
+
+    def count_tokens(batch):
+        training.record(batch[0][:, 0].tolist(), training.rate(optimizer.step.item()))
+        return len(batch[0])
+
+    model = mlx.nn.Module()
+    model.table = mx.zeros(training.samples)
+    optimizer = mlx.optimizers.SGD(lambda step: training.rate(step.astype(mx.float32)))
+    folder = Path(training.folder, training.name)
+    folder.mkdir(exist_ok=True)
+    args = stock.TrainingArgs(
+        batch_size=training.batch,
+        iters=training.steps * training.accumulate,
+        grad_accumulation_steps=training.accumulate,
+        steps_per_eval=training.every * training.accumulate,
+        steps_per_report=training.every * training.accumulate,
+        steps_per_save=3 * training.every * training.accumulate,
+        val_batches=1,
+        adapter_file=str(folder / "adapters.safetensors"),
+    )
+    data = [([sample, 0], 0) for sample in range(training.samples)]
+    arguments = (model, optimizer, data, data, args, loss, stock.iterate_batches, Watcher())
+    if training.has_run:
+        gradientmail_mlx.train(*arguments, tokens=count_tokens, **training.options)
+    else:
+        stock.train(*arguments)
+    weights, step = mx.load(args.adapter_file)["table"].tolist(), optimizer.step.item()
+    training.write("end", weights=weights, rate=training.rate(step), step=step)
+
+
+def train(training):
+    seed = os.getpid() if training.seed is None else training.seed
+    torch.manual_seed(seed)
+    np.random.seed(seed)
+    while training.joins_after and not Path(training.folder, f"{training.joins_after}.jsonl").exists():
+        time.sleep(0.02)
+    globals()[f"train_{training.plugin}"](training)
+
+
+if __name__ == "__main__":
+    torch.multiprocessing.set_start_method("fork", force=True)  # workers start sooner
+    train(Training(folder=sys.argv[1], name=sys.argv[2], **json.loads(sys.argv[3])))
