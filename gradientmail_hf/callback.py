@@ -26,7 +26,13 @@ from transformers.utils import logging as transformers_logging
 from gradientmail_core.adapters.optimizer_steps import is_skipped
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
-from gradientmail_core.adapters.torch_loaders import ElasticBatchSampler, count_samples, describe_fixed_order
+from gradientmail_core.adapters.torch_loaders import (
+    CommonOrder,
+    ElasticBatchSampler,
+    count_samples,
+    describe_fixed_order,
+)
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
@@ -48,7 +54,15 @@ from gradientmail_core.session.stages import STARTING_OVER, FinishedTraining, St
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
 from gradientmail_hf.checkpoint import Progress, read_progress, write_progress
-from gradientmail_hf.data import batches_done_in_epoch, resize_batches, seed_sampler, why_batches_fixed, why_order_fixed
+from gradientmail_hf.data import (
+    batches_done_in_epoch,
+    can_share_order,
+    resize_batches,
+    samples_before_step,
+    seed_sampler,
+    why_batches_fixed,
+    why_order_fixed,
+)
 from gradientmail_hf.fast_forward import FastForward, fast_forward_trainer, resume_trainer, shift_epoch_arguments
 from gradientmail_hf.remote_checkpoint import TrainerCheckpoint
 from gradientmail_hf.split_work import TrainerJob, check_splittable
@@ -98,7 +112,7 @@ class GradientMailCallback(TrainerCallback):
     * ``buffers``: ``"statistics"`` merges the running statistics of BatchNorm and similar layers, ``"mean"`` all
       buffers, and ``"local"`` none; the same on every node (default: ``"statistics"``, with a warning if there are
       others).
-    * ``own_order``: shuffle differently from every other node.
+    * ``own_order``: read other samples than every other node.
     * ``max_batch_size``: with ``global_batch_size``, the largest batch of one process.
     * ``follow_run``: start at the run's current step, so that ``max_steps`` and ``num_train_epochs`` hold for the whole
       run.
@@ -582,9 +596,13 @@ class GradientMailCallback(TrainerCallback):
         node: NodeSession[Session],
     ) -> None:
         """Let the trainer's loader shuffle in the node's own order, with batches that follow the node's share."""
-        if self._own_order:
+        whole = self.algorithm.global_batch_size
+        is_common = self._own_order and node.batch_part is not None and can_share_order(loader)
+        if is_common:
+            seed_sampler(loader, args.seed if args.data_seed is None else args.data_seed)
+        elif self._own_order:
             self._shuffle(args, loader, node)
-        if self.algorithm.global_batch_size is None:
+        if whole is None:
             return
         reason = why_batches_fixed(loader)
         if reason is not None:
@@ -592,13 +610,20 @@ class GradientMailCallback(TrainerCallback):
             return
         accumulated = args.gradient_accumulation_steps
         parts, largest = args.world_size * accumulated, self._max_batch_size or sys.maxsize
+        position: Mapping[str, object] | int = self._find_data_position(args, progress)
+        # Only a node that continues alone, where it stopped, keeps its own position.
+        is_moved = self._fast_forward is not None and self._fast_forward.steps > 0
+        is_alone = node.batch_part is not None and node.batch_part.is_whole
+        if is_common and (is_moved or not is_alone) and not args.ignore_data_skip:
+            position = samples_before_step(loader, state.global_step, accumulated, whole)
         self._batches = resize_batches(
             loader,
             lambda: min(-(-self._batch_share // parts), largest),
             rank=args.process_index,
             world=args.world_size,
             skipped=0 if args.ignore_data_skip else batches_done_in_epoch(loader, state.global_step, accumulated),
-            position=self._find_data_position(args, progress),
+            position=position,
+            common=CommonOrder(self._get_batch_part, lambda: accumulated, self._max_batch_size) if is_common else None,
         )
 
     def _shuffle(self, args: TrainingArguments, loader: object, node: NodeSession[Session]) -> None:
@@ -618,6 +643,9 @@ class GradientMailCallback(TrainerCallback):
     def _batch_share(self) -> int:
         share = self._node_session.batch_share if self._node_session is not None else None
         return share or 1
+
+    def _get_batch_part(self) -> BatchPart | None:
+        return self._node_session.batch_part if self._node_session is not None else None
 
     def _data_position(self) -> Mapping[str, object]:
         """The position of elastic batches in the data; empty if the batches aren't elastic."""

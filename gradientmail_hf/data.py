@@ -4,7 +4,7 @@ When training begins, the Trainer has created its loader and computed the number
 stays, and parts of it are replaced: the seed of its sampler, and with a global batch size its batch sampler. The number
 of batches stays as it was while their size changes (see :mod:`gradientmail_core.adapters.torch_loaders`). The new batch
 sampler also divides the samples among the processes of a node, because Accelerate's own division needs batches of equal
-size.
+size. If it can, it takes the node's part of an order that all nodes read.
 """
 
 import itertools
@@ -26,6 +26,7 @@ from torch.utils.data import (
 )
 
 from gradientmail_core.adapters.torch_loaders import (
+    CommonOrder,
     ElasticBatchSampler,
     ShiftedSampler,
     make_elastic,
@@ -144,6 +145,11 @@ def why_batches_fixed(loader: object) -> str | None:
     return None
 
 
+def can_share_order(loader: object) -> bool:
+    """Whether the nodes can read ``loader`` in one order, and each take its own samples."""
+    return why_order_fixed(loader) is None and why_batches_fixed(loader) is None
+
+
 def resize_batches(
     loader: object,
     batch_size: Callable[[], int],
@@ -151,13 +157,14 @@ def resize_batches(
     rank: int,
     world: int,
     skipped: int,
-    position: Mapping[str, object],
+    position: Mapping[str, object] | int,
+    common: CommonOrder | None = None,
 ) -> ElasticBatchSampler:
     """Let ``batch_size`` decide the size of each process's next batch; returns the loader's new batch sampler.
 
     Call :func:`why_batches_fixed` first. ``skipped`` is the number of batches that a resuming Trainer skips, and
-    ``position`` the restored position in the data, or empty. With an ``IterableDataset``, the first process reads for
-    all processes, and only the sizes of the batches change.
+    ``position`` the restored position in the data, or empty, or the number of samples before it. With an
+    ``IterableDataset``, the first process reads for all processes, and only the sizes of the batches change.
     """
     stock = cast("DataLoader[object]", unwrap_loader(loader))
     if isinstance(stock.dataset, IterableDataset):
@@ -171,13 +178,18 @@ def resize_batches(
         rank=rank,
         world=world,
     )
+    if common is not None:
+        batches.share_order(batches.sampler, common, (rank, world))
     is_restored = _restore_position(batches, position)
     # DataLoader forbids this, because its other attributes would no longer match. They aren't used here.
     object.__setattr__(stock, "batch_sampler", ResumedBatches(batches, skipped, is_restored=is_restored))
     return batches
 
 
-def _restore_position(batches: ElasticBatchSampler, position: Mapping[str, object]) -> bool:
+def _restore_position(batches: ElasticBatchSampler, position: Mapping[str, object] | int) -> bool:
+    if isinstance(position, int):
+        batches.seek(position)
+        return True
     if not position:
         return False
     try:
@@ -200,6 +212,13 @@ def batches_done_in_epoch(loader: object, step: int, accumulated: int) -> int:
     """The number of batches in the current epoch that a Trainer has read at optimizer step ``step``."""
     steps = steps_per_epoch(loader, accumulated)
     return (step if steps is None else step % steps) * accumulated
+
+
+def samples_before_step(loader: object, step: int, accumulated: int, global_batch_size: int) -> int:
+    """The samples that all nodes together have read at optimizer step ``step``. The loader must have a length."""
+    epochs = step // (steps_per_epoch(loader, accumulated) or 1)
+    batches = epochs * len(cast("DataLoader[object]", loader)) + batches_done_in_epoch(loader, step, accumulated)
+    return batches * global_batch_size // accumulated
 
 
 def _batch_sampler(loader: "DataLoader[object]") -> BatchSampler:

@@ -6,6 +6,7 @@ left (see :mod:`gradientmail_core.adapters.torch_loaders`).
 
 Nodes with the same seed would read the same batches. So each node shuffles with a seed of its own, which it learns when
 it joins the run. That is after Lightning has prepared the loaders, so until then they shuffle as without a run.
+Nodes that divide a global batch then change to one order (:mod:`gradientmail_lightning.common_order`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -89,10 +90,13 @@ class ElasticLoaders:
         self._is_complete = False
         self._saved: list[Mapping[str, object]] = []
         self._is_restored = False
+        self._is_rigid = False
+        self.position: Mapping[str, object] | None = None
+        """The saved position at which the newest loader started."""
 
     def begin(self) -> None:
         """A training starts: forget the loaders of the last one when the next loader is replaced."""
-        self._is_complete, self._is_restored = True, False
+        self._is_complete, self._is_restored, self._is_rigid = True, False, False
 
     def replace(self, loader: object) -> object:
         """A copy of ``loader`` with elastic batches, or ``loader`` itself if that isn't possible."""
@@ -112,9 +116,15 @@ class ElasticLoaders:
         if len(self._samplers) > 1 and self._batch_size_fn is not None:
             # Each step takes a batch from every loader, and only the user can say how the share divides among them.
             self._warn_once("there are several of them")
-        if self._saved:
-            sampler.load_state_dict(self._saved.pop(0))
+        self.position = self._saved.pop(0) if self._saved else None
+        if self.position is not None:
+            sampler.load_state_dict(self.position)
         return replacement
+
+    @property
+    def only_batches(self) -> ElasticBatchSampler | None:
+        """The batches of the training's loader, if it has only one, and that follows the node's share."""
+        return self._samplers[0] if len(self._samplers) == 1 and not self._is_rigid else None
 
     @property
     def is_restored(self) -> bool:
@@ -125,6 +135,10 @@ class ElasticLoaders:
         """Start again at the beginning of the data, because its order has changed."""
         for sampler in self._samplers:
             sampler.restart()
+
+    def mark_complete(self) -> None:
+        """All loaders of the training are replaced, so the next ones take their place."""
+        self._is_complete = True
 
     def mark_trained(self) -> None:
         """A batch of each loader was trained on."""
@@ -146,7 +160,7 @@ class ElasticLoaders:
     def _warn_once(self, reason: str) -> None:
         if not self._has_warned:
             self._warn(reason)
-        self._has_warned = True
+        self._has_warned = self._is_rigid = True
 
 
 def _why_no_position(loader: object) -> str | None:

@@ -26,9 +26,10 @@ from torch.utils.hooks import RemovableHandle
 from gradientmail_core.adapters.optimizer_steps import is_skipped
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
-from gradientmail_core.adapters.torch_loaders import BatchSizeFn, count_samples, describe_fixed_order
+from gradientmail_core.adapters.torch_loaders import BatchSizeFn, CommonOrder, count_samples, describe_fixed_order
 from gradientmail_core.adapters.torch_names import is_a
 from gradientmail_core.adapters.torch_queue import SharedQueueDataset
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
@@ -52,6 +53,7 @@ from gradientmail_core.session.stages import STARTING_OVER, FinishedTraining, St
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
+from gradientmail_lightning.common_order import follow_common_order
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.fast_forward import count_steps, fast_forward_trainer, skip_batches
 from gradientmail_lightning.hooks import SessionHooks
@@ -107,7 +109,7 @@ class GradientMailMixin(RestoreMixin):
     * ``callbacks``: functions that receive every event of the session, instead of the one that prints the important
       events. They aren't Lightning callbacks.
     * ``tokens``: function that returns the size of a batch (default: the tokens in ``input_ids``, else the samples).
-    * ``own_order``: shuffle differently from every other node.
+    * ``own_order``: read other samples than every other node.
     * ``buffers``: ``"statistics"`` merges the running statistics of BatchNorm and similar layers, ``"mean"`` all
       buffers, and ``"local"`` none; the same on every node (default: ``"statistics"``, with a warning if there are
       others).
@@ -193,6 +195,8 @@ class GradientMailMixin(RestoreMixin):
             batch_size_fn = self._compute_batch_size
         self._follows_share = batch_size_fn is not None
         self._elastic_loaders = ElasticLoaders(batch_size_fn, self._warn_fixed_batches, one_pass=epoch == "samples")
+        self._shares_order = own_order and epoch == "steps"
+        self._stock_loader: object = None
         keeps_position = self._follows_share or self.remote_checkpoint_every is not None
         self._shuffled_loaders = ShuffledLoaders(keeps_position=keeps_position)
         self._shared_datasets = SharedDatasets(self.algorithm, self._join_for_data, batch_size_fn)
@@ -204,7 +208,7 @@ class GradientMailMixin(RestoreMixin):
         self._stage = Stage()
         self._finished: tuple[FinishedTraining, LightningModule] | None = None
         self._follows_from = 0
-        self._is_repeated = False
+        self._is_repeated = self._is_moved = False
         self._skipped_batches = 0
         self._searches_rate = self._joins_late = False
         self._evaluation = ExitStack()
@@ -225,6 +229,7 @@ class GradientMailMixin(RestoreMixin):
         super().connect(model)
         self._elastic_loaders.begin()
         self._shuffled_loaders.begin()
+        self._stock_loader, self._is_moved = None, False
         self._shared_datasets.begin()
         self._may_join_for_data = False
         callbacks = model.trainer.callbacks if model._trainer is not None else None  # type: ignore[attr-defined]  # typed as if it had none
@@ -259,7 +264,7 @@ class GradientMailMixin(RestoreMixin):
 
     def process_dataloader(self, dataloader: object) -> object:
         """The stock loader; for training, in the node's own order and with batches that follow its share."""
-        loader = super().process_dataloader(dataloader)
+        loader = stock = super().process_dataloader(dataloader)
         trainer = self.lightning_module.trainer if self.lightning_module is not None else None
         if trainer is None or not trainer.training:
             return loader
@@ -279,7 +284,9 @@ class GradientMailMixin(RestoreMixin):
         if is_shared:
             return self._shared_datasets.replace(cast("DataLoader[object]", loader), trainer, *self.replica)
         if self._follows_share or self.remote_checkpoint_every is not None:
-            return self._elastic_loaders.replace(loader)
+            self._stock_loader, loader = stock, self._elastic_loaders.replace(loader)
+            if self._node_session is not None:
+                self._share_order(trainer)
         return loader
 
     def save_checkpoint(
@@ -326,16 +333,21 @@ class GradientMailMixin(RestoreMixin):
         If all parameters are frozen, a callback may still unfreeze some, so the run is joined with the first batch.
         """
         assert self.lightning_module is not None
+        self._elastic_loaders.mark_complete()
         self._joins_late = not any(parameter.requires_grad for parameter in self.lightning_module.parameters())
         if self.split_work:
             return self._begin_job(trainer)
         if self._joins_late:
+            if self._share_order(trainer):
+                iter(trainer.fit_loop._data_fetcher)  # type: ignore[arg-type]  # it exists while training
             return
         if not self._joined_for_data:
             self._join_run(trainer)
         self._joined_for_data = False
         node = self._node_session
-        if node is not None and not self._elastic_loaders.is_restored and self._shuffle(node):
+        if node is not None and self._share_order(trainer):
+            iter(trainer.fit_loop._data_fetcher)  # type: ignore[arg-type]  # it exists while training
+        elif node is not None and not self._elastic_loaders.is_restored and self._shuffle(node):
             # Lightning has created the iterators already, and their workers may have read in the stock order.
             self._elastic_loaders.restart()
             iter(trainer.fit_loop._data_fetcher)  # type: ignore[arg-type]  # it exists while training
@@ -580,6 +592,31 @@ class GradientMailMixin(RestoreMixin):
         """Let the new train loaders shuffle in this node's own order; returns whether that is another one."""
         return self._shuffled_loaders.shuffle(lambda seed: node.run_on_leader(lambda session: session.data_seed(seed)))
 
+    def _share_order(self, trainer: "Trainer") -> bool:
+        """With a global batch, let the train loader read the order of all nodes; returns whether it does."""
+        whole, batches, stock = self.algorithm.global_batch_size, self._elastic_loaders.only_batches, self._stock_loader
+        if not self._shares_order or whole is None or batches is None or not isinstance(stock, DataLoader):
+            return False
+        common = CommonOrder(self._get_batch_part, lambda: trainer.accumulate_grad_batches, self._max_batch_size)
+        part = self._get_batch_part()
+        if part is None and not self._joins_late:
+            return False
+        # Only a node that continues alone, where it stopped, keeps its own position.
+        is_own = not self._is_moved and (part is None or part.is_whole)
+        return follow_common_order(
+            trainer,
+            stock,
+            batches,
+            common,
+            global_batch_size=whole,
+            replica=self.replica,
+            skipped_batches=self._skipped_batches,
+            saved=self._elastic_loaders.position if is_own else None,
+        )
+
+    def _get_batch_part(self) -> BatchPart | None:
+        return self._node_session.batch_part if self._node_session is not None else None
+
     def _begin_next_stage_if_needed(self, trainer: "Trainer") -> None:
         """If parameters became trainable, leave the run, and continue in one that merges them, too."""
         unfrozen = self._adapter.find_newly_trainable() if self._adapter is not None else []
@@ -610,6 +647,7 @@ class GradientMailMixin(RestoreMixin):
         trained, last = count_steps(trainer)
         check_steps_left(self.mailbox, run_step=step, trained_steps=trained, last_step=last)
         skipped, self._skipped_batches = fast_forward_trainer(trainer, step)
+        self._is_moved = skipped > 0
         if skipped and self.is_global_zero:
             self._log_info(f"continuing at step {step}, where the run is ({skipped} steps skipped)")
 

@@ -31,6 +31,7 @@ from gradientmail_mlx.data import (
     change_order,
     count_tokens,
     rows_per_iteration,
+    take_own_rows,
 )
 from gradientmail_mlx.remote_checkpoint import DataPosition
 from gradientmail_mlx.split_work import TrainerJob
@@ -151,29 +152,35 @@ class NodeCallback(TrainingCallback):
         self, dataset: Sized, batch_size: int, length: int, group: mx.distributed.Group | None
     ) -> Iterator[Batch]:
         self._sees_batches = True
-        rows, batches = self._continue_batches(dataset, length, group)
+        rank, ranks = (group.rank(), group.size()) if group is not None else (0, 1)
+        common_rows = self._find_common_rows(dataset, ranks)
+        group = None if common_rows else group
+        rows, batches = self._continue_batches(dataset, length, group, own_order=not common_rows)
         iteration = 0
         while True:
             if self._is_step_complete(iteration):  # the size must not change while gradients accumulate
-                next_rows = self._choose_rows(dataset, batch_size, group)
+                next_rows = common_rows or self._choose_rows(dataset, batch_size, group)
                 if next_rows != rows:
                     rows, batches = next_rows, self._start_batches(dataset, next_rows, length, group)
             batch = self._read_batch(batches)
             if batch is _NO_BATCH:
                 self._leave()
                 return
+            if common_rows and self._node.batch_part is not None:
+                passes = (self._previous_iterations + iteration) // (len(dataset) // common_rows)
+                batch = take_own_rows(batch, self._node.batch_part, passes, rank, ranks)
             self._node.add_samples(self._options.tokens(batch))
             iteration += 1
             yield batch
             self._finish_iteration(iteration)
 
     def _continue_batches(
-        self, dataset: Sized, length: int, group: mx.distributed.Group | None
+        self, dataset: Sized, length: int, group: mx.distributed.Group | None, *, own_order: bool
     ) -> tuple[int, Iterator[Batch]]:
         """The iterator at the restored position and its batch size; an empty one and 0 if there is none."""
         position = self._position
         if position is None or not position.is_restored:
-            if self._options.own_order:
+            if own_order and self._options.own_order:
                 change_order(lambda seed: self._node.run_on_leader(lambda session: session.data_seed(seed)))
             return 0, iter([])
         with position.replay_generator(), position.use_own_generator():
@@ -215,6 +222,14 @@ class NodeCallback(TrainingCallback):
                 dataset=dataset, batch_size=rows, max_seq_length=length, loop=loop, comm_group=group
             )
         )
+
+    def _find_common_rows(self, dataset: Sized, ranks: int) -> int:
+        """The rows of all nodes in an iteration, if each can take its own from common batches; else 0."""
+        part, options = self._node.batch_part, self._options
+        if part is None or not options.own_order or options.iterate_batches is not stock.iterate_batches:
+            return 0
+        rows = rows_per_iteration(sum(part.sizes), self._args.grad_accumulation_steps, ranks, len(dataset))
+        return rows if rows <= (options.max_batch_size or rows) else 0
 
     def _choose_rows(self, dataset: Sized, batch_size: int, group: mx.distributed.Group | None) -> int:
         """The rows of the next iteration: the node's share, limited by ``max_batch_size`` and the size of the data."""

@@ -2,7 +2,8 @@
 
 mlx-lm gets its batches from a function ``iterate_batches``, with a fixed size. To change the size, the function is
 called again, which also works for a user's own. mlx-lm shuffles with NumPy's global generator, which has the same seed
-on every node. So it gets another seed on each node but the first.
+on every node. So it gets another seed on each node but the first. Nodes that divide a global batch all read its
+batches in one order instead, and each takes its own rows.
 """
 
 from collections.abc import Callable, Iterator, Sized
@@ -10,6 +11,8 @@ from typing import Protocol, TypeAlias
 
 import mlx.core as mx
 import numpy as np
+
+from gradientmail_core.algorithms.batch_parts import BatchPart
 
 Batch: TypeAlias = tuple[mx.array, ...]
 """Token ids (rows, length). mlx-lm adds the first and the last trained position of each row (rows, 2)."""
@@ -48,6 +51,14 @@ def rows_per_iteration(share: int, accumulation: int, ranks: int, limit: int) ->
     """
     rows = -(-share // accumulation)
     return max(min(-(-rows // ranks), limit // ranks), 1) * ranks
+
+
+def take_own_rows(batch: Batch, part: BatchPart, pass_number: int, rank: int, ranks: int) -> Batch:
+    """The rows of one process, from a ``batch`` that all nodes read. If there are too few, some are used twice."""
+    count = batch[0].shape[0]
+    own = [row for row in range(count) if part.owns(row, pass_number)] or [part.number % count]
+    rows = mx.array(own[rank::ranks] or [own[rank % len(own)]])
+    return tuple(array[rows] for array in batch)
 
 
 def change_order(choose_seed: Callable[[int], int]) -> None:

@@ -1,12 +1,13 @@
 """A session without a run that records its calls, for the tests of the plugins."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 
 from gradientmail_core.adapters.seeding import node_seed
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
@@ -27,6 +28,7 @@ class RecordingSession:
     """Records its calls in place of a session. At step ``n``, it sets all parameters to ``commits[n]``."""
 
     node = "a"
+    parts: Mapping[int, BatchPart] = {}
 
     def __init__(self, model: Model, commits: dict[int, float] | None = None) -> None:
         self.model = model
@@ -74,6 +76,11 @@ class RecordingSession:
         """The value in ``shares`` for the newest step that has one."""
         past = [step for step in self.shares if step <= self.steps]
         return self.shares[max(past)] if past else None
+
+    def _find_batch_part(self) -> BatchPart | None:
+        """The value in ``parts`` for the newest step that has one."""
+        past = [step for step in self.parts if step <= self.steps]
+        return self.parts[max(past)] if past else None
 
     @property
     def rounds_seen(self) -> int:

@@ -62,7 +62,7 @@ def main() -> None:
     failures: dict[int, BaseException] = {}
     if rank == options.get("fail_rank"):
         failures[2] = ZeroDivisionError("this rank fails")
-    data = Stream() if options.get("streamed") else rows(64)
+    data = Stream() if options.get("streamed") else rows(128)
     trainer = Reading(
         model=model, args=args, train_dataset=data, eval_dataset=rows(8), callbacks=[callback], failures=failures
     )

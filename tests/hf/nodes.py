@@ -7,6 +7,7 @@ import torch
 from torch.utils.data import IterableDataset
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.tensors.model import Model
 from gradientmail_hf import GradientMailCallback
@@ -96,18 +97,20 @@ class RecordingCallback(GradientMailCallback):
         fail_at: int | None = None,
         shares: dict[int, int] | None = None,
         start: int = 0,
+        parts: dict[int, BatchPart] | None = None,
         **options: Any,
     ) -> None:
-        settings = DiLoCo(global_batch_size=8) if shares else DiLoCo()
+        settings = DiLoCo(global_batch_size=8) if shares or parts else DiLoCo()
         super().__init__(mailbox="memory://", **{"algorithm": settings, "node": "a", **options})
         self.sessions: list[RecordingSession] = []
         self.commits, self.fail_at, self.shares = commits, fail_at, shares or {}
-        self.start = start
+        self.start, self.parts = start, parts or {}
 
     def _open_session(self, model: Model) -> Any:
         session = RecordingSession(model, self.commits)
         session.node = self._node_name
         session.fail_at, session.shares, session.start = self.fail_at, self.shares, self.start
+        session.parts = self.parts
         self.sessions.append(session)
         return session
 

@@ -8,6 +8,7 @@ from torch.utils.data import DataLoader, SequentialSampler
 from transformers import TrainerCallback
 
 from gradientmail_core.adapters.torch_loaders import ElasticBatchSampler
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_hf.data import (
     ResumedBatches,
     batches_done_in_epoch,
@@ -247,3 +248,48 @@ def test_restored_batches_are_skipped_without_reading():
     fresh = ElasticBatchSampler(SequentialSampler(range(8)), lambda: 2, batches=4)
     assert list(ResumedBatches(fresh, 1, is_restored=False)) == [[0, 1], [2, 3], [4, 5], [6, 7]]
     assert fresh.state_dict()["position"] == 2
+
+
+# Epochs with a global batch
+
+
+def fit_part(folder, sizes, number, *, data=None, start=0, **options):
+    """The batches that a node trains on, if the nodes divide a batch of 8 in these ``sizes``."""
+    callback = RecordingCallback(node="abc"[number], parts={0: BatchPart(sizes, number)}, start=start)
+    settings = {"max_steps": -1, "num_train_epochs": 2, "per_device_train_batch_size": 8, **options}
+    return fit(folder, callback, data=data, **settings).read
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"accelerator_config": {"use_seedable_sampler": False}, "dataloader_num_workers": 1},
+        {"train_sampling_strategy": "sequential"},
+        {"per_device_train_batch_size": 4, "gradient_accumulation_steps": 2},
+    ],
+    ids=["shuffled", "workers", "sequential", "accumulated"],
+)
+def test_nodes_together_train_each_sample_once_in_an_epoch(tmp_path, options):
+    read = [fit_part(tmp_path, (3, 3, 2), number, **options) for number in range(3)]
+    for epoch in (slice(len(read[0]) // 2), slice(len(read[0]) // 2, None)):
+        assert sorted(items(batch for node in read for batch in node[epoch])) == list(range(32))
+
+
+@pytest.mark.parametrize("seedable", [True, False])
+def test_late_node_takes_its_part_where_the_run_is(tmp_path, seedable):
+    options = {"accelerator_config": {"use_seedable_sampler": seedable}}
+    assert fit_part(tmp_path, (4, 4), 1, start=5, **options) == fit_part(tmp_path, (4, 4), 1, **options)[5:]
+
+
+def test_lone_node_reads_as_without_a_run(tmp_path):
+    alone = fit(tmp_path, [], max_steps=-1, num_train_epochs=2, per_device_train_batch_size=8)
+    assert fit_part(tmp_path, (8,), 0) == alone.read
+
+
+def test_checkpoint_of_a_node_with_its_own_order_continues_in_the_common_one(tmp_path):
+    options = {"save_strategy": "steps", "save_steps": 5, "per_device_train_batch_size": 8}
+    fit(tmp_path, RecordingCallback(node="b", shares={0: 4}), **options)
+    resumed = make_trainer(tmp_path, RecordingCallback(node="b", parts={0: BatchPart((4, 4), 1)}), **options)
+    resumed.train(resume_from_checkpoint=str(tmp_path / "checkpoint-5"))
+    assert resumed.read == fit_part(tmp_path / "whole", (4, 4), 1)[5:]

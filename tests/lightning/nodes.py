@@ -8,6 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.tensors.model import Model
 from tests.sessions import RecordingSession
@@ -106,17 +107,21 @@ def _recording_strategy(base: Any) -> Any:
             fail_at: int | None = None,
             shares: dict[int, int] | None = None,
             start: int = 0,
+            parts: dict[int, BatchPart] | None = None,
             **options: Any,
         ) -> None:
+            shares = {0: sum(parts[0].sizes)} if parts else shares
             algorithm = DiLoCo(global_batch_size=shares[0] if shares else None)
             super().__init__(**{"mailbox": "memory://", "algorithm": algorithm, "node": "a", **options})
             self.sessions: list[RecordingSession] = []
+            self.parts = parts or {}
             self.commits, self.fail_at, self.shares, self.start = commits, fail_at, shares, start
 
         def _open_session(self, model: Model) -> Any:
             session = RecordingSession(model, self.commits)
             session.node = self.node
             session.fail_at, session.start, session.shares = self.fail_at, self.start, self.shares or {}
+            session.parts = self.parts
             self.sessions.append(session)
             return session
 

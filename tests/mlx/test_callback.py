@@ -3,6 +3,7 @@
 # ruff: noqa: E402  # what follows the skip needs mlx
 
 import signal
+from itertools import chain, islice
 
 import numpy as np
 import pytest
@@ -13,8 +14,11 @@ pytest.importorskip("mlx_lm", reason="mlx-lm is not installed")
 import mlx.optimizers as optim
 from mlx_lm.tuner import trainer as stock
 
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.session.node_session import NodeSession, SingleProcess
 from gradientmail_mlx import GradientMailCallback, train
+from gradientmail_mlx.callback import DataOptions, NodeCallback
 from tests.mlx.nodes import Bigram, Node, Reports, Seen, counting
 from tests.sessions import LAST
 
@@ -354,3 +358,23 @@ def test_unjoined_session_is_refused(tmp_path):
     node = Node(tmp_path)
     with pytest.raises(ConfigurationError, match=r"not joined.*with Session"):
         GradientMailCallback(node.session, node.args)
+
+
+def fit_part(tmp_path, part, seed):
+    """The rows that a node trains on in each of two passes over the data."""
+    node = Node(tmp_path)
+    node.session.shares, node.session.parts = {0: part.size}, {0: part}
+    np.random.seed(seed)
+    data = [([number] * 4, 0) for number in range(24)]
+    joined = NodeSession(SingleProcess(node.session.model), lambda _: node.session)
+    joined.join()
+    batches = NodeCallback(joined, node.args, DataOptions()).iterate_batches(data, 8, 16, loop=True)
+    return [[row for batch in islice(batches, 3) for row in batch[0][:, 0].tolist()] for _ in range(2)]
+
+
+def test_nodes_together_train_each_row_once_in_a_pass(tmp_path):
+    """The seeds needn't be equal, because mlx-lm always puts the same rows into a batch."""
+    read = [fit_part(tmp_path, BatchPart((3, 3, 2), number), seed=number) for number in range(3)]
+    for together in zip(*read, strict=True):
+        assert sorted(chain(*together)) == list(range(24))
+    assert sorted(read[0][0]) != sorted(read[0][1])

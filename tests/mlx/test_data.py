@@ -8,7 +8,8 @@ mx = pytest.importorskip("mlx.core", reason="mlx has no wheel for this platform"
 
 import numpy as np
 
-from gradientmail_mlx.data import change_order, count_tokens, rows_per_iteration
+from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_mlx.data import change_order, count_tokens, rows_per_iteration, take_own_rows
 
 
 def test_tokens_are_counted_without_padding():
@@ -43,3 +44,12 @@ def test_order_depends_on_both_seeds():
     np.random.seed(5)
     assert draw(5, lambda seed: seed) == np.random.RandomState(5).permutation(50).tolist()
     assert draw(5, lambda seed: seed - 1) == draw(5, lambda seed: seed - 1) != draw(6, lambda seed: seed - 1)
+
+
+def test_processes_divide_the_rows_of_their_node():
+    batch = (mx.arange(8)[:, None], mx.arange(8)[:, None])
+    assert [take_own_rows(batch, BatchPart((4, 4), 1), 0, rank, 2)[1][:, 0].tolist() for rank in (0, 1)] == [
+        [1, 5],
+        [3, 7],
+    ]
+    assert take_own_rows((mx.arange(1),), BatchPart((4, 4), 1), 0, 1, 2)[0].tolist() == [0]

@@ -7,7 +7,7 @@ decides where in the data it starts.
 **Batch size.** With a global batch size, a node's share changes when nodes come and go, even within an epoch. But
 trainers need to know the number of batches in an epoch before it starts. So :class:`ElasticBatchSampler` keeps that
 number constant. If an epoch ends in the middle of the data, the next one continues there, so no sample is skipped or
-repeated.
+repeated. The nodes then read one common order, and each takes its own samples from it (:class:`CommonOrder`).
 
 These functions return modified copies of loaders. The original loader is never changed.
 """
@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, Sampler, SequentialSampler
 
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 
 T = TypeVar("T")
@@ -167,6 +168,19 @@ class _Pass:
     order: str | None
 
 
+@dataclass(frozen=True, slots=True)
+class CommonOrder:
+    """How a node takes its samples from an order that all nodes read.
+
+    ``part`` returns the node's part of the global batch, or None while that isn't known. ``accumulated`` returns the
+    number of batches in a step. No batch of a process is larger than ``largest``.
+    """
+
+    part: Callable[[], BatchPart | None]
+    accumulated: Callable[[], int]
+    largest: int | None = None
+
+
 class ElasticBatchSampler:
     """A batch sampler whose batch size can change at any time.
 
@@ -198,6 +212,7 @@ class ElasticBatchSampler:
         drop_last: bool = False,
     ) -> None:
         self.sampler = sampler
+        self._common: CommonOrder | None = None
         self.drop_last = drop_last and one_pass
         self._one_pass = one_pass
         self._batch_size_fn = share
@@ -236,6 +251,22 @@ class ElasticBatchSampler:
         self._iteration += 1
         self._reset(0)
 
+    def share_order(self, sampler: Iterable[int], common: CommonOrder, replica: tuple[int, int]) -> None:
+        """Start again with a ``sampler`` that all nodes read, and take only this node's samples from it.
+
+        ``replica`` replaces ``rank`` and ``world``.
+        """
+        self.sampler, self._common, (self._rank, self._world) = sampler, common, replica
+        self.restart()
+
+    def seek(self, samples: int) -> None:
+        """Continue after so many ``samples``, over all passes. Call it when the sampler has just got its seed."""
+        number, position = divmod(samples, max(len(cast(Sized, self.sampler)), 1))
+        if not hasattr(self.sampler, "set_epoch") and self._generator_state() is not None:
+            for _ in range(number):  # each pass moves the generator on
+                deque(self.sampler, maxlen=0)
+        self.load_state_dict({"pass": number, "position": position})
+
     def mark_trained(self, batches: int = 1) -> None:
         """Note that the next ``batches`` have been trained on, in the order in which they were returned."""
         for _ in range(min(batches, len(self._unconfirmed))):
@@ -270,13 +301,33 @@ class ElasticBatchSampler:
         self._confirmed = self._drawn = sum(1 for _ in itertools.islice(self._items, position))
 
     def _iterate(self, iteration: int) -> Iterator[list[int]]:
-        for _ in itertools.count() if self._batches is None else range(self._batches):
+        for number in itertools.count() if self._batches is None else range(self._batches):
             if iteration != self._iteration:
                 return
-            size = self.batch_size
-            block = [self._next_item() for _ in range(size * self._world)]
+            size, part = self._plan_batch(number)
+            block: list[int] = []
+            own: list[int] = []
+            while len(own) < size * self._world:
+                block.append(self._next_item())
+                if part is None or part.owns(*self._locate_last_item()):
+                    own.append(block[-1])
             self._unconfirmed.append(block)
-            yield block[self._rank * size : (self._rank + 1) * size]
+            yield own[self._rank * size : (self._rank + 1) * size]
+
+    def _plan_batch(self, number: int) -> tuple[int, BatchPart | None]:
+        """Return the size of a batch of this epoch, and the node's part if it shares the order with others."""
+        common = self._common
+        part = common.part() if common is not None else None
+        if common is None or part is None:
+            return self.batch_size, None
+        size = part.size_of_batch(number, self._world * common.accumulated())
+        return min(size, common.largest or size), None if part.is_whole else part
+
+    def _locate_last_item(self) -> tuple[int, int]:
+        """Return the place of the item that was taken last in its pass, and the number of that pass."""
+        place = self._drawn - len(self._repeated) - 1
+        current = next(known for known in reversed(self._passes) if known.start <= place)
+        return place - current.start, current.number
 
     def _iterate_pass(self, iteration: int) -> Iterator[list[int]]:
         """Return the rest of the current pass in batches; if nothing is left, the next pass."""

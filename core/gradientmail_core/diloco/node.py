@@ -7,7 +7,7 @@ same code runs in production and in the simulator.
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 
 from gradientmail_core import large_arrays
@@ -343,9 +343,14 @@ class Node(NodeBase[Learner]):
             return None
         if settings.share == "equal":
             return -(-settings.global_batch_size // self.live_learners)
+        return self._divide_batch(self._nodes_sharing_batch())[self._host.node]
+
+    def _divide_batch(self, nodes: Collection[str]) -> Mapping[str, int]:
+        settings = self._settings or (self._run.settings if self._run is not None else None)
+        if settings is None or settings.global_batch_size is None:
+            return {}
         record = self.fragments[0].state.latest.record if self.fragments else None
-        recorded = record.shares if record is not None else ()
-        return current_shares(settings.global_batch_size, recorded, self._nodes_sharing_batch())[self._host.node]
+        return current_shares(settings.global_batch_size, record.shares if record is not None else (), nodes)
 
     def _nodes_sharing_batch(self) -> frozenset[str]:
         return frozenset({*self.run_view.nodes.live_learners(), self._host.node})

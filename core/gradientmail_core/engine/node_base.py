@@ -8,9 +8,10 @@ end come :meth:`~NodeBase.prepare_to_leave` and :meth:`~NodeBase.leave`, or :met
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Generic, Protocol, TypeVar
 
+from gradientmail_core.algorithms.batch_parts import BatchPart, Division, advance_divisions
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.heartbeats import Heartbeats
 from gradientmail_core.engine.join import FoundRun, check_run_exists, find_run, list_lease_keys
@@ -29,6 +30,8 @@ L = TypeVar("L", bound=LearnerInterface, covariant=True)
 
 LEASE_RELEASE_SECONDS = 2.0
 LEAVE_MARGIN_SECONDS = 10.0
+JOINING_POLL_SECONDS = 1.0
+"""Nodes that start together train on the same samples of a global batch until they see each other."""
 
 
 class EngineLoop(Protocol):
@@ -64,6 +67,7 @@ class NodeBase(ABC, Generic[L]):
         self._heartbeats = Heartbeats(run_view, self._get_local_step, prefix=listed_prefix, role=role)
         self._min_nodes = min_nodes
         self._run_has_commits = False
+        self._divisions: tuple[Division, ...] = ()
         self._learner: L | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._on_failure: Callable[[BaseException], None] = lambda failure: None
@@ -107,6 +111,13 @@ class NodeBase(ABC, Generic[L]):
         if self._min_nodes > 1 and not self._run_has_commits:
             await self._heartbeats.wait_for_nodes(self._min_nodes)
         await self._heartbeats.send("t")
+        if self.batch_share is not None:
+            self._start_task(self._watch_joining_nodes())
+
+    async def _watch_joining_nodes(self) -> None:
+        while self.run_view.nodes.has_joining_node():
+            await self._host.clock.sleep(JOINING_POLL_SECONDS)
+            await self._heartbeats.list_nodes()
 
     def load_state_dict(self, state: Mapping[str, object] | None) -> None:
         """Check what :meth:`state_dict` returned and keep it for :meth:`resume_from_checkpoint`.
@@ -171,6 +182,26 @@ class NodeBase(ABC, Generic[L]):
     @abstractmethod
     def batch_share(self) -> int | None:
         """This node's samples of ``global_batch_size``; None if that is not set."""
+
+    def _divide_batch(self, nodes: Collection[str]) -> Mapping[str, int]:
+        """Return the samples of ``global_batch_size`` for each of ``nodes``; nothing if that is not set."""
+        return {}
+
+    def find_batch_part(self) -> BatchPart | None:
+        """Return this node's part of its next global batch; None without one. Called on the training thread."""
+        if self._learner is None or self.batch_share is None:
+            return None
+        nodes, node = self.run_view.nodes, self._host.node
+        # A node that pauses trains its part later.
+        paused = set(nodes.live_trainers()).difference(nodes.active_nodes())
+        shares = self._divide_batch({node, *nodes.live_learners(), *paused})
+        # A node that leaves has trained further than the merges show so far.
+        left = nodes.leaving_nodes().intersection(self._divisions[-1].shares if self._divisions else ()) - {node}
+        last_steps = (heartbeat.step for name, heartbeat in nodes.known.heartbeats.items() if name in left)
+        newest = Division(max([self.run_view.newest_step, *last_steps]), shares)
+        step = max(self.run_view.get_global_step(), self._get_local_step())
+        self._divisions = advance_divisions(self._divisions, newest, step)
+        return self._divisions[0].part_of(node)
 
     @property
     def live_learners(self) -> int:

@@ -7,10 +7,11 @@ of a round may still be computed while the next one trains.
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from gradientmail_core.algorithms.batch_shares import divide_batch
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME, FactoredGossip
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.heartbeats import Heartbeats
@@ -251,6 +252,10 @@ class GossipNode(NodeBase[GossipLearner]):
     def batch_share(self) -> int | None:
         whole = self._settings.global_batch_size
         return None if whole is None else -(-whole // self.live_learners)
+
+    def _divide_batch(self, nodes: Collection[str]) -> Mapping[str, int]:
+        whole = self._settings.global_batch_size
+        return {} if whole is None else divide_batch(whole, dict.fromkeys(nodes, 0.0))
 
     def _require_context(self) -> GossipContext:
         assert self._context is not None, "join comes first"

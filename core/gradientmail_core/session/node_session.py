@@ -10,8 +10,9 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Final, Generic, Protocol, SupportsFloat, TypeVar
+from typing import Any, Final, Generic, Protocol, SupportsFloat, TypeVar
 
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.download import load_latest
@@ -94,6 +95,10 @@ class LeaderSession(Protocol):
     @property
     def batch_size(self) -> int | None:
         """The node's share of ``global_batch_size``; None if the run has none."""
+        ...
+
+    def _find_batch_part(self) -> BatchPart | None:
+        """Which samples of the next global batch are the node's; None if the run has none."""
         ...
 
     @property
@@ -179,6 +184,8 @@ class NodeSession(Generic[S]):
         self._evaluation_depth = 0
         self._evaluation_stack = ExitStack()
         self._batch_share: int | None = None
+        self.batch_part: BatchPart | None = None
+        """The node's part of the global batch, as of the last step; None if the run has none."""
 
     # -- every process, in the same order ------------------------------------------------------------------
 
@@ -240,12 +247,13 @@ class NodeSession(Generic[S]):
         An error is raised on all processes.
         """
 
-        def run() -> tuple[T, int | None]:
+        def run() -> tuple[T, int | None, *tuple[Any, ...]]:
             if self._session is None:
                 self._session = self._open_session(self._processes.model)
-            return work(self._session), self._session.batch_size
+            return work(self._session), self._session.batch_size, *(self._session._find_batch_part() or ())
 
-        result, self._batch_share = self._processes.run(run)
+        result, self._batch_share, *part = self._processes.run(run)
+        self.batch_part = BatchPart(tuple(part[0]), part[1]) if part else None  # other processes get lists
         return result
 
     def close(self, *, within: float | None = None) -> None:

@@ -23,6 +23,7 @@ from gradientmail_core import large_arrays
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
 from gradientmail_core.adapters.optimizer_steps import call_after_steps
 from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.job_share import JobShare
@@ -825,6 +826,10 @@ class Session:
     def batch_size(self) -> int | None:
         """This node's share of the algorithm's ``global_batch_size``; None if that is not set."""
         return self._engine.batch_share
+
+    def _find_batch_part(self) -> BatchPart | None:
+        """For the plugins: which samples of the next global batch are this node's; None without a global batch."""
+        return self._engine.find_batch_part()
 
     @property
     def token_accounting(self) -> TokenAccounting:

@@ -18,6 +18,7 @@ from torch.utils.data import (
 )
 
 from gradientmail_core.adapters.torch_loaders import (
+    CommonOrder,
     ElasticBatchSampler,
     count_samples,
     make_elastic,
@@ -26,6 +27,7 @@ from gradientmail_core.adapters.torch_loaders import (
     with_own_sampler,
     with_sampler,
 )
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 
 
@@ -392,3 +394,16 @@ class Buckets(BatchSampler):
 def test_reasons_why_batches_cannot_be_resized(loader, reason):
     result = why_not_resizable(loader)
     assert result is None if reason is None else reason in result
+
+
+def test_nodes_with_other_processes_and_accumulation_take_each_sample_once():
+    """Two of the parts don't divide evenly into batches."""
+    read = []
+    for number, (world, accumulated) in enumerate([(1, 1), (2, 1), (1, 3)]):
+        common = CommonOrder(lambda number=number: BatchPart((4, 3, 5), number), lambda count=accumulated: count)
+        for rank in range(world):
+            batches = ElasticBatchSampler([], lambda: 1, batches=8 * accumulated)
+            order = RandomSampler(range(96), generator=torch.Generator().manual_seed(0))
+            batches.share_order(order, common, (rank, world))
+            read += [index for batch in batches for index in batch]
+    assert sorted(read) == list(range(96))

@@ -329,6 +329,25 @@ async def test_equal_shares_follow_live_nodes(place: Place) -> None:
         await node.kill()
 
 
+@pytest.mark.parametrize("share", ["equal", "speed"])
+async def test_parts_of_each_step_fill_the_batch(place: Place, share: str) -> None:
+    """The nodes start together without waiting, one is slower, and the other one ends long before it."""
+    settings = replace(QUICK, global_batch_size=8, share=share)
+    nodes = [
+        place.launch(name, settings=settings, steps=400, step_seconds=seconds)
+        for name, seconds in (("a", 0.1), ("b", 0.25))
+    ]
+    sizes: list[dict[int, int]] = [{}, {}]
+    while not all(node.task.done() for node in nodes):
+        await asyncio.sleep(0.02)
+        for node, own in zip(nodes, sizes, strict=True):
+            if node.learner is not None and not node.task.done():
+                own.setdefault(node.learner.state.local_step, node.engine.find_batch_part().size)
+    together = [sizes[0][step] + sizes[1][step] for step in range(400)]
+    assert sum(max(8 - size, 0) for size in together) <= 8, "samples that no node trains on"
+    assert together.count(8) > 380
+
+
 async def test_shares_by_speed_settle(place: Place) -> None:
     settings = replace(QUICK, quorum_size=3, global_batch_size=70, share="speed")
     costs = {"a": 0.004, "b": 0.004, "c": 0.016}
