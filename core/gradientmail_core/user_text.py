@@ -1,0 +1,43 @@
+"""Recovers the text that a user meant from what was pasted, passed through a launcher, or saved by an editor."""
+
+import codecs
+import os
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+_INVISIBLE = "[\\s\ufeff\u200b-\u200f\u2060]"  # white space, byte order marks, and marks from web pages
+_PADDING = re.compile(rf"\A{_INVISIBLE}+|{_INVISIBLE}+\Z")
+QUOTES = {'"': '"', "'": "'", "`": "`", "“": "”", "‘": "’", "„": "“"}
+"""Closing quotation marks by their opening ones."""
+_BYTE_ORDER_MARKS = {  # that of UTF-32 starts with that of UTF-16
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
+
+
+def clean_text(text: str) -> str:
+    """Return ``text`` without invisible characters and quotes around it. ``docker run --env-file`` keeps both."""
+    text = _PADDING.sub("", text)
+    while len(text) > 1 and QUOTES.get(text[0]) == text[-1]:
+        text = _PADDING.sub("", text[1:-1])
+    return text
+
+
+def read_variable(name: str, environment: Mapping[str, str] = os.environ) -> str | None:
+    """Return the clean value of an environment variable; None if it is empty or not set."""
+    return clean_text(environment.get(name, "")) or None
+
+
+def read_saved_text(path: Path) -> str:
+    """Return the text of a file in UTF-8, UTF-16 or UTF-32, without its byte order mark.
+
+    Raises :class:`OSError` if it can't be read, and :class:`ValueError` if it has another encoding.
+    """
+    content = path.read_bytes()
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), "utf-8-sig")
+    if encoding == "utf-8-sig" and b"\0\0" in (content[0:4:2], content[1:4:2]):  # UTF-16 without a mark
+        encoding = "utf-16-be" if content[0] == 0 else "utf-16-le"
+    return content.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
