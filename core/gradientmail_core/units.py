@@ -61,7 +61,8 @@ def parse_count(value: str, name: str = "") -> int:
     """Return the whole number in ``"124M"``, ``"1.5B"`` or ``"7000000"``."""
     match = re.fullmatch(rf"{_NUMBER} ?([a-z]*)", _normalize(value, name).lower())
     count = float(match[1]) * _COUNT_PER_UNIT.get(match[2], math.nan) if match else math.nan
-    is_whole = math.isfinite(count) and math.isclose(count, round(count), rel_tol=1e-12)  # 1.500 may mean 1500
+    has_unit = match is not None and bool(match[2])
+    is_whole = count.is_integer() or (has_unit and count >= 1)  # 1.500 may mean 1500
     return round(_check(count if is_whole else math.nan, value, name, "a whole number such as 500, 124M or 1.5B"))
 
 

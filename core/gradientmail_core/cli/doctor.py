@@ -15,6 +15,7 @@ from gradientmail_core.mailbox.diagnosis import Diagnosis, Finding, Verdict, exp
 from gradientmail_core.mailbox.store_checks import CHECKS
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.session.protection import protect_mailbox
+from gradientmail_core.units import parse_count
 
 CONNECTIONS = 4
 MAX_COUNT = 1024
@@ -24,9 +25,10 @@ WIDTH = 100
 
 
 def _parse_count(text: str) -> int:
-    if not text.isascii() or not text.isdigit() or not 1 <= int(text) <= MAX_COUNT:
+    count = parse_count(text)
+    if count > MAX_COUNT:
         raise ValueError(f"{text!r} is not a whole number from 1 to {MAX_COUNT}")
-    return int(text)
+    return count
 
 
 SmallCount = Annotated[int, Parameter(converter=convert_with(_parse_count), metavar="N")]

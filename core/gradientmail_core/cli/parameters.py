@@ -6,16 +6,9 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 
 from cyclopts import Parameter, Token
 
-from gradientmail_core.cli.quantities import (
-    format_bandwidth,
-    format_count,
-    format_duration,
-    parse_bandwidth,
-    parse_count,
-    parse_positive,
-    parse_seconds,
-)
+from gradientmail_core.cli.quantities import format_bandwidth, format_count, format_duration
 from gradientmail_core.protocol.liveness import Timeouts
+from gradientmail_core.units import parse_bandwidth, parse_count, parse_seconds
 
 T = TypeVar("T")
 
@@ -39,7 +32,7 @@ def quantity(parse: Callable[[str], T], format: Callable[[T], str], metavar: str
 Duration: TypeAlias = Annotated[float, quantity(parse_seconds, format_duration, "TIME")]
 Bandwidth: TypeAlias = Annotated[float, quantity(parse_bandwidth, format_bandwidth, "RATE")]
 Count: TypeAlias = Annotated[int, quantity(parse_count, format_count, "N")]
-Positive: TypeAlias = Annotated[int, quantity(parse_positive, str, "N")]
+Positive: TypeAlias = Annotated[int, quantity(parse_count, str, "N")]
 
 Url: TypeAlias = Annotated[str, Parameter(help="The run's mailbox, such as s3://my-bucket/run-1.")]
 JsonFile: TypeAlias = Annotated[

@@ -1,23 +1,21 @@
 """``gradientmail plan``: whether training on several machines is worth it for a model, and what it costs."""
 
 import asyncio
-import os
 import re
-import tempfile
+import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Final
-from urllib.parse import quote
-from urllib.request import urlopen
 
 from cyclopts import Parameter
 from rich.table import Table
 
 from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL
 from gradientmail_core.cli.console import console, write_json
+from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.cli.parameters import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
-from gradientmail_core.cli.quantities import format_bytes, format_count, parse_count
+from gradientmail_core.cli.quantities import format_bytes, format_count
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import open_mailbox
@@ -31,27 +29,23 @@ from gradientmail_core.sim.planning import (
     MAX_SIMULATED_NODES,
     Estimate,
     PlanRequest,
-    count_parameters,
     estimate_speedup,
     make_code,
-    parse_max_cost,
     recommend,
     search_settings,
     simulate_default,
 )
+from gradientmail_core.units import parse_budget, parse_count
 
 SMALLEST_MODEL: Final = 1000
-HUB_URL: Final = "https://huggingface.co"
-HUB_SECONDS: Final = 10.0
 BAR_WIDTH: Final = 10
 CONNECTION_CHECKS: Final = (Check(LATENCY, check_latency), Check(THROUGHPUT, check_throughput))
 MEASURED_BYTES: Final = 8 * 2**20
-_SIZE_IN_NAME = re.compile(r"(?:^|[-_/ ])(\d+(?:\.\d+)?[bBmM])(?=$|[-_ ])")
 
 
 def _parse_parameters(text: str) -> int:
-    count = parse_count(text)
-    if count < SMALLEST_MODEL or re.fullmatch(r"\d+\.\d+", text.strip()):
+    count = 0 if re.fullmatch(r"\d+\.\d+", text.strip()) else parse_count(text)
+    if count < SMALLEST_MODEL:
         raise ValueError(f"{text!r} parameters are no model; write a unit, as in 124M or 1.5B")
     return count
 
@@ -73,7 +67,7 @@ Store = Annotated[
         show_default=lambda prices: next(name for name, known in BY_NAME.items() if known == prices),
     ),
 ]
-Budget = Annotated[float, quantity(parse_max_cost, "{:g}/day".format, "DOLLARS")]
+Budget = Annotated[float, quantity(parse_budget, "{:g}/day".format, "DOLLARS")]
 
 
 def plan_run(
@@ -123,8 +117,11 @@ def plan_run(
     """
     if nodes < 2:
         raise ConfigurationError("One machine has no other to merge with.", "Use --nodes 2 or more.")
+    size = find_model_size(parameters, model, config)
+    if size.guessed_from:
+        console.print(size.describe_guess())
     request = PlanRequest(
-        parameters=_find_size(parameters, model, config),
+        parameters=size.parameters,
         nodes=nodes,
         bandwidth=bandwidth,
         latency=latency,
@@ -154,38 +151,6 @@ def plan_run(
         console.print(f"Wrote {draw_plan(estimates, picture)}.")
 
 
-def _find_size(parameters: int | None, model: str | None, config: Path | None) -> int:
-    """Return the number of parameters, from the one source that was given."""
-    given = [value for value in (parameters, model, config) if value is not None]
-    if len(given) != 1:
-        cause = "The model size was given twice." if given else "No model size was given."
-        raise ConfigurationError(cause, "Use one of --parameters 1.5B, --model NAME and --config config.json.")
-    if config is not None:
-        return count_parameters(config)
-    if parameters is not None:
-        return parameters
-    assert model is not None
-    if Path(model).is_dir():
-        return count_parameters(Path(model) / "config.json")
-    match = _SIZE_IN_NAME.search(model)
-    return parse_count(match[1].upper()) if match and float(match[1][:-1]) else _look_up_size(model)
-
-
-def _look_up_size(model: str) -> int:
-    """Return the number of parameters of a public model on the Hugging Face Hub."""
-    url = f"{os.environ.get('HF_ENDPOINT', HUB_URL)}/{quote(model)}/resolve/main/config.json"
-    try:
-        with urlopen(url, timeout=HUB_SECONDS) as response, tempfile.TemporaryDirectory() as folder:
-            config = Path(folder) / "config.json"
-            config.write_bytes(response.read())
-            return count_parameters(config)
-    except (OSError, ValueError, ConfigurationError):
-        raise ConfigurationError(
-            f"The name {model!r} doesn't contain a size, and none can be read from {url}.",
-            "Use --parameters 1.5B or --config config.json instead.",
-        ) from None
-
-
 async def _measure_connection(request: PlanRequest, url: str) -> PlanRequest:
     """Return the request with the connection of this machine to a mailbox, and with its prices."""
     clock, mailbox = SystemClock(), open_mailbox(url)
@@ -197,13 +162,15 @@ async def _measure_connection(request: PlanRequest, url: str) -> PlanRequest:
         clock.close()
     figures = {finding.check: finding.figures for finding in diagnosis.findings}
     if not figures.get(LATENCY) or not figures.get(THROUGHPUT):
-        raise ConfigurationError(f"The connection to {url} can't be measured.", f"Run: gradientmail doctor {url}")
+        raise ConfigurationError(
+            f"The connection to {url} can't be measured.", f"Run: gradientmail doctor {shlex.quote(url)}"
+        )
     speed = figures[THROUGHPUT]
     return replace(
         request,
         latency=max(figures[LATENCY]["get_median_s"], 1e-4),
         bandwidth=min(speed["up_bytes_per_s"], speed["down_bytes_per_s"]),
-        prices=find_prices(url),
+        prices=find_prices(mailbox.url),
         url=url,
     )
 

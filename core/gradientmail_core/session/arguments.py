@@ -7,9 +7,6 @@ import socket
 
 from gradientmail_core.errors import ConfigurationError
 
-_DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(s|min|m|)")
-_SECONDS_PER_UNIT = {"": 1, "s": 1, "m": 60, "min": 60}
-
 
 def parse_sample_count(samples: object) -> int:
     """Return ``samples`` as an int. Any kind of integer is accepted, such as numpy's or a tensor with one element."""
@@ -36,18 +33,6 @@ def default_node() -> str:
     """Return a new name for this process: its host's name and six random hex digits."""
     host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower()).strip("-")[:40] or "node"
     return f"{host}-{secrets.token_hex(3)}"
-
-
-def parse_seconds(value: float | str, name: str) -> float:
-    """Return the seconds in a number, or in a text such as ``"25s"`` or ``"2min"``.
-
-    Raises :class:`ConfigurationError` with the ``name`` of the setting for anything else.
-    """
-    match = _DURATION.fullmatch(str(value).strip())
-    seconds = float(match[1]) * _SECONDS_PER_UNIT[match[2]] if match is not None else 0.0
-    if seconds <= 0:
-        raise ConfigurationError(f"{name} is {value!r}.", "Use a duration such as '25s' or '2min'.")
-    return seconds
 
 
 def check_numbers(min_nodes: int, lease_timeout: float, progress_timeout: float) -> None:

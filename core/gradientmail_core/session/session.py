@@ -63,7 +63,6 @@ from gradientmail_core.session.arguments import (
     default_node,
     length_of,
     parse_sample_count,
-    parse_seconds,
 )
 from gradientmail_core.session.background import BackgroundLoop, call_at_exit, make_fork_error
 from gradientmail_core.session.download import resolve_mailbox
@@ -82,6 +81,7 @@ from gradientmail_core.sinks.reporter import Reporter
 from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import FlatArray, Model, backup_parameters
 from gradientmail_core.tensors.schema import FragmentLayout
+from gradientmail_core.units import parse_seconds
 
 T = TypeVar("T")
 

@@ -24,7 +24,7 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Final, Literal, NoReturn
 
-from gradientmail_core.session.arguments import parse_seconds
+from gradientmail_core.units import parse_seconds
 
 GRACE_SECONDS: Final = 25.0
 GRACE_VARIABLE: Final = "GRADIENTMAIL_GRACE"

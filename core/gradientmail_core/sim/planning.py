@@ -9,13 +9,11 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import pairwise, product
-from pathlib import Path
 from typing import Any
 
-from gradientmail_core.algorithms.diloco import DiLoCo, parse_budget
+from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL, choose_interval
 from gradientmail_core.diloco.budget import SECONDS_PER_DAY
-from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.sim.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet
@@ -265,63 +263,4 @@ def make_code(request: PlanRequest, recommended: Estimate) -> str:
     url = request.url or EXAMPLE_URLS[request.prices]
     algorithm = f", algorithm=DiLoCo({recommended.name})" if recommended.name != CHOSEN else ""
     budget = f', max_cost="{request.max_cost:g}/day"' if request.max_cost is not None else ""
-    return f'GradientMailStrategy(mailbox="{url}"{algorithm}{budget})'
-
-
-def parse_max_cost(text: str) -> float:
-    """Return dollars per day; raise :class:`ValueError` for other texts."""
-    try:
-        return parse_budget(text)
-    except ConfigurationError:
-        raise ValueError(f"{text!r} is not an amount of dollars such as 20/day") from None
-
-
-# -- the size of a model -----------------------------------------------------------------------------------
-
-
-def count_parameters(path: Path) -> int:
-    """Estimate the number of parameters of a model from its Hugging Face ``config.json``.
-
-    Raises :class:`ConfigurationError` if the file lacks information.
-    """
-    try:
-        raw = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        raise ConfigurationError(f"{path} is not a model configuration: {error}.", "Pass a config.json.") from None
-    config = raw.get("text_config", raw) if isinstance(raw, dict) else {}
-    hidden = _find_positive_integer(config, "hidden_size", "n_embd", "d_model")
-    layers = _find_positive_integer(config, "num_hidden_layers", "n_layer", "num_layers")
-    vocabulary = _find_positive_integer(config, "vocab_size")
-    if not hidden or not layers or not vocabulary:
-        raise ConfigurationError(
-            f"{path} lacks the hidden size, layers or vocabulary.", "Pass --parameters instead, such as 1.5B."
-        )
-    return (
-        _count_embedding_parameters(config, hidden, vocabulary)
-        + layers * _count_layer_parameters(config, hidden)
-        + hidden
-    )
-
-
-def _count_embedding_parameters(config: Mapping[str, object], hidden: int, vocabulary: int) -> int:
-    tied = config.get("tie_word_embeddings", "n_embd" in config)
-    learned = _find_positive_integer(config, "n_positions") if "n_embd" in config else 0
-    return hidden * (vocabulary * (1 if tied else 2) + learned)
-
-
-def _count_layer_parameters(config: Mapping[str, object], hidden: int) -> int:
-    heads = _find_positive_integer(config, "num_attention_heads", "n_head") or 1
-    groups = _find_positive_integer(config, "num_key_value_heads") or heads
-    width = _find_positive_integer(config, "head_dim") or hidden // heads
-    attention = hidden * width * (2 * heads + 2 * groups)
-    inner = _find_positive_integer(config, "intermediate_size", "n_inner", "d_ff") or 4 * hidden
-    experts = _find_positive_integer(config, "num_local_experts", "num_experts", "n_routed_experts") or 1
-    inner = _find_positive_integer(config, "moe_intermediate_size") or inner if experts > 1 else inner
-    matrices = 2 if "n_embd" in config or config.get("hidden_act") in ("gelu", "relu") else 3
-    return attention + matrices * hidden * inner * experts + 2 * hidden + (hidden * experts if experts > 1 else 0)
-
-
-def _find_positive_integer(config: Mapping[str, object], *names: str) -> int:
-    """The first of these fields that is a positive integer, or 0."""
-    values = (config.get(name) for name in names)
-    return next((value for value in values if isinstance(value, int) and not isinstance(value, bool) and value > 0), 0)
+    return f"GradientMailStrategy(mailbox={json.dumps(url, ensure_ascii=False)}{algorithm}{budget})"

@@ -6,7 +6,7 @@ import pytest
 from cyclopts import CoercionError
 
 from gradientmail_core.cli.main import run_command
-from gradientmail_core.cli.plan import _find_size
+from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.errors import ConfigurationError
 
 FAST = ["--nodes", "2", "--bandwidth", "10Gbit", "--step-seconds", "0.1"]
@@ -40,9 +40,9 @@ def test_size_comes_from_a_name_or_a_configuration(tmp_path: Path, capsys: pytes
     )
     assert run_command(["plan", *FAST, "--config", str(config), "--store", "r2"]) == 0
     output = capsys.readouterr().out
-    assert "124 M parameters" in output and "Cloudflare R2" in output and "$0.00 for downloads" in output
+    assert "124 M parameters is a guess" in output and "Cloudflare R2" in output and "$0.00 for downloads" in output
     for model in ("gpt2-124m", "gpt2", str(config.parent)):
-        assert _find_size(None, model, None) == pytest.approx(124e6, rel=0.01)
+        assert find_model_size(None, model, None).parameters == pytest.approx(124e6, rel=0.01)
 
 
 def test_connection_is_measured(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,8 +1,7 @@
 """Planning a run."""
 
-import json
+import ast
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,7 +14,6 @@ from gradientmail_core.sim.fleet import run_fleet
 from gradientmail_core.sim.node import SimulatedNode
 from gradientmail_core.sim.planning import (
     PlanRequest,
-    count_parameters,
     estimate_speedup,
     estimate_worth,
     make_code,
@@ -29,23 +27,6 @@ from gradientmail_core.sim.planning import (
 
 SMALL = PlanRequest(parameters=10_000_000, nodes=2, bandwidth=1e8, step_seconds=0.2)
 BILLION = PlanRequest(parameters=1_100_000_000, nodes=4, bandwidth=62.5e6)
-
-LLAMA = {
-    "hidden_size": 2048, "num_hidden_layers": 16, "num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 64,
-    "intermediate_size": 8192, "vocab_size": 128256, "tie_word_embeddings": True, "hidden_act": "silu",
-}  # fmt: skip
-GPT2 = {"n_embd": 768, "n_layer": 12, "n_head": 12, "vocab_size": 50257, "n_positions": 1024}
-MIXTRAL = {
-    "hidden_size": 4096, "num_hidden_layers": 32, "num_attention_heads": 32, "num_key_value_heads": 8,
-    "intermediate_size": 14336, "vocab_size": 32000, "num_local_experts": 8, "hidden_act": "silu",
-}  # fmt: skip
-
-
-@pytest.mark.parametrize(("config", "published"), [(LLAMA, 1.236e9), (GPT2, 124.4e6), (MIXTRAL, 46.7e9)])
-def test_parameters_are_counted_from_a_configuration(config, published, tmp_path: Path) -> None:
-    path = tmp_path / "config.json"
-    path.write_text(json.dumps(config))
-    assert count_parameters(path) == pytest.approx(published, rel=0.01)
 
 
 def test_large_model_wastes_no_time_and_costs_little() -> None:
@@ -145,3 +126,9 @@ def test_run_with_a_large_model_starts_over_a_slow_connection() -> None:
     )
     outcome = run_fleet(fleet)
     assert outcome.failed == 0 and outcome.trained_seconds > 0
+
+
+def test_mailbox_stays_text_in_the_printed_code() -> None:
+    request = replace(SMALL, url='/data/"new" runs\\1')
+    call = ast.parse(make_code(request, simulate_default(request)), mode="eval").body
+    assert isinstance(call, ast.Call) and ast.literal_eval(call.keywords[0].value) == request.url
