@@ -23,6 +23,7 @@ from gradientmail_core import large_arrays
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
 from gradientmail_core.adapters.optimizer_steps import call_after_steps
 from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
+from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.job_share import JobShare
@@ -62,7 +63,6 @@ from gradientmail_core.session.arguments import (
     default_node,
     length_of,
     parse_sample_count,
-    parse_seconds,
 )
 from gradientmail_core.session.background import BackgroundLoop, call_at_exit, make_fork_error
 from gradientmail_core.session.download import resolve_mailbox
@@ -81,6 +81,7 @@ from gradientmail_core.sinks.reporter import Reporter
 from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import FlatArray, Model, backup_parameters
 from gradientmail_core.tensors.schema import FragmentLayout
+from gradientmail_core.units import parse_seconds
 
 T = TypeVar("T")
 
@@ -828,6 +829,10 @@ class Session:
     def batch_size(self) -> int | None:
         """This node's share of the algorithm's ``global_batch_size``; None if that is not set."""
         return self._engine.batch_share
+
+    def _find_batch_part(self) -> BatchPart | None:
+        """For the plugins: which samples of the next global batch are this node's; None without a global batch."""
+        return self._engine.find_batch_part()
 
     @property
     def token_accounting(self) -> TokenAccounting:
