@@ -86,6 +86,7 @@ nav:
       - tutorials/hf_sft_lora.md
       - tutorials/mlx_text.md
   - How to:
+      - split-work.md
       - stores.md
       - how-to/launch.md
       - how-to/spot-machines.md
@@ -118,6 +119,7 @@ nav:
   - Project:
       - architecture.md
       - protocol.md
+      - job-protocol.md
       - simulator.md
       - contributing.md
       - changelog.md

@@ -56,7 +56,7 @@ def main(mailbox: str) -> None:
         ),
         train_dataset=Dataset.from_list([{"prompt": letter} for letter in LETTERS]),
         processing_class=tokenizer,
-        callbacks=[GradientMailCallback(mailbox, DiLoCo(sync_every=4, fragments=2))],
+        callbacks=[GradientMailCallback(mailbox, DiLoCo(sync_every=4, fragments=2), split_work=True)],
     )
     trainer.train()
 

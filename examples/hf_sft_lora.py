@@ -60,7 +60,7 @@ trainer = SFTTrainer(
     model=model,
     args=SFTConfig(
         tempfile.mkdtemp(),
-        max_steps=40,
+        max_steps=80,
         per_device_train_batch_size=8,
         learning_rate=1e-2,
         logging_steps=10,
@@ -71,7 +71,7 @@ trainer = SFTTrainer(
     train_dataset=Dataset.from_list([{"prompt": f"{a} + {b} =", "completion": f" {a + b}"} for a, b in sums]),
     processing_class=tokenizer,
     peft_config=LoraConfig(r=8, lora_alpha=16, target_modules=["q_proj", "v_proj"]),
-    callbacks=[GradientMailCallback(mailbox=mailbox, min_nodes=2)],
+    callbacks=[GradientMailCallback(mailbox=mailbox, split_work=True, min_nodes=2)],
 )
 trainer.train()
 

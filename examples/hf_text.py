@@ -61,7 +61,7 @@ trainer = Trainer(
     model=model,
     args=TrainingArguments(
         tempfile.mkdtemp(),
-        max_steps=60,
+        max_steps=120,
         per_device_train_batch_size=16,
         learning_rate=3e-3,
         logging_steps=20,
@@ -70,7 +70,7 @@ trainer = Trainer(
     ),
     train_dataset=dataset,
     data_collator=DataCollatorForLanguageModeling(tokenizer, mlm=False),
-    callbacks=[GradientMailCallback(mailbox=mailbox, min_nodes=2)],
+    callbacks=[GradientMailCallback(mailbox=mailbox, split_work=True, min_nodes=2)],
 )
 trainer.train()
 

@@ -55,7 +55,11 @@ def main(mailbox: str) -> None:
     data = TensorDataset(images, torch.tensor(digits.target))
     train, test = random_split(data, [0.8, 0.2], torch.Generator().manual_seed(0))
     strategy = GradientMailStrategy(
-        mailbox=mailbox, algorithm=DiLoCo(sync_every=20, fragments=4), buffers="mean", evaluate="global"
+        mailbox=mailbox,
+        split_work=True,
+        algorithm=DiLoCo(sync_every=20, fragments=4),
+        buffers="mean",
+        evaluate="global",
     )
     trainer = Trainer(strategy=strategy, max_steps=STEPS, max_epochs=-1, logger=False, enable_checkpointing=False)
     model = Digits()

@@ -58,9 +58,10 @@ class Circle(LightningModule):
 
 
 def main(mailbox: str) -> None:
+    torch.manual_seed(0)  # the same data on every machine
     angles = torch.rand(4096) * 2 * math.pi
     data = TensorDataset(torch.stack([angles.cos(), angles.sin()], dim=1))
-    strategy = GradientMailStrategy(mailbox=mailbox, algorithm=DiLoCo(sync_every=25, fragments=5))
+    strategy = GradientMailStrategy(mailbox=mailbox, split_work=True, algorithm=DiLoCo(sync_every=25, fragments=5))
     max_steps = 2 * STEPS  # Lightning counts the steps of both optimizers
     trainer = Trainer(strategy=strategy, max_steps=max_steps, max_epochs=-1, logger=False, enable_checkpointing=False)
     model = Circle()

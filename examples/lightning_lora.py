@@ -59,7 +59,7 @@ class FineTuning(LightningModule):
 
 
 def main(mailbox: str) -> None:
-    strategy = GradientMailStrategy(mailbox=mailbox, algorithm=DiLoCo(sync_every=20, fragments=4))
+    strategy = GradientMailStrategy(mailbox=mailbox, split_work=True, algorithm=DiLoCo(sync_every=20, fragments=4))
     trainer = Trainer(strategy=strategy, max_steps=STEPS, logger=False, enable_checkpointing=False)
     trainer.fit(FineTuning(), DataLoader(CountingDataset(), batch_size=8, shuffle=True))
 

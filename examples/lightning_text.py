@@ -30,8 +30,7 @@ mailbox = sys.argv[1]
 # %% [markdown]
 # ## A model and its data
 #
-# An ordinary `LightningModule`. It reads 31 bytes and predicts the next one. All machines load the same data, and each
-# shuffles it in its own order.
+# An ordinary `LightningModule`. It reads 31 bytes and predicts the next one. All machines load the same data.
 
 
 # %%
@@ -60,11 +59,15 @@ loader = DataLoader(TensorDataset(windows.long()), batch_size=16, shuffle=True)
 # %% [markdown]
 # ## Train
 #
-# The first machine creates the run. Others join whenever they start, with the current model.
+# The first machine creates the run. Others join whenever they start, with the current model. With `split_work=True`,
+# they make the 240 steps together, and each batch goes to one of them.
 
 # %%
 trainer = Trainer(
-    strategy=GradientMailStrategy(mailbox=mailbox, min_nodes=2), max_steps=120, logger=False, enable_checkpointing=False
+    strategy=GradientMailStrategy(mailbox=mailbox, split_work=True, min_nodes=2),
+    max_steps=240,
+    logger=False,
+    enable_checkpointing=False,
 )
 trainer.fit(NextByte(), loader)
 

@@ -46,8 +46,17 @@ model = llama.Model(llama.ModelArgs(model_type="llama", vocab_size=256, rms_norm
 # `gradientmail_mlx.train` takes the arguments of mlx-lm's own `train`, and the mailbox.
 
 # %%
-args = TrainingArgs(batch_size=16, iters=60, val_batches=4, adapter_file=f"{tempfile.mkdtemp()}/model.safetensors")
-train(model, optim.AdamW(learning_rate=3e-3), rows[64:], rows[:64], args=args, mailbox=mailbox, min_nodes=2)
+args = TrainingArgs(batch_size=16, iters=120, val_batches=4, adapter_file=f"{tempfile.mkdtemp()}/model.safetensors")
+train(
+    model,
+    optim.AdamW(learning_rate=3e-3),
+    rows[64:],
+    rows[:64],
+    args=args,
+    mailbox=mailbox,
+    split_work=True,
+    min_nodes=2,
+)
 
 # %% [markdown]
 # After `train`, the model and the adapter file hold the merged parameters. [MLX](../mlx.md) describes the command line

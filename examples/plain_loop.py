@@ -1,8 +1,8 @@
 # %% [markdown]
 # # Your own PyTorch loop
 #
-# You have a training loop and two machines. Open a `Session` around the loop, and call `session.step()` after each
-# optimizer step. That is all.
+# You have a training loop and two machines. Open a `Session` around the loop, let it split the steps, and call
+# `session.step()` after each optimizer step. That is all.
 #
 # Try it with two terminals on one computer. Start this in both:
 #
@@ -42,12 +42,14 @@ def random_batch(size: int = 64) -> tuple[torch.Tensor, torch.Tensor]:
 # %% [markdown]
 # ## Train
 #
+# `session.split()` gives each of the 3000 steps to one machine. It also takes a `DataLoader`.
+#
 # `session.step()` takes the number of samples in the step. It doesn't wait for the network: uploads and merges happen
 # in the background. `session.report_loss()` is optional. It makes `gradientmail status --watch` show the loss.
 
 # %%
-with gm.Session(model, mailbox=mailbox, min_nodes=2) as session:
-    for step in range(1500):
+with gm.Session(model, mailbox=mailbox, split_work=True, min_nodes=2) as session:
+    for step in session.split(range(3000)):
         inputs, targets = random_batch()
         loss = (model(inputs) - targets).pow(2).mean()
         optimizer.zero_grad()
@@ -56,7 +58,7 @@ with gm.Session(model, mailbox=mailbox, min_nodes=2) as session:
         session.report_loss(loss)
         session.step(len(inputs))
         if step % 500 == 0:
-            print(f"step {session.global_step}: loss {loss.item():.3f}, {session.rounds_seen} merges")
+            print(f"step {step}: loss {loss.item():.3f}, {session.rounds_seen} merges")
 
 # %% [markdown]
 # When the session ends, `model` holds the merged parameters. The last line that it prints says how many merges combined

@@ -24,8 +24,8 @@ def main(mailbox: str) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1)).to(device)
     model = DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    with gm.Session(model, mailbox=mailbox, algorithm=gm.DiLoCo(sync_every=20, fragments=2)) as session:
-        for step in range(STEPS):
+    with gm.Session(model, mailbox=mailbox, split_work=True) as session:
+        for step in session.split(range(STEPS)):
             inputs = torch.randn(BATCH, 16, device=device)
             loss = (model(inputs) - inputs.sin().sum(1, keepdim=True)).pow(2).mean()
             optimizer.zero_grad()
@@ -33,7 +33,7 @@ def main(mailbox: str) -> None:
             optimizer.step()
             session.step(BATCH)  # on every process, with its own number of tokens or samples
             if step % 100 == 0 and dist.get_rank() == 0:
-                print(f"step {session.global_step}: loss {loss.item():.3f}, {session.rounds_seen} rounds")
+                print(f"step {step}: loss {loss.item():.3f}, {session.rounds_seen} rounds")
     dist.destroy_process_group()
 
 

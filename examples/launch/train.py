@@ -40,5 +40,7 @@ windows = torch.frombuffer(bytearray(text), dtype=torch.uint8)[: len(text) // 32
 loader = DataLoader(TensorDataset(windows.long()), batch_size=16, shuffle=True)
 
 steps = int(sys.argv[1]) if len(sys.argv) > 1 else 3000
-trainer = Trainer(strategy=GradientMailStrategy(), max_steps=steps, logger=False, enable_checkpointing=False)
+trainer = Trainer(
+    strategy=GradientMailStrategy(split_work=True), max_steps=steps, logger=False, enable_checkpointing=False
+)
 trainer.fit(NextByte(), loader)

@@ -28,25 +28,27 @@ CHANGES: Final[Mapping[Trainer, str]] = {
 +from gradientmail_lightning import GradientMailStrategy
 
 -trainer = Trainer(max_steps=10_000)
-+trainer = Trainer(max_steps=10_000, strategy=GradientMailStrategy())
++trainer = Trainer(max_steps=10_000, strategy=GradientMailStrategy(split_work=True))
 """,
     "huggingface": """\
 +from gradientmail_hf import GradientMailCallback
 
 -trainer = Trainer(model, args, train_dataset=data)
-+trainer = Trainer(model, args, train_dataset=data, callbacks=[GradientMailCallback()])
++trainer = Trainer(model, args, train_dataset=data, callbacks=[GradientMailCallback(split_work=True)])
 """,
     "mlx": """\
 -from mlx_lm.tuner.trainer import train
 +from gradientmail_mlx import train
 
- train(model, optimizer, data, args=args)
+-train(model, optimizer, data, args=args)
++train(model, optimizer, data, args=args, split_work=True)
 """,
     "loop": """\
 +import os
 +from gradientmail_core import Session
 
-+session = Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"]).attach(optimizer)
++session = Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"], split_work=True).attach(optimizer)
++data = session.split(data, epochs=1)  # as many as your loop has
  for batch in data:
      loss(model, batch).backward()
      optimizer.step()

@@ -127,7 +127,8 @@ class Node(NodeBase[Learner]):
             self._check_splitting(run)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
             await self._heartbeats.list_nodes()
-            self._commits = commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds)
+            own = parameters if tuple(layouts) == run.layouts else ()
+            self._commits = commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds, own)
         finally:
             heartbeats.cancel()
         self.run_view.newest_step = max(commit.latest.newest_step for commit in commits)

@@ -78,16 +78,21 @@ class HeldVersion:
     parameters: FlatArray
 
 
-async def load_latest_commits(host: Host, run: Run, hints: Mapping[int, int]) -> list[LoadedCommit]:
+async def load_latest_commits(
+    host: Host, run: Run, hints: Mapping[int, int], own: Sequence[FlatArray] = ()
+) -> list[LoadedCommit]:
     """Load the newest commit of every fragment, as a node does that joins.
 
     ``hints`` maps fragments to rounds that were probably committed, so that finding the newest takes few requests.
+    A fragment without commits isn't downloaded if the node's ``own`` parameters are those that the run began with.
     Raises :class:`RunMismatch` if the store has lost the parameters of a fragment.
     """
-    return await transfer_each(run.layouts, lambda layout: _load_latest_commit(host, run, layout, hints))
+    return await transfer_each(run.layouts, lambda layout: _load_latest_commit(host, run, layout, hints, own))
 
 
-async def _load_latest_commit(host: Host, run: Run, layout: FragmentLayout, hints: Mapping[int, int]) -> LoadedCommit:
+async def _load_latest_commit(
+    host: Host, run: Run, layout: FragmentLayout, hints: Mapping[int, int], own: Sequence[FlatArray]
+) -> LoadedCommit:
     latest = make_initial_commit(run, layout.fragment, host.clock.now())
     hint = hints.get(layout.fragment)
     if hint is not None and hint % run.fragment_count == layout.fragment:
@@ -97,6 +102,13 @@ async def _load_latest_commit(host: Host, run: Run, layout: FragmentLayout, hint
     latest = await _find_newer_commit(host, run, latest) or latest
     latest = await _limit_by_previous_commit(host, run, latest)
     source = VersionSource(host.mailbox, host.clock, run.manifest, layout)
+    if latest.version == 0 and own and is_plain_fp32(source.master_codec):
+        values = own[layout.fragment]
+        if (
+            await host.clock.compute(partial(digest_parameters, values, source.master_codec))
+            == latest.sections[0].sha256
+        ):
+            return LoadedCommit(latest.restart_timing(host.clock.now()), values, merged=False)
     latest, parameters = await load_commit(host, run, source, latest)
     skipped_version = None
     if isinstance(parameters, Rejected):

@@ -1,0 +1,31 @@
+"""Simulated nodes that share a job."""
+
+from gradientmail_core import DiLoCo
+from gradientmail_core.protocol.job import Job
+from gradientmail_core.sim.node import SimulatedNode
+from gradientmail_core.sim.store import NetworkConditions, SharedStore, SimulatedStore
+from gradientmail_core.sim.virtual_time import VirtualClock
+
+
+class Cluster:
+    """Nodes that never wait for a merge, as with a real model.
+
+    ``trained`` has the node's name and the :class:`TrainedStep` of each step, in the order of time.
+    """
+
+    def __init__(self, loop, steps, settings=None):
+        self.loop, self.job, self.settings = loop, Job(steps), settings or DiLoCo(overlap_steps=None)
+        self.shared, self.stores, self.trained = SharedStore(), {}, []
+
+    def start(self, name, step_seconds=1.0, **options):
+        clock, seed = VirtualClock(self.loop), len(self.stores) + 1
+        self.stores[name] = store = SimulatedStore(self.shared, clock, seed, NetworkConditions(latency=0.03))
+        options = {"job": self.job, "on_job_step": lambda step: self.trained.append((name, step))} | options
+        return SimulatedNode(name, store, self.settings, clock, seed, 0, step_seconds, **options).launch()
+
+    @property
+    def steps(self):
+        return sorted(trained.step for _, trained in self.trained)
+
+    def count(self, node):
+        return sum(name == node for name, _ in self.trained)

@@ -1,0 +1,78 @@
+import asyncio
+
+import pytest
+
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.events import JobStepsFreed
+from gradientmail_core.protocol.job import Job
+from gradientmail_core.sim.node import wait_until_done
+from tests.core.diloco.jobs import Cluster
+
+
+async def test_node_that_joins_shortens_the_rest(loop):
+    cluster = Cluster(loop, 300)
+    first = cluster.start("a")
+    await asyncio.sleep(100)
+    await wait_until_done([first, cluster.start("b")])
+
+    assert cluster.steps == list(range(300))
+    assert loop.time() < 210
+
+
+async def test_steps_of_a_crashed_node_are_freed_after_its_lease(loop):
+    cluster = Cluster(loop, 100)
+    survivor, crashed = cluster.start("a"), cluster.start("b")
+    await asyncio.sleep(23)
+    await crashed.kill()
+    await survivor.task
+
+    [(freed_at, freed)] = [(at, event) for at, event in survivor.events if isinstance(event, JobStepsFreed)]
+    assert freed.node == "b"
+    assert 120 < freed_at < 170
+    assert set(cluster.steps) == set(range(100))
+    assert len(cluster.steps) - 100 < freed.steps < 10
+
+
+async def test_restarted_node_does_not_wait_for_its_own_lease(loop):
+    cluster = Cluster(loop, 60)
+    crashed = cluster.start("a")
+    await asyncio.sleep(23)
+    await crashed.kill()
+    await cluster.start("a").task
+
+    assert set(cluster.steps) == set(range(60))
+    assert loop.time() < 70
+
+
+async def test_preempted_node_repeats_nothing(loop):
+    cluster = Cluster(loop, 100)
+    survivor, preempted = cluster.start("a"), cluster.start("b")
+    await asyncio.sleep(23)
+    preempted.notice_preemption(25)
+    await wait_until_done([survivor, preempted])
+
+    assert cluster.steps == list(range(100))
+    assert loop.time() < 85
+
+
+async def test_outage_of_the_store_takes_no_steps_away(loop):
+    cluster = Cluster(loop, 400)
+    nodes = [cluster.start("a"), cluster.start("b")]
+    for seconds, is_online in ((50, False), (300, True)):
+        await asyncio.sleep(seconds)
+        for store in cluster.stores.values():
+            store.is_online = is_online
+    await wait_until_done(nodes)
+
+    assert cluster.steps == list(range(400))
+
+
+async def test_longer_job_is_refused_while_nodes_train(loop):
+    cluster = Cluster(loop, 100)
+    first = cluster.start("a")
+    await asyncio.sleep(10)
+
+    with pytest.raises(RunMismatch, match=r"trains 200 steps, but the run at .* shares 100 steps"):
+        await cluster.start("b", job=Job(200)).task
+    await first.task
+    assert cluster.steps == list(range(100))

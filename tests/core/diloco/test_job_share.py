@@ -1,0 +1,42 @@
+import asyncio
+
+import pytest
+
+from gradientmail_core import DiLoCo
+from gradientmail_core.sim.node import wait_until_done
+from tests.core.diloco.jobs import Cluster
+
+
+@pytest.mark.parametrize("step_seconds", [(1.0, 1.0), (1.0, 2.0, 10.0), (1.0,) * 8])
+async def test_time_is_that_of_all_speeds_together(loop, step_seconds):
+    cluster = Cluster(loop, 400)
+    await wait_until_done([cluster.start(f"n{number}", seconds) for number, seconds in enumerate(step_seconds)])
+
+    assert cluster.steps == list(range(400))
+    assert loop.time() < 400 / sum(1 / seconds for seconds in step_seconds) + max(step_seconds) + 4
+
+
+async def test_position_follows_the_steps_of_all_nodes(loop):
+    cluster = Cluster(loop, 1000)
+    await wait_until_done([cluster.start("a", 0.5), cluster.start("b", 1.0), cluster.start("c", 2.0)])
+
+    assert max(abs(trained.position - count) for count, (_, trained) in enumerate(cluster.trained, 1)) <= 15
+    assert cluster.trained[-1][1].position == 1000
+
+
+async def test_steps_that_diverged_are_trained_again(loop):
+    cluster = Cluster(loop, 100)
+    nodes = [cluster.start("a"), cluster.start("b")]
+    await asyncio.sleep(22)
+    nodes[1].model.poison(float("nan"))
+    await wait_until_done(nodes)
+
+    assert set(cluster.steps) == set(range(100))
+    assert 100 < len(cluster.steps) <= 110
+
+
+async def test_job_ends_although_merges_overwrite_steps(loop):
+    cluster = Cluster(loop, 200, DiLoCo.decoupled(sync_every=12))
+    await wait_until_done([cluster.start("a", 0.05), cluster.start("b", 0.05)])
+
+    assert set(cluster.steps) == set(range(200))

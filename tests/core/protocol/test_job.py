@@ -1,0 +1,58 @@
+from dataclasses import replace
+
+import pytest
+
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.mailbox import MemoryMailbox, MeteredMailbox
+from gradientmail_core.protocol.job import (
+    Assignment,
+    Holder,
+    Job,
+    agree_on_order,
+    assignment_key,
+    find_newer_assignment,
+    parse_assignment,
+)
+from gradientmail_core.protocol.records import digest
+from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.strict_json import Rejected
+
+HOLDER = Holder("a", "0f", StepSet.between(2, 5), 2, 0.5)
+ASSIGNMENT = Assignment("abc", "01", Job(10, 5, 40), StepSet.between(0, 2), StepSet.between(5, 10), (HOLDER,))
+
+
+def test_assignment_is_read_back_in_its_own_run():
+    assert parse_assignment(ASSIGNMENT.encode(), "abc") == ASSIGNMENT
+    assert isinstance(parse_assignment(ASSIGNMENT.encode(), "def"), Rejected)
+
+
+def test_steps_outside_the_job_are_rejected():
+    assert isinstance(parse_assignment(replace(ASSIGNMENT, free=StepSet.between(5, 11)).encode(), "abc"), Rejected)
+
+
+async def test_newest_valid_assignment_is_found_with_few_requests(loop):
+    mailbox = MeteredMailbox(MemoryMailbox())
+    for number in range(1000):
+        await mailbox.put(assignment_key(number), replace(ASSIGNMENT, nonce=f"{number}").encode())
+    await mailbox.put(assignment_key(1000), b"garbage")
+
+    assert await find_newer_assignment(mailbox, "abc", 0) == (1001, replace(ASSIGNMENT, nonce="999"))
+    assert mailbox.usage.gets < 25
+    assert await find_newer_assignment(mailbox, "abc", 1000) == (1001, None)
+
+
+async def test_first_proposal_is_the_order(clock):
+    mailbox = MemoryMailbox()
+    await mailbox.put("job/orders/epoch-0-0", b"garbage")
+
+    assert [await agree_on_order(mailbox, clock, "epoch-0", order) for order in ("[1,0]", "[0,1]")] == ["[1,0]"] * 2
+    assert await agree_on_order(mailbox, clock, "epoch-1", "[0,1]") == "[0,1]"
+
+
+async def test_damaged_order_is_an_error(clock):
+    mailbox = MemoryMailbox()
+    await agree_on_order(mailbox, clock, "epoch-0", "[1,0]")
+    await mailbox.put(f"job/orders/{digest('[1,0]')}", b"garbage")
+
+    with pytest.raises(RunMismatch, match="missing or damaged"):
+        await agree_on_order(mailbox, clock, "epoch-0", "[0,1]")

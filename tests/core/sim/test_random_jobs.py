@@ -1,0 +1,37 @@
+import pytest
+
+from gradientmail_core.diloco import job_ledger
+from gradientmail_core.diloco.job_share import JobShare
+from gradientmail_core.sim.search import run_seed
+
+
+def find_violation(seeds):
+    return next((text for seed in seeds for text in run_seed(seed, "split_work").violations), None)
+
+
+def test_jobs_survive_faults():
+    assert find_violation(range(6)) is None
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1200)
+def test_many_jobs_survive_faults():
+    assert find_violation(range(6, 200)) is None
+
+
+def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
+    add_commit = job_ledger.add_commit
+    monkeypatch.setattr(
+        job_ledger, "add_commit", lambda *both, **_: add_commit(*both, keeps_published=True, keeps_rest=True)
+    )
+    assert "lacks the steps" in find_violation(range(30))
+
+
+def test_merged_step_that_is_trained_again_is_found(monkeypatch):
+    take = JobShare.take
+
+    async def take_first_again(share):
+        return 0 if share.trained == 10 else await take(share)
+
+    monkeypatch.setattr(JobShare, "take", take_first_again)
+    assert "repeated step 0" in find_violation(range(30))

@@ -1,0 +1,126 @@
+"""What only Lightning does with ``split_work``. ``tests/split_work`` has what all plugins do."""
+
+import pytest
+import torch
+from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, IterableDataset
+
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.session.job import SessionJob
+from tests.lightning.nodes import batches, namespace, two_optimizers
+
+
+@pytest.fixture(scope="module")
+def ns():
+    return namespace("lightning.pytorch")
+
+
+def share(ns, folder, **options):
+    return ns.gm.GradientMailStrategy(folder / "run", split_work=True, **options)
+
+
+def make_recorder(ns, schedule=None, interval="step", fails_at=None):
+    """Return a module, and the list with the first value, the step and the learning rate of each of its batches."""
+    seen = []
+
+    def training_step(self, batch, batch_idx):
+        if len(seen) == fails_at:
+            raise KeyboardInterrupt
+        seen.append((batch[0][0, 0].item(), self.global_step, self.optimizers().param_groups[0]["lr"]))
+        return self.loss(batch[0])
+
+    def make_optimizer(parameters):
+        optimizer = torch.optim.SGD(parameters, lr=0.1)
+        return [optimizer], [{"scheduler": schedule(optimizer), "interval": interval}] if schedule else []
+
+    return ns.Module(make_optimizer, training_step=training_step), seen
+
+
+SCHEDULES = {
+    "step": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=16),
+    "epoch": lambda optimizer: lr_scheduler.StepLR(optimizer, 1),
+}
+
+
+@pytest.mark.parametrize("interval", SCHEDULES)
+def test_steps_that_turn_up_after_the_end_are_trained(ns, interval, tmp_path, monkeypatch):
+    take, calls = SessionJob.take, iter(range(100))
+    monkeypatch.setattr(SessionJob, "take", lambda job: None if next(calls) == 4 else take(job))
+    (stock, expected), (module, seen) = (make_recorder(ns, SCHEDULES[interval], interval) for _ in range(2))
+    ns.fit(stock, "auto", max_epochs=2)
+    trainer = ns.fit(module, share(ns, tmp_path), max_epochs=2)
+
+    assert [value for value, _, _ in seen] == [value for value, _, _ in expected]
+    assert [rate for _, _, rate in seen] == [rate for _, _, rate in expected[:3] + 13 * expected[-1:]]
+    assert (trainer.global_step, trainer.current_epoch) == (16, 2)
+    assert module.lr_schedulers().last_epoch == stock.lr_schedulers().last_epoch
+
+
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_interrupted_job_continues(ns, has_checkpoint, tmp_path):
+    (first, before), (second, after) = (make_recorder(ns, SCHEDULES["step"], fails_at=at) for at in (11, None))
+    saver = ns.pl.callbacks.ModelCheckpoint(tmp_path, "saved", every_n_train_steps=5, enable_version_counter=False)
+    with pytest.raises(SystemExit):
+        ns.fit(first, share(ns, tmp_path), max_epochs=2, callbacks=[saver], enable_checkpointing=True)
+    stock, expected = make_recorder(ns, SCHEDULES["step"])
+    ns.fit(stock, "auto", max_epochs=2)
+    ns.fit(second, share(ns, tmp_path), max_epochs=2, ckpt_path=tmp_path / "saved.ckpt" if has_checkpoint else None)
+
+    assert before + after == expected
+
+
+def test_manual_optimization_counts_both_optimizers(ns, tmp_path):
+    modules = []
+    for strategy in ("auto", share(ns, tmp_path)):
+        torch.manual_seed(0)
+        modules.append(two_optimizers(ns))
+        assert ns.fit(modules[-1], strategy, max_epochs=-1, max_steps=20).global_step == 20
+    assert torch.equal(modules[0].net.weight, modules[1].net.weight)
+
+
+def test_second_fit_trains_the_added_epochs(ns, tmp_path):
+    module, seen = make_recorder(ns)
+    trainer = ns.fit(module, share(ns, tmp_path))
+    trainer.fit_loop.max_epochs = 3
+    trainer.fit(module, batches())
+    assert [step for _, step, _ in seen] == list(range(24))
+
+
+def test_job_continues_when_parameters_become_trainable(ns, tmp_path):
+    class Unfreeze(ns.pl.Callback):
+        def on_train_epoch_start(self, trainer, module):
+            module.net.weight.requires_grad_(trainer.current_epoch > 0)
+
+    module, seen = make_recorder(ns)
+    module.net.weight.requires_grad_(False)
+    ns.fit(module, share(ns, tmp_path), max_epochs=2, callbacks=[Unfreeze()])
+
+    assert [value for value, _, _ in seen] == 2 * [number / 8 for number in range(8)]
+    assert len(list((tmp_path / "run").glob("stage-1-*/job"))) == 1
+
+
+def test_fast_dev_run_joins_nothing(ns, tmp_path):
+    module, seen = make_recorder(ns)
+    ns.fit(module, share(ns, tmp_path), fast_dev_run=2)
+    assert (len(seen), (tmp_path / "run").exists()) == (2, False)
+
+
+class Endless(IterableDataset):
+    def __iter__(self):
+        while True:
+            yield (torch.zeros(4),)
+
+
+@pytest.mark.parametrize(
+    ("loader", "options", "message"),
+    [
+        ([batches(), batches()], {}, "several train loaders"),
+        (None, {"reload_dataloaders_every_n_epochs": 1}, "reload_dataloaders_every_n_epochs"),
+        (None, {"max_epochs": -1}, "Set max_steps or max_epochs"),
+        (DataLoader(Endless()), {}, "Set max_steps instead of max_epochs"),
+    ],
+)
+def test_job_of_unknown_steps_is_refused_before_it_joins(ns, loader, options, message, tmp_path):
+    with pytest.raises(ConfigurationError, match=message):
+        ns.fit(ns.Module(), share(ns, tmp_path), loader, **options)
+    assert not (tmp_path / "run").exists()
