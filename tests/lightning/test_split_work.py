@@ -51,7 +51,7 @@ def test_steps_that_turn_up_after_the_end_are_trained(ns, interval, tmp_path, mo
     trainer = ns.fit(module, share(ns, tmp_path), max_epochs=2)
 
     assert [value for value, _, _ in seen] == [value for value, _, _ in expected]
-    assert [rate for _, _, rate in seen] == [rate for _, _, rate in expected[:3] + 13 * expected[-1:]]
+    assert [rate for _, _, rate in seen] == [rate for _, _, rate in expected[:4] + 12 * expected[-1:]]
     assert (trainer.global_step, trainer.current_epoch) == (16, 2)
     assert module.lr_schedulers().last_epoch == stock.lr_schedulers().last_epoch
 
