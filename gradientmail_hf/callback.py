@@ -53,6 +53,7 @@ from gradientmail_core.session.old_run import check_steps_left
 from gradientmail_core.session.stages import STARTING_OVER, FinishedTraining, Stage, describe_next_stage
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
+from gradientmail_core.user_text import read_variable
 from gradientmail_hf.checkpoint import Progress, read_progress, write_progress
 from gradientmail_hf.data import (
     batches_done_in_epoch,
@@ -155,9 +156,9 @@ class GradientMailCallback(TrainerCallback):
             raise ConfigurationError(f"max_batch_size is {max_batch_size}.", "Use 1 or more.")
         self.mailbox = mailbox if mailbox is not None else mailbox_from_env(os.environ)
         self.algorithm: Algorithm = with_budget(algorithm or algorithm_from_env(os.environ), max_cost)
-        self.node = node or os.environ.get(ENV_PREFIX + "NODE")
+        self.node = node or read_variable(ENV_PREFIX + "NODE")
         self.min_nodes = min_nodes
-        self.syncer = syncer or os.environ.get(ENV_PREFIX + "SYNCER")
+        self.syncer = syncer or read_variable(ENV_PREFIX + "SYNCER")
         self.role = resolve_role(role, os.environ)
         self.split_work = resolve_split_work(split_work, os.environ)
         if self.split_work:

@@ -53,6 +53,7 @@ from gradientmail_core.session.stages import STARTING_OVER, FinishedTraining, St
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
+from gradientmail_core.user_text import read_variable
 from gradientmail_lightning.common_order import follow_common_order
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.fast_forward import count_steps, fast_forward_trainer, skip_batches
@@ -164,11 +165,11 @@ class GradientMailMixin(RestoreMixin):
         self.mailbox = mailbox_from_env(os.environ) if not mailbox else (url or cast(Mailbox, mailbox))
         settings = algorithm_from_settings(algorithm) if isinstance(algorithm, dict) else algorithm
         self.algorithm = with_budget(settings or algorithm_from_env(os.environ), max_cost)
-        fixed_name = node or os.environ.get(ENV_PREFIX + "NODE")
+        fixed_name = node or read_variable(ENV_PREFIX + "NODE")
         self.node = fixed_name or new_node_name()
         self._has_fixed_name = fixed_name is not None
         self.min_nodes = min_nodes
-        self.syncer = syncer or os.environ.get(ENV_PREFIX + "SYNCER")
+        self.syncer = syncer or read_variable(ENV_PREFIX + "SYNCER")
         self.role = resolve_role(role, os.environ)
         self.split_work = resolve_split_work(split_work, os.environ)
         if self.split_work:

@@ -24,6 +24,7 @@ from gradientmail_core.session.environment import (
     resolve_role,
     resolve_split_work,
 )
+from gradientmail_core.user_text import read_variable
 from gradientmail_mlx.training import train
 
 FAILED, INTERRUPTED = 1, 130
@@ -104,10 +105,12 @@ def _make_train(options: argparse.Namespace, stock_arguments: Sequence[str]) -> 
         mailbox=mailbox_from_env(environment),
         split_work=resolve_split_work(options.split_work, environment),
         algorithm=algorithm_from_env(environment),
-        node=environment.get(ENV_PREFIX + "NODE"),
-        syncer=environment.get(ENV_PREFIX + "SYNCER"),
+        node=read_variable(ENV_PREFIX + "NODE", environment),
+        syncer=read_variable(ENV_PREFIX + "SYNCER", environment),
         role=resolve_role(None, environment),
-        remote_checkpoint_every=resolve_checkpoint_interval(None, environment.get(ENV_PREFIX + "NODE"), environment),
+        remote_checkpoint_every=resolve_checkpoint_interval(
+            None, read_variable(ENV_PREFIX + "NODE", environment), environment
+        ),
         min_nodes=options.min_nodes,
         max_batch_size=options.max_batch_size,
     )

@@ -37,6 +37,7 @@ from gradientmail_core.session.environment import (
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
 from gradientmail_core.tensors.schema import BufferMode
+from gradientmail_core.user_text import read_variable
 from gradientmail_mlx.callback import DataOptions, EvaluationMode, NodeCallback, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.remote_checkpoint import DataPosition
@@ -127,7 +128,7 @@ def train(
     processes = _make_processes(adapter)
     position = None
     if session is None:
-        node = node or os.environ.get(ENV_PREFIX + "NODE")
+        node = node or read_variable(ENV_PREFIX + "NODE")
         interval = resolve_checkpoint_interval(remote_checkpoint_every, node, os.environ)
         if interval is not None:
             if processes.size > 1:
@@ -144,7 +145,7 @@ def train(
             node=node,
             min_nodes=min_nodes,
             own_order=False,  # see the batches
-            syncer=syncer or os.environ.get(ENV_PREFIX + "SYNCER"),
+            syncer=syncer or read_variable(ENV_PREFIX + "SYNCER"),
             role=resolve_role(role, os.environ),
             secret=secret,
             encrypt=encrypt,

@@ -31,13 +31,14 @@ def read_variable(name: str, environment: Mapping[str, str] = os.environ) -> str
     return clean_text(environment.get(name, "")) or None
 
 
-def read_saved_text(path: Path) -> str:
-    """Return the text of a file in UTF-8, UTF-16 or UTF-32, without its byte order mark.
+def read_saved_text(path: Path, *, keep_mark: bool = False) -> str:
+    """Return the text of a file in UTF-8, UTF-16 or UTF-32. Only with ``keep_mark``, UTF-8 keeps its byte order mark.
 
     Raises :class:`OSError` if it can't be read, and :class:`ValueError` if it has another encoding.
     """
     content = path.read_bytes()
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), "utf-8-sig")
-    if encoding == "utf-8-sig" and b"\0\0" in (content[0:4:2], content[1:4:2]):  # UTF-16 without a mark
+    encoding = next((name for mark, name in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), "utf-8")
+    if encoding == "utf-8" and b"\0\0" in (content[0:4:2], content[1:4:2]):  # UTF-16 without a mark
         encoding = "utf-16-be" if content[0] == 0 else "utf-16-le"
-    return content.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
+    text = content.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
+    return text if keep_mark else text.removeprefix("\ufeff")

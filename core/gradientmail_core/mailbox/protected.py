@@ -92,7 +92,8 @@ class ProtectedMailbox:
 
     ``encrypt`` decides whether a new run is encrypted; nodes that join it follow the run. If it is True and the run is
     not encrypted, requests raise :class:`RunMismatch`, as they do if the secret is wrong. ``emit`` receives an
-    :class:`ObjectIgnored` for each object that was altered or not signed.
+    :class:`ObjectIgnored` for each object that was altered or not signed. ``literal_secret`` is the secret with the
+    quotes or the byte order mark that it came with, which earlier versions took for a part of it.
     """
 
     def __init__(
@@ -104,6 +105,7 @@ class ProtectedMailbox:
         *,
         encrypt: bool = False,
         contents: Contents | None = None,
+        literal_secret: str | None = None,
     ) -> None:
         if len(secret) < MIN_SECRET_LENGTH:
             raise ConfigurationError(
@@ -112,6 +114,7 @@ class ProtectedMailbox:
             )
         self._inner = inner
         self._secret = secret
+        self._literal_secret = literal_secret or secret
         self._invitation = parse_invitation(secret)
         self._clock = clock
         self._emit = emit
@@ -542,8 +545,11 @@ class ProtectedMailbox:
         if self._invitation is not None:
             keys = open_invitation(self._invitation)
             return keys if fields["public_key"] == keys.public_key.hex() else None
-        keys = derive_keyring(self._secret, bytes.fromhex(fields["salt"]), encrypted=bool(fields["encrypted"]))
-        return keys if hmac.compare_digest(_sign_protection(keys), fields["signature"]) else None
+        for secret in dict.fromkeys((self._secret, self._literal_secret)):
+            keys = derive_keyring(secret, bytes.fromhex(fields["salt"]), encrypted=bool(fields["encrypted"]))
+            if hmac.compare_digest(_sign_protection(keys), fields["signature"]):
+                return keys
+        return None
 
 
 def _sign_protection(keys: Keyring) -> str:

@@ -17,18 +17,18 @@ Settings follow as a query, such as ``?endpoint_url=https://host&region=eu-west-
 from the environment or the store's own configuration files, never from a URL.
 """
 
+import logging
 import os
-import re
 import threading
 from urllib.parse import unquote, urlsplit
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mailbox.addresses import clean_address, find_scheme
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.directory import DirectoryMailbox
 from gradientmail_core.mailbox.memory import MemoryMailbox
 
-_SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
-_MISTYPED_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:")
+logger = logging.getLogger("gradientmail")
 _memory_mailboxes: dict[str, MemoryMailbox] = {}
 _memory_lock = threading.Lock()
 
@@ -39,11 +39,12 @@ def open_mailbox(url: str | os.PathLike[str], *, must_exist: bool = False) -> Ma
     Raises :class:`ConfigurationError` for an invalid URL or a library that isn't installed, and :class:`MailboxDenied`
     for a directory without permission.
     """
-    text = os.fspath(url)
-    scheme = _SCHEME.match(text)
-    match scheme and scheme[1].lower():
+    text = clean_address(url)
+    match find_scheme(text):
         case None:
-            return DirectoryMailbox(_check_path(text), must_exist=must_exist)
+            if not must_exist:
+                _warn_of_bucket_name(text)
+            return DirectoryMailbox(text, must_exist=must_exist)
         case "file":
             return DirectoryMailbox(_parse_file_url(text), must_exist=must_exist)
         case "memory":
@@ -54,16 +55,14 @@ def open_mailbox(url: str | os.PathLike[str], *, must_exist: bool = False) -> Ma
             return open_object_store(text)
 
 
-def _check_path(text: str) -> str:
-    if not text.strip() or "\0" in text:
-        raise ConfigurationError(
-            f"The mailbox {text!r} is neither a path nor a URL.", "Use a directory or a URL such as s3://bucket/run."
+def _warn_of_bucket_name(path: str) -> None:
+    """Say which directory a path such as ``my-bucket/run-1`` creates."""
+    if not os.path.isabs(path) and not path.startswith((".", "~")) and not os.path.exists(path):
+        logger.warning(
+            "The mailbox %s is the new directory %s on this machine. For a bucket, write a URL such as s3://bucket/run.",
+            path,
+            os.path.abspath(path),
         )
-    if _MISTYPED_SCHEME.match(text):
-        raise ConfigurationError(
-            f"{text!r} is neither a path nor a URL.", "Write '//' after the scheme, as in s3://bucket/run."
-        )
-    return text
 
 
 def _parse_file_url(url: str) -> str:

@@ -5,7 +5,6 @@
 """
 
 import difflib
-import json
 from collections.abc import Mapping
 from dataclasses import fields
 from typing import Final, TypeAlias, get_args
@@ -13,7 +12,10 @@ from typing import Final, TypeAlias, get_args
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.engine.roles import check_training_role
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mailbox.addresses import clean_address
 from gradientmail_core.session.algorithms import Algorithm
+from gradientmail_core.units import parse_budget, parse_count, parse_seconds
+from gradientmail_core.user_text import clean_text, read_variable
 
 SettingValue: TypeAlias = int | float | str | bool | None
 """A value that a command line or a YAML file can contain."""
@@ -46,12 +48,12 @@ _ENV_ARGUMENTS: Final = (
 
 def mailbox_from_env(environment: Mapping[str, str]) -> str:
     """Return the mailbox's URL, or raise :class:`ConfigurationError` if it is not set."""
-    url = environment.get(ENV_PREFIX + "MAILBOX")
-    if not url:
+    url = environment.get(ENV_PREFIX + "MAILBOX", "")
+    if not clean_text(url):
         raise ConfigurationError(
             "No mailbox was given.", f"Pass mailbox='file:///shared/run', or set {ENV_PREFIX}MAILBOX."
         )
-    return url
+    return clean_address(url)
 
 
 def resolve_role(role: str | None, environment: Mapping[str, str]) -> str:
@@ -59,7 +61,7 @@ def resolve_role(role: str | None, environment: Mapping[str, str]) -> str:
 
     Raises :class:`ConfigurationError` if there is no such role.
     """
-    return check_training_role(role or environment.get(ENV_PREFIX + "ROLE") or "both")
+    return check_training_role(role or read_variable(ENV_PREFIX + "ROLE", environment) or "both")
 
 
 def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) -> bool:
@@ -159,7 +161,7 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
         case "node" | "syncer":  # the program may have made its own name from the variable
             return used is not None
         case "role":
-            return used == text
+            return used == clean_text(text)
     try:
         if setting == "split_work":
             return used == resolve_split_work(None, {variable: text})
@@ -170,13 +172,14 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
         return False
 
 
-def _parse_value(name: str, text: str) -> object:
-    if name.endswith(("_CODEC", "_MAX_COST")) or (name.endswith("_OVERLAP_STEPS") and text == AUTOMATIC):
+def _parse_value(name: str, given: str) -> object:
+    text = clean_text(given)
+    if name.endswith("_CODEC") or (name.endswith("_OVERLAP_STEPS") and text == AUTOMATIC):
         return text
-    try:
-        value = json.loads(text)
-    except ValueError:
-        value = text
-    if value is None or (isinstance(value, int | float) and not isinstance(value, bool)):
-        return value
-    raise ConfigurationError(f"{name} is {text!r}.", "Set it to a number or to null.")
+    if text.lower() in ("null", "none"):
+        return None
+    if name.endswith("_MAX_COST"):
+        return parse_budget(text, name)
+    if name.endswith("_SECONDS"):
+        return parse_seconds(text, name, allow_zero=True)
+    return 0 if text == "0" else parse_count(text, name)

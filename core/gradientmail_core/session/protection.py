@@ -15,6 +15,7 @@ from gradientmail_core.mailbox.probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import Contents, ProtectedMailbox
 from gradientmail_core.protocol.keys import BLOBS, COMMITS, JOB, MANIFEST, MEMBERS, SNAPSHOTS
 from gradientmail_core.session.environment import ENV_PREFIX
+from gradientmail_core.user_text import clean_text, read_saved_text
 
 RUN_CONTENTS: Final = Contents(
     permanent=(MANIFEST, COMMITS),
@@ -36,18 +37,28 @@ def resolve_secret(secret: str | os.PathLike[str] | None, environment: Mapping[s
     Either may be an invitation instead, or name a file that holds one or the other. Raises :class:`ConfigurationError`
     if it is empty, or if the file can't be read.
     """
+    literal = _read_literal_secret(secret, environment)
+    return None if literal is None else _clean_secret(literal)
+
+
+def _clean_secret(literal: str) -> str:
+    if not (secret := clean_text(literal)):  # often the output of a command that failed; the run must not be public
+        raise ConfigurationError("The secret is empty.", f"Set it, or leave out secret= and {ENV_PREFIX}SECRET.")
+    return secret
+
+
+def _read_literal_secret(secret: str | os.PathLike[str] | None, environment: Mapping[str, str]) -> str | None:
+    """The secret with its quotes, and with the byte order mark of a file in UTF-8."""
     value = secret if secret is not None else environment.get(ENV_PREFIX + "SECRET")
     if value is None:
         return None
     if isinstance(value, str):
-        value = value.strip()
-        if not value:  # often the output of a command that failed; the run must not become a public one
-            raise ConfigurationError("The secret is empty.", f"Set it, or leave out secret= and {ENV_PREFIX}SECRET.")
-        if not _is_path(value):
-            return value
+        if not _is_path(clean_text(value)):
+            return value.strip()
+        value = clean_text(value)
     path = Path(value).expanduser()
     try:
-        return path.read_text("utf-8").strip()
+        return read_saved_text(path, keep_mark=True).strip()
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else "it is not a text file"
         raise ConfigurationError(f"The secret can't be read from {path}: {reason}.", "Check the path.") from error
@@ -85,9 +96,11 @@ def protect_mailbox(
 
     Raises :class:`ConfigurationError` if ``encrypt`` is set without one.
     """
-    resolved = resolve_secret(secret, os.environ)
-    if resolved is not None:
-        return ProtectedMailbox(mailbox, resolved, clock, emit, encrypt=encrypt, contents=RUN_CONTENTS)
+    literal = _read_literal_secret(secret, os.environ)
+    if literal is not None:
+        return ProtectedMailbox(
+            mailbox, _clean_secret(literal), clock, emit, encrypt=encrypt, contents=RUN_CONTENTS, literal_secret=literal
+        )
     if encrypt:
         raise ConfigurationError("Encryption needs a secret.", f"Pass secret=..., or set {ENV_PREFIX}SECRET.")
     return mailbox

@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.user_text import read_variable
 
 S = TypeVar("S", bound=np.generic)
 
@@ -41,7 +42,7 @@ INLINE_BLOCKS, INLINE_SPANS = 16, 4  # up to a million elements, waking other th
 
 def thread_count() -> int:
     """Return the number of threads that share the work of a call, including the caller's."""
-    setting = os.environ.get("GRADIENTMAIL_THREADS", "")
+    setting = read_variable("GRADIENTMAIL_THREADS") or ""
     if setting.isdigit() and int(setting) > 0:
         return int(setting)
     available = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else (os.cpu_count() or 1)

@@ -53,6 +53,12 @@ def test_fields_are_set_by_name():
         ("DELTA_CODEC", "F32", "F32"),
         ("GLOBAL_BATCH_SIZE", "512", 512),
         ("MAX_COST", "0.5/hour", 12.0),
+        ("MAX_COST", '"20 USD/Day"\r', 20.0),
+        ("SYNC_EVERY", "'1k'", 1000),
+        ("OVERLAP_STEPS", "0", 0),
+        ("GRACE_SECONDS", "1m30s", 90.0),
+        ("GRACE_SECONDS", "0", 0.0),
+        ("DELTA_CODEC", '"F32"\r', "F32"),
     ],
 )
 def test_each_variable_sets_its_field(variable, text, value):
@@ -69,15 +75,17 @@ def test_one_page_lists_all_variables():
     assert set(re.findall(r"GRADIENTMAIL_\w+", warning)) - {unknown} == set(re.findall(r"`(GRADIENTMAIL_\w+)`", page))
 
 
-@pytest.mark.parametrize("text", ["many", "", "[1]", "true", '"3"', "{"])
+@pytest.mark.parametrize("text", ["many", "", "[1]", "true", "1.5", "{"])
 def test_invalid_number_is_refused(text):
-    with pytest.raises(ConfigurationError, match="GRADIENTMAIL_SYNC_EVERY is"):
+    with pytest.raises(ConfigurationError, match=r"GRADIENTMAIL_SYNC_EVERY=.* is not a whole number"):
         algorithm_from_env({"GRADIENTMAIL_SYNC_EVERY": text})
 
 
 def test_invalid_setting_is_refused():
-    with pytest.raises(ConfigurationError, match="sync_every"):
-        algorithm_from_env({"GRADIENTMAIL_SYNC_EVERY": "-1"})
+    with pytest.raises(ConfigurationError, match="in_flight"):
+        algorithm_from_env({"GRADIENTMAIL_IN_FLIGHT": "0"})
+    with pytest.raises(ConfigurationError, match="GRADIENTMAIL_SYNC_EVERY='1,000' contains a comma"):
+        algorithm_from_env({"GRADIENTMAIL_SYNC_EVERY": "1,000"})
 
 
 def test_settings_of_a_command_line():

@@ -98,3 +98,22 @@ def test_secret_does_not_fit_a_run_without_one() -> None:
     train(mailbox)
     with pytest.raises(RunMismatch, match="was created without a secret"):
         train(mailbox, secret=SECRET)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
+def test_secret_from_windows_is_the_clean_one(encoding: str, tmp_path: Path) -> None:
+    file = tmp_path / "secret"
+    file.write_bytes(f"{SECRET}\r\n".encode(encoding))
+    for value in (str(file), f'"{file}"\r', f'"{SECRET}"\r', f"\ufeff{SECRET}"):
+        assert resolve_secret(None, {"GRADIENTMAIL_SECRET": value}) == SECRET
+    file.write_bytes("\r\n".encode(encoding))
+    with pytest.raises(ConfigurationError, match="The secret is empty"):
+        resolve_secret(file, {})
+
+
+@pytest.mark.parametrize("literal", [f"\ufeff{SECRET}", f'"{SECRET}"'])
+async def test_run_that_was_created_with_the_literal_secret_still_opens(literal: str, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text(literal, "utf-8")
+    mailbox, clock = MemoryMailbox(), SystemClock()
+    await ProtectedMailbox(mailbox, literal, clock).put("a", b"1")
+    assert await protect_mailbox(mailbox, tmp_path / "secret", clock, print).get("a") == b"1"
