@@ -69,6 +69,7 @@ _WINDOWS_DEVICES = frozenset(
 )
 _READ_FLAGS = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_CLOEXEC", 0)
 _READ_FLAGS |= getattr(os, "O_BINARY", 0)
+_FOLDER_FLAGS = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0) | getattr(os, "O_CLOEXEC", 0)
 _WRITE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_BINARY", 0)
 
 
@@ -83,7 +84,8 @@ class DirectoryMailbox:
         self._root = _open_root(Path(path).expanduser().absolute(), must_exist)
         self._threads = DaemonThreadPool(_THREADS, "gradientmail-directory")
         self._flusher = DaemonThreadPool(1, "gradientmail-flush")
-        self._replace = _replace if is_on_local_file_system(self._root) else _flush_and_replace
+        self._is_local = is_on_local_file_system(self._root)
+        self._replace = _replace if self._is_local else _flush_and_replace
         self._closed = False
 
     def __repr__(self) -> str:
@@ -157,6 +159,9 @@ class DirectoryMailbox:
 
     def _read(self, path: Path, limit: int | None) -> bytes | None:
         file = self._open_file(path)
+        if file is None and not self._is_local:
+            self._forget_misses(path.parent)
+            file = self._open_file(path)
         if file is None:
             return None
         try:
@@ -180,6 +185,16 @@ class DirectoryMailbox:
                 raise
         os.stat(self._root)  # raises if the whole mailbox is missing, such as an absent mount
         return None
+
+    def _forget_misses(self, directory: Path) -> None:
+        """Open the folders from the root down to ``directory``.
+
+        NFS remembers for up to a minute that a name was missing. Opening its folder makes it ask the server again.
+        """
+        folders = directory.relative_to(self._root).parts
+        with suppress(OSError):
+            for depth in range(len(folders) + 1):
+                os.close(os.open(self._root.joinpath(*folders[:depth]), _FOLDER_FLAGS))
 
     def _has_symlink(self, directory: Path) -> bool:
         """Whether ``directory`` or a folder between it and the root is a symbolic link."""
@@ -227,13 +242,16 @@ class DirectoryMailbox:
                 os.mkdir(self._root.joinpath(*folders[: depth + 1]))
                 _flush_directory(self._root.joinpath(*folders[:depth]))
             except FileExistsError:
-                continue
+                if not self._is_local:
+                    self._forget_misses(self._root.joinpath(*folders[:depth]))
             except FileNotFoundError as error:
                 if depth == 0:
                     raise _make_unwritable_error(self._root) from error
 
     def _list_entries(self, directory: str, start: str, after: str) -> tuple[Entry, ...]:
         os.stat(self._root)
+        if not self._is_local:
+            self._forget_misses((self._root / directory).parent if directory else self._root)
         if self._has_symlink(self._root / directory):
             return ()
         return tuple(sorted(self._walk(directory, start, after), key=lambda entry: entry.key))

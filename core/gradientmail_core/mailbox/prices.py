@@ -5,6 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from urllib.parse import parse_qs, urlsplit
 
+from gradientmail_core.user_text import read_variable
+
 BYTES_PER_GB = 1e9
 
 
@@ -34,7 +36,17 @@ B2 = Prices("Backblaze B2", 0.0, 4e-7, 0.01 / BYTES_PER_GB)
 
 BY_NAME: Mapping[str, Prices] = {"s3": S3, "r2": R2, "gcs": GCS, "azure": AZURE, "b2": B2, "own": OWN_STORE}
 
-_BY_SCHEME = {"s3": S3, "s3a": S3, "gs": GCS, "gcs": GCS, "az": AZURE, "abfs": AZURE, "abfss": AZURE, "azure": AZURE}
+_BY_SCHEME = {
+    "s3": S3,
+    "s3a": S3,
+    "r2": R2,
+    "gs": GCS,
+    "gcs": GCS,
+    "az": AZURE,
+    "abfs": AZURE,
+    "abfss": AZURE,
+    "azure": AZURE,
+}
 _BY_ENDPOINT = {"r2.cloudflarestorage.com": R2, "backblazeb2.com": B2, "amazonaws.com": S3, "googleapis.com": GCS}
 
 
@@ -45,7 +57,9 @@ def find_prices(url: str, environment: Mapping[str, str] = os.environ) -> Prices
     if prices is not S3:
         return prices
     endpoint = next(iter(parse_qs(parts.query).get("endpoint_url", [])), None)
-    endpoint = endpoint or environment.get("AWS_ENDPOINT_URL_S3") or environment.get("AWS_ENDPOINT_URL")
+    endpoint = (
+        endpoint or read_variable("AWS_ENDPOINT_URL_S3", environment) or read_variable("AWS_ENDPOINT_URL", environment)
+    )
     if not endpoint:
         return S3
     host = urlsplit(endpoint).hostname or ""

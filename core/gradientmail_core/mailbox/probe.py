@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from gradientmail_core.errors import MailboxUnavailable, MailboxUnsupported
 from gradientmail_core.mailbox.base import CreateGuarantee, CreateOutcome, Mailbox
+from gradientmail_core.mailbox.retrying import RetryingMailbox
 
 CONCURRENT_CREATES = 16
 PROBE_PREFIX = "probe/"
@@ -44,7 +45,7 @@ async def probe_store(
     bodies = [b"%d of %s" % (n, key.encode()) for n in range(contenders)]
     try:
         mailboxes = itertools.cycle((mailbox, *others))
-        attempts = (each.create(key, body) for each, body in zip(mailboxes, bodies, strict=False))
+        attempts = (_contend(each, key, body, body is bodies[0]) for each, body in zip(mailboxes, bodies, strict=False))
         results = await asyncio.gather(*attempts, return_exceptions=True)
         if any(isinstance(result, MailboxUnsupported) for result in results):
             return ProbeResult("none", "The store doesn't support conditional writes.")
@@ -55,6 +56,16 @@ async def probe_store(
         return await _evaluate_race(mailbox, key, bodies, winners)
     finally:
         await mailbox.delete(key)
+
+
+async def _contend(mailbox: Mailbox, key: str, body: bytes, is_first: bool) -> CreateOutcome:
+    """Only the first create is repeated, so that one succeeds.
+
+    A repeated one is no longer part of the race, and R2 and Google admit only one write to a key each second.
+    """
+    if isinstance(mailbox, RetryingMailbox) and not is_first:
+        return await mailbox.create_without_retries(key, body)
+    return await mailbox.create(key, body)
 
 
 async def _evaluate_race(mailbox: Mailbox, key: str, bodies: list[bytes], winners: list[bytes]) -> ProbeResult:

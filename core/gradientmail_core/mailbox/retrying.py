@@ -182,6 +182,10 @@ class RetryingMailbox:
             memoryview(body).nbytes, lambda: self._inner.create(key, body), self._uploads
         )
 
+    async def create_without_retries(self, key: str, body: bytes) -> CreateOutcome:
+        """Like :meth:`create` with a small body, but raises :class:`MailboxUnavailable` after one attempt."""
+        return await await_request(self._clock, self._policy.deadline, self._inner.create(key, body))
+
     async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:
         """See :meth:`Mailbox.list`. Reads the whole listing before it returns the first entry."""
         for entry in await self.list_all(prefix, after=after):

@@ -2,15 +2,18 @@
 
 import asyncio
 import secrets
+import shlex
 import statistics
 from collections.abc import Awaitable, Callable
 from typing import Final
+from urllib.parse import urlsplit
 
-from gradientmail_core.errors import MailboxDenied, MailboxError
-from gradientmail_core.mailbox.base import CreateOutcome
+from gradientmail_core.errors import MailboxDenied, MailboxError, MailboxUnsupported
+from gradientmail_core.mailbox.base import CreateOutcome, Mailbox
 from gradientmail_core.mailbox.diagnosis import Check, CheckContext, Finding
 from gradientmail_core.mailbox.probe import CONCURRENT_CREATES, ProbeResult, probe_store
 from gradientmail_core.mailbox.store_info import StoreInfo
+from gradientmail_core.mailbox.weak_stores import SingleWriterMailbox
 
 REPEATS = 10
 MAX_LISTING_DELAY_SECONDS = 10.0
@@ -71,7 +74,7 @@ async def check_read_after_write(context: CheckContext) -> Finding:
     for n in range(REPEATS):
         key, body = f"{context.prefix}/read/{n}", secrets.token_bytes(100)
         await reader.get(key)
-        if await writer.create(key, body) is CreateOutcome.CREATED:
+        if await _create(writer, key, body) is CreateOutcome.CREATED:
             missing += await reader.get(key) is None
         await writer.put(key, body[::-1])
         stale += await reader.get(key) != body[::-1]
@@ -117,7 +120,7 @@ async def check_latency(context: CheckContext) -> Finding:
     requests: dict[str, Callable[[int], Awaitable[object]]] = {
         "put": lambda n: mailbox.put(f"{context.prefix}/small/{n}", body),
         "get": lambda n: mailbox.get(f"{context.prefix}/small/{n}"),
-        "create": lambda n: mailbox.create(f"{context.prefix}/once/{n}", body),
+        "create": lambda n: _create(mailbox, f"{context.prefix}/once/{n}", body),
         "list": lambda n: list_objects(),
     }
     figures, medians = dict[str, float](), dict[str, float]()
@@ -157,7 +160,7 @@ async def check_deletes(context: CheckContext) -> Finding:
     await writer.delete(key)
     if await reader.get(key) is not None:
         return Finding(DELETES, "warning", "A deleted object can still be read.", "Turn off caches and object lock.")
-    if await writer.create(key, b"y") is not CreateOutcome.CREATED:
+    if await _create(writer, key, b"y") is not CreateOutcome.CREATED:
         return Finding(DELETES, "warning", "A deleted object can't be created again.", "Turn off caches.")
     return Finding(DELETES, "ok", "Deleted objects are gone.")
 
@@ -192,13 +195,33 @@ async def check_rules(context: CheckContext) -> Finding:
         return Finding(RULES, "warning", " ".join(problems), remedy)
     if info.versioned is None and info.expiration_rules is None:
         observation = "The store doesn't report versioning and lifecycle rules."
-        return Finding(
-            RULES, "unknown", observation, "Check that no rule deletes objects, and that old versions expire."
-        )
+        remedy = "Check that no rule deletes objects, and that old versions expire."
+        return Finding(RULES, "unknown", observation, _explain_soft_delete(context.mailboxes[0].url) + remedy)
     if info.uploads_expire is False:
         remedy = "Consider a lifecycle rule that aborts unfinished multipart uploads after a day."
         return Finding(RULES, "ok", "No rule deletes objects, and versioning is off or cleaned up.", remedy)
     return Finding(RULES, "ok", "The bucket's rules don't affect a run.")
+
+
+async def _create(mailbox: Mailbox, key: str, body: bytes) -> CreateOutcome:
+    """Create an object, also on a store without conditional writes. Another check reports that it has none."""
+    try:
+        return await mailbox.create(key, body)
+    except MailboxUnsupported:
+        return await SingleWriterMailbox(mailbox).create(key, body)
+
+
+def _explain_soft_delete(url: str) -> str:
+    """Advice for the stores that keep deleted objects, and bill them. Their clients can't read this setting."""
+    parts = urlsplit(url)
+    if parts.scheme in ("gs", "gcs"):
+        return (
+            "Turn off soft delete, or you pay for every deleted object for a week: "
+            f"gcloud storage buckets update {shlex.quote(f'gs://{parts.netloc}')} --clear-soft-delete. "
+        )
+    if parts.scheme in ("az", "abfs", "abfss"):
+        return "Turn off soft delete for blobs in the storage account, or you pay for deleted objects until it ends. "
+    return ""
 
 
 async def _read_store_info(context: CheckContext) -> StoreInfo:

@@ -3,13 +3,13 @@ from collections.abc import AsyncIterator
 import pytest
 
 from gradientmail_core.errors import MailboxDenied, MailboxUnavailable
-from gradientmail_core.mailbox import Entry, MemoryMailbox
+from gradientmail_core.mailbox import CreateOutcome, Entry, MemoryMailbox
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.diagnosis import Diagnosis, run_checks
 from gradientmail_core.mailbox.store_checks import CHECKS
 from gradientmail_core.mailbox.store_info import StoreInfo
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop
-from tests.core.mailbox.defective import NegativeCacheStore, OverwritingStore, RacyStore
+from tests.core.mailbox.defective import NegativeCacheStore, OverwritingStore, RacyStore, UnconditionalStore
 from tests.virtual import in_virtual_time
 
 
@@ -121,3 +121,34 @@ def test_create_guarantees() -> None:
         "racy",
         "none",
     ]
+
+
+@pytest.mark.parametrize(
+    ("url", "advice"),
+    [("gs://mine/run", "buckets update gs://mine --clear-soft-delete"), ("az://mine/run", "Turn off soft delete")],
+)
+def test_soft_delete_is_named(url: str, advice: str) -> None:
+    store = type("CloudStore", (MemoryMailbox,), {"url": url})()
+    assert advice in diagnose(store).findings[-1].remedy
+
+
+async def test_one_write_a_second_to_a_key_is_suitable(clock: VirtualClock) -> None:
+    written_at: dict[str, float] = {}
+
+    class LimitedStore(MemoryMailbox):
+        """As R2 may be: a create that is refused counts as a write, too."""
+
+        async def create(self, key: str, body: Body) -> CreateOutcome:
+            await clock.sleep(0.1)
+            if clock.now() < written_at.get(key, -1.0) + 1.0:
+                raise MailboxUnavailable("429 TooManyRequests.")
+            written_at[key] = clock.now()
+            return await super().create(key, body)
+
+    started_at = clock.now()
+    diagnosis = await run_checks([LimitedStore()] * 4, clock, CHECKS, body_bytes=1000, races=5)
+    assert diagnosis.verdict == "suitable" and clock.now() - started_at < 20
+
+
+def test_store_that_refuses_conditions_is_limited() -> None:
+    assert diagnose(UnconditionalStore()).verdict == "limited"

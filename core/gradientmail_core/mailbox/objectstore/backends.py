@@ -1,7 +1,6 @@
 """Opens an object store by its URL with an installed client library, or reports which one to install."""
 
 import importlib.util
-import os
 from dataclasses import replace
 
 from gradientmail_core.errors import ConfigurationError
@@ -11,6 +10,7 @@ from gradientmail_core.mailbox.objectstore.credentials import (
     find_default_provider,
     read_configured_region,
 )
+from gradientmail_core.mailbox.objectstore.google_credentials import OBSTORE_KINDS, read_credentials_kind
 from gradientmail_core.mailbox.objectstore.location import (
     MAX_CONCURRENCY,
     S3_URL_PARSERS,
@@ -23,6 +23,7 @@ from gradientmail_core.mailbox.objectstore.location import (
     parse_store_url,
 )
 from gradientmail_core.mailbox.objectstore.object_mailbox import ObjectMailbox, Transport
+from gradientmail_core.user_text import read_variable
 
 _GOOGLE_SCHEMES = ("gs", "gcs")
 _AZURE_SCHEMES = ("az", "abfs", "abfss")
@@ -112,9 +113,25 @@ def _find_server_url(url: StoreUrl) -> str | None:
     if url.scheme in _GOOGLE_SCHEMES:
         return "https://storage.googleapis.com/"
     if url.scheme in _AZURE_SCHEMES:
-        account = url.query.get("account") or os.environ.get("AZURE_STORAGE_ACCOUNT_NAME")
+        account = _find_azure_account(url)
         return url.query.get("endpoint_url") or (f"https://{account}.blob.core.windows.net/" if account else None)
     return None
+
+
+def _find_azure_account(url: StoreUrl) -> str | None:
+    return url.query.get("account") or read_variable("AZURE_STORAGE_ACCOUNT_NAME")
+
+
+def _choose_google_backend(backend: str) -> str:
+    """``backend``, or fsspec for credentials that obstore doesn't understand, such as workload identity federation."""
+    if backend == "fsspec" or (kind := read_credentials_kind()) in OBSTORE_KINDS:
+        return backend
+    if backend == "obstore" or not _is_installed("gcsfs"):
+        raise ConfigurationError(
+            f"Google's credentials of the type {kind!r} work only with gcsfs.",
+            "Run: pip install gcsfs. Don't name another backend in the URL.",
+        )
+    return "fsspec"
 
 
 def _choose_s3_backend(location: S3Location) -> str:
@@ -149,13 +166,14 @@ def _open_transport(url: StoreUrl) -> Transport:
     """The client for any store but S3: obstore for Google and Azure if it is installed, else fsspec."""
     backend = url.query.get("backend", "auto")
     is_google, is_azure = url.scheme in _GOOGLE_SCHEMES, url.scheme in _AZURE_SCHEMES
+    backend = _choose_google_backend(backend) if is_google else backend
     server_url = _find_server_url(url)
     if (is_google or is_azure) and backend in ("auto", "obstore") and _is_installed("obstore"):
         from gradientmail_core.mailbox.objectstore import obstore
 
         if is_google:
             return obstore.ObstoreTransport(obstore.open_google_store(url.host), server_url)
-        container = obstore.open_azure_store(url.host, url.query.get("account"), url.query.get("endpoint_url"))
+        container = obstore.open_azure_store(url.host, _find_azure_account(url), url.query.get("endpoint_url"))
         return obstore.ObstoreTransport(container, server_url)
     library = "gcsfs" if is_google else "adlfs"
     if (is_google or is_azure) and (backend == "obstore" or not _is_installed(library)):

@@ -11,9 +11,11 @@ import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import TypeAlias
 
 from gradientmail_core.errors import ConfigurationError, MailboxDenied, MailboxUnavailable
+from gradientmail_core.user_text import clean_text, read_variable
 
 RENEW_BEFORE = timedelta(minutes=2)
 REREAD_INTERVAL = timedelta(minutes=12)  # of credentials from AWS's configuration
@@ -88,28 +90,43 @@ async def _call_provider(provider: CredentialProvider) -> Credentials:
 
 def find_default_provider() -> CredentialProvider:
     """A provider that looks where AWS's tools do: environment, profile, single sign-on, instance role."""
-    if os.environ.get("AWS_ACCESS_KEY_ID") and os.environ.get("AWS_SECRET_ACCESS_KEY"):
+    if read_variable("AWS_ACCESS_KEY_ID") and read_variable("AWS_SECRET_ACCESS_KEY"):
         return _read_environment
     return _read_aws_configuration
 
 
 def read_configured_region() -> str | None:
     """The region of the current AWS profile. Raises :class:`ConfigurationError` if there is no such profile."""
+    return _read_aws_setting("region")
+
+
+def read_configured_certificates() -> bytes | None:
+    """The certificate authorities in ``AWS_CA_BUNDLE``, or in the profile's ``ca_bundle``."""
+    path = _read_aws_setting("ca_bundle")
+    try:
+        return None if path is None else Path(path).expanduser().read_bytes()
+    except OSError as error:
+        raise ConfigurationError(
+            f"The certificates in {path} can't be read: {error.strerror}.", "Check AWS_CA_BUNDLE and ~/.aws/config."
+        ) from None
+
+
+def _read_aws_setting(name: str) -> str | None:
     from botocore.exceptions import ProfileNotFound
     from botocore.session import Session
 
     try:
-        region = Session().get_config_variable("region")
+        value = Session().get_config_variable(name)
     except ProfileNotFound:
         raise ConfigurationError(
             f"There is no AWS profile {os.environ.get('AWS_PROFILE', '')!r}.", "Check AWS_PROFILE and ~/.aws/config."
         ) from None
-    return str(region) if region else None
+    return clean_text(str(value or "")) or None
 
 
 def _read_environment() -> Credentials:
-    token = os.environ.get("AWS_SESSION_TOKEN") or None
-    return Credentials(os.environ["AWS_ACCESS_KEY_ID"], os.environ["AWS_SECRET_ACCESS_KEY"], token)
+    access_key, secret_key = (clean_text(os.environ[name]) for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"))
+    return Credentials(access_key, secret_key, read_variable("AWS_SESSION_TOKEN"))
 
 
 def _read_aws_configuration() -> Credentials:

@@ -4,6 +4,7 @@ Users see only a response's status and code: the text of error documents may quo
 """
 
 import enum
+import re
 from dataclasses import dataclass
 from typing import assert_never
 
@@ -41,22 +42,38 @@ _EXPIRED_CODES = frozenset({"ExpiredToken", "ExpiredTokenException", "TokenRefre
 _MISSING_BUCKET_CODES = frozenset({"NoSuchBucket", "ContainerNotFound", "AllAccessDisabled"})
 _TAKEN_409_CODES = frozenset({"BlobAlreadyExists"})
 _TRANSIENT_4XX_CODES = frozenset(
-    {"BadDigest", "IncompleteBody", "NoSuchUpload", "RequestTimeout", "SlowDown", "XAmzContentSHA256Mismatch"}
+    {
+        "BadDigest",
+        "ClientDisconnect",
+        "IncompleteBody",
+        "NoSuchUpload",
+        "RequestTimeout",
+        "SlowDown",
+        "XAmzContentSHA256Mismatch",
+    }
 )
+WRONG_REGION_CODES = frozenset(
+    {"AuthorizationHeaderMalformed", "IllegalLocationConstraintException", "PermanentRedirect"}
+)
+_UNTRUSTED_CODE = "CertificateNotTrusted"
+_CERTIFICATE_FAULT = re.compile("CERTIFICATE_VERIFY_FAILED|InvalidCertificate|invalid peer certificate")
 _REMEDIES = {
+    **dict.fromkeys(WRONG_REGION_CODES, "Name the bucket's region: set AWS_REGION, or add ?region=NAME to the URL."),
     "AccessDenied": "The credentials need permission to read, write, list and delete below the prefix.",
-    "AuthorizationHeaderMalformed": "Name the bucket's region.",
     "ContainerNotFound": "Create the container, or check its name.",
-    "IllegalLocationConstraintException": "Name the bucket's region.",
     "InvalidKey": "Delete the objects below the prefix whose names have empty segments, '.' or '..'.",
     "InvalidAccessKeyId": "Check the access key, and that it belongs to this store.",
     "NoCredentials": "Set the store's credentials in the environment, such as AWS_PROFILE for S3.",
     "NoSuchBucket": "Create the bucket, or check its name, region and endpoint.",
-    "PermanentRedirect": "Name the bucket's region.",
     "RequestTimeTooSkewed": "Set this machine's clock.",
     "SignatureDoesNotMatch": "Check the secret key, the region and the endpoint.",
 }
 _DEFAULT_REMEDY = "Check bucket, credentials, permissions and endpoint."
+
+
+def describe_network_fault(error: Exception, code: str = "") -> ErrorResponse:
+    """The missing response behind ``error``. A certificate that was not trusted is named instead of ``code``."""
+    return ErrorResponse(None, _UNTRUSTED_CODE if _CERTIFICATE_FAULT.search(str(error)) else code)
 
 
 def classify_error(response: ErrorResponse) -> ErrorKind:
@@ -85,6 +102,11 @@ def to_mailbox_error(response: ErrorResponse, request: str) -> MailboxError:
     match classify_error(response):
         case ErrorKind.UNDECIDED if response.retry_after > 0:
             return MailboxThrottled(f"{request}: {response}.", response.retry_after)
+        case ErrorKind.UNDECIDED if response.code == _UNTRUSTED_CODE:  # temporary, as in a hotel's network
+            return MailboxUnavailable(
+                f"{request}: the server's certificate isn't trusted. If it comes from a private certificate authority, "
+                "set AWS_CA_BUNDLE (for S3) or SSL_CERT_FILE to the authority's file."
+            )
         case ErrorKind.UNDECIDED:
             return MailboxUnavailable(f"{request}: {response}.")
         case ErrorKind.UNSUPPORTED:

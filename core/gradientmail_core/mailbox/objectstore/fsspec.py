@@ -7,17 +7,17 @@ file exists and then writes, so two writers could both succeed. On such a store,
 import asyncio
 import contextlib
 import importlib.util
-import os
 from collections.abc import AsyncIterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, TypeAlias
 
 from gradientmail_core.errors import ConfigurationError, MailboxUnsupported
 from gradientmail_core.mailbox.base import Body, Entry, check_size
-from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse
+from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse, describe_network_fault
 from gradientmail_core.mailbox.objectstore.object_mailbox import UPLOADS_NOT_LISTED
 from gradientmail_core.mailbox.objectstore.server_clock import measure_clock_offset
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
+from gradientmail_core.user_text import read_variable
 
 Untyped: TypeAlias = Any  # fsspec has no types
 
@@ -34,6 +34,16 @@ EXCLUSIVE_CREATE_OPTIONS: Mapping[str, Mapping[str, object]] = {
 UNSUPPORTED_SCHEMES = frozenset(
     {"http", "https", "ftp", "git", "github", "zip", "tar", "data", "cached", "simplecache"}
 )
+
+# The clouds' libraries are optional, so their errors are known by the names of their classes.
+_NETWORK_FAULTS = frozenset(
+    {
+        *("ServiceRequestError", "ServiceResponseError", "IncompleteReadError"),  # Azure
+        *("ClientConnectionError", "ClientPayloadError"),  # aiohttp
+        *("TransportError", "ChecksumError"),  # Google
+    }
+)
+_CREDENTIAL_FAULTS = frozenset({"ClientAuthenticationError", "DefaultCredentialsError", "RefreshError"})
 
 
 def open_file_system(scheme: str, **settings: object) -> Untyped:
@@ -64,13 +74,14 @@ def open_file_system(scheme: str, **settings: object) -> Untyped:
 
 def make_azure_settings(query: Mapping[str, str]) -> dict[str, object]:
     """The arguments of adlfs for an ``az://`` URL, which takes an endpoint only in a connection string."""
-    account = query.get("account") or os.environ.get("AZURE_STORAGE_ACCOUNT_NAME")
+    account = query.get("account") or read_variable("AZURE_STORAGE_ACCOUNT_NAME")
+    key, token = read_variable("AZURE_STORAGE_ACCOUNT_KEY"), read_variable("AZURE_STORAGE_SAS_TOKEN")
     endpoint_url = query.get("endpoint_url")
     if endpoint_url is None:
-        return {"account_name": account} if account else {}
-    parts = {"BlobEndpoint": endpoint_url, "AccountName": account}
-    parts["AccountKey"] = os.environ.get("AZURE_STORAGE_ACCOUNT_KEY")
-    parts["SharedAccessSignature"] = os.environ.get("AZURE_STORAGE_SAS_TOKEN")
+        settings = {"account_name": account, "account_key": key, "sas_token": token}
+        # Older releases of adlfs are anonymous by default, and wouldn't try a managed identity.
+        return {"anon": False} | {name: value for name, value in settings.items() if value}
+    parts = {"BlobEndpoint": endpoint_url, "AccountName": account, "AccountKey": key, "SharedAccessSignature": token}
     return {"connection_string": ";".join(f"{name}={value}" for name, value in parts.items() if value)}
 
 
@@ -82,6 +93,7 @@ class FsspecTransport:
         self._clock_url = clock_url
         self._create_options = EXCLUSIVE_CREATE_OPTIONS.get(scheme)
         self._bucket = bucket
+        self._has_succeeded = False
 
     async def get(self, path: str, limit: int | None) -> bytes:
         if limit is not None:
@@ -122,7 +134,14 @@ class FsspecTransport:
         """Nothing to release: the library closes its connections when the file system is garbage collected."""
 
     def parse_error(self, error: Exception) -> ErrorResponse | None:
+        kinds = {kind.__name__ for kind in type(error).__mro__}
         match error:
+            case _ if kinds & _NETWORK_FAULTS or getattr(error, "retryable", False):
+                return describe_network_fault(error, type(error).__name__)
+            case OSError() if str(error).startswith("Forbidden"):  # gcsfs
+                return ErrorResponse(403, "AccessDenied")
+            case ValueError() if str(error).startswith("Bad Request"):  # gcsfs
+                return ErrorResponse(400)
             case FileExistsError():
                 return ErrorResponse(412)
             case FileNotFoundError():
@@ -134,7 +153,15 @@ class FsspecTransport:
         for name in ("status_code", "status", "code"):
             if isinstance(status := getattr(error, name, None), int):
                 return ErrorResponse(status)
-        return ErrorResponse(None, type(error).__name__) if isinstance(error, OSError | TimeoutError) else None
+        if kinds & _CREDENTIAL_FAULTS:  # once they have worked, the service that renews them is probably down
+            return (
+                ErrorResponse(None, type(error).__name__)
+                if self._has_succeeded
+                else ErrorResponse(401, "NoCredentials")
+            )
+        if isinstance(error, OSError | TimeoutError):
+            return describe_network_fault(error, type(error).__name__)
+        return None
 
     def _full_path(self, path: str) -> str:
         return f"{self._bucket}/{path}".rstrip("/")
@@ -143,7 +170,9 @@ class FsspecTransport:
         if not self._files.async_impl:
             return await asyncio.to_thread(getattr(self._files, name), *arguments, **options)
         request = getattr(self._files, f"_{name}")(*arguments, **options)  # runs on fsspec's own event loop
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, self._files.loop))
+        result = await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(request, self._files.loop))
+        self._has_succeeded = True
+        return result
 
 
 def _read_modified_time(info: Mapping[str, object]) -> float | None:

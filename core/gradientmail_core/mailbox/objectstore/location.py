@@ -4,7 +4,6 @@ The stores differ in the endpoint, the region, whether the bucket's name is part
 whether they accept optional checksums.
 """
 
-import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias, cast, get_args
@@ -12,6 +11,7 @@ from urllib.parse import parse_qsl, quote, urlsplit
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.base import is_valid_key
+from gradientmail_core.user_text import read_variable
 
 RequestChecksums: TypeAlias = Literal["when_required", "when_supported"]
 Backend: TypeAlias = Literal["auto", "s3fs", "obstore"]
@@ -66,8 +66,8 @@ def make_s3_location(
 
     Endpoint and region default to AWS's environment variables.
     """
-    endpoint_url = endpoint_url or os.environ.get("AWS_ENDPOINT_URL_S3") or os.environ.get("AWS_ENDPOINT_URL")
-    region = region or os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION")
+    endpoint_url = endpoint_url or read_variable("AWS_ENDPOINT_URL_S3") or read_variable("AWS_ENDPOINT_URL")
+    region = region or read_variable("AWS_REGION") or read_variable("AWS_DEFAULT_REGION")
     _check_bucket(bucket)
     prefix = prefix.strip("/")
     _require(
@@ -126,6 +126,8 @@ def _parse_r2_url(url: StoreUrl) -> S3Location:
 
 
 def _parse_hugging_face_url(url: StoreUrl) -> S3Location:
+    if url.host == "buckets" and url.path:  # as Hugging Face writes them: hf://buckets/namespace/bucket/prefix
+        url = replace(url, host=url.path[0], path=url.path[1:])
     _check_names_bucket(url, "hf://namespace/bucket/prefix")
     return _apply_query(url, url.path[0], url.path[1:], f"https://s3.hf.co/{url.host}", "us-east-1")
 

@@ -16,10 +16,11 @@ from obstore.store import AzureStore, GCSStore, ObjectStore
 from gradientmail_core import large_arrays
 from gradientmail_core.errors import MailboxUnavailable, MailboxUnsupported
 from gradientmail_core.mailbox.base import Body, Entry, as_bytes, check_size
-from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse
+from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse, describe_network_fault
 from gradientmail_core.mailbox.objectstore.object_mailbox import UPLOADS_NOT_LISTED, choose_part_size
 from gradientmail_core.mailbox.objectstore.server_clock import measure_clock_offset
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
+from gradientmail_core.user_text import read_variable
 
 if TYPE_CHECKING:
     from obstore.store import AzureConfig, ClientConfig, RetryConfig
@@ -30,15 +31,15 @@ CHUNK_BYTES = 1 << 19
 CONCURRENT_PARTS = 4
 LIST_PAGE_SIZE = 1000
 
-_STATUS = re.compile(r"status code: (\d{3})")
-_CODE = re.compile(r"<Code>([A-Za-z]{1,64})</Code>")
+_STATUS = re.compile(r"(?:status |\()code: (\d{3})")  # in brackets for Azure's deletes, which are sent as a batch
+_CODE = re.compile(r"<Code>([A-Za-z0-9]{1,64})</Code>")
 _METADATA_HOST = "169.254.169.254"  # where a cloud's virtual machines ask for credentials
 CLIENT_CONFIG: "ClientConfig" = {"connect_timeout": "5s", "timeout": "5m", "allow_http": True}
 RETRY_CONFIG: "RetryConfig" = {"max_retries": 0, "retry_timeout": timedelta(seconds=1)}
 
 
 def open_google_store(bucket: str) -> ObjectStore:
-    """A bucket, with the credentials that Google's own libraries would find."""
+    """A bucket, with the credentials of a service account, a user or the machine."""
     return GCSStore(bucket, client_options=CLIENT_CONFIG, retry_config=RETRY_CONFIG)
 
 
@@ -47,6 +48,10 @@ def open_azure_store(
 ) -> ObjectStore:
     """A container, with the credentials of the AZURE_* variables or a managed identity."""
     config: AzureConfig = {"skip_signature": skip_signature}
+    if key := read_variable("AZURE_STORAGE_ACCOUNT_KEY"):  # obstore reads the variables too, but keeps their quotes
+        config["account_key"] = key
+    if token := read_variable("AZURE_STORAGE_SAS_TOKEN"):
+        config["sas_key"] = token
     if account is not None:
         config["account_name"] = account
     if endpoint_url is not None:
@@ -114,7 +119,7 @@ class ObstoreTransport:
             case BaseError() if _METADATA_HOST in text and not self._has_succeeded:
                 return ErrorResponse(401, "NoCredentials")
             case BaseError() | OSError() | TimeoutError():
-                return ErrorResponse(None)
+                return describe_network_fault(error)
             case _:
                 return None
 

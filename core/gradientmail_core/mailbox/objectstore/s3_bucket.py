@@ -56,6 +56,18 @@ async def find_unfinished_uploads(
     return UnfinishedWrites(count, size)
 
 
+async def find_region(send: SendS3Request, bucket: str) -> str | None:
+    """The bucket's region. Amazon also names it to those who may not read the bucket's settings."""
+    try:
+        response = await _send(send, "head_bucket", Bucket=bucket)
+    except ClientError as error:
+        response = error.response
+        if response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0) >= 500:
+            raise
+    region: str | None = response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region")
+    return region
+
+
 async def read_bucket_info(send: SendS3Request, location: S3Location) -> StoreInfo:
     """The bucket's settings and its servers' clock. A setting stays None if it can't be read.
 

@@ -27,7 +27,7 @@ from botocore.utils import parse_timestamp
 
 from gradientmail_core.mailbox.daemon_threads import DaemonThreadPool
 from gradientmail_core.mailbox.objectstore.credentials import CredentialSource
-from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse
+from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse, describe_network_fault
 from gradientmail_core.mailbox.objectstore.location import S3Location
 
 Untyped: TypeAlias = Any  # botocore has no types
@@ -92,6 +92,12 @@ def configure_session(session: Untyped) -> None:
     """Make a botocore session, of either kind, share the API's description and parse times quickly."""
     session.register_component("data_loader", _load_api_descriptions())
     session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_parse_time)
+    session.register("before-call.s3.HeadBucket", _stop_redirects)
+
+
+def _stop_redirects(context: dict[str, Untyped], **others: object) -> None:
+    """After a redirect that names no region, botocore asks for the bucket, and would do so again without end."""
+    context.setdefault("s3_redirect", {})["redirected"] = True
 
 
 def make_client_config(location: S3Location) -> dict[str, object]:
@@ -129,7 +135,7 @@ def parse_botocore_error(error: Exception) -> ErrorResponse | None:
         case ParamValidationError():
             return None
         case ResponseParserError() | BotoCoreError():
-            return ErrorResponse(None, type(error).__name__)
+            return describe_network_fault(error, type(error).__name__)
         case _:
             return None
 
@@ -153,7 +159,7 @@ class _NewestCredentials(Credentials):  # type: ignore[misc]  # the base is unty
 
     def get_frozen_credentials(self) -> ReadOnlyCredentials:
         newest = self._source.newest
-        return ReadOnlyCredentials(newest.access_key, newest.secret_key, newest.session_token, None)
+        return ReadOnlyCredentials(newest.access_key, newest.secret_key, newest.session_token)
 
 
 @functools.cache
@@ -177,6 +183,6 @@ def _parse_client_error(error: ClientError) -> ErrorResponse:
     retry_after = str(metadata.get("HTTPHeaders", {}).get("retry-after", ""))
     return ErrorResponse(
         metadata.get("HTTPStatusCode"),
-        code if code.isalpha() else "",
+        code if code.isalnum() and not code.isdigit() else "",
         float(retry_after) if retry_after.isdecimal() else 0.0,
     )

@@ -4,23 +4,32 @@ obstore has no requests for a bucket's settings and unfinished uploads. And it r
 key on it has an empty segment, ``..`` or a control character, so that one foreign object would hide a run's objects.
 """
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, TypeVar
 
 from obstore.store import ObjectStore, S3Store
 
-from gradientmail_core.mailbox.base import Entry
-from gradientmail_core.mailbox.objectstore.credentials import CredentialSource
-from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse
+from gradientmail_core.mailbox.base import Body, Entry
+from gradientmail_core.mailbox.objectstore.credentials import CredentialSource, read_configured_certificates
+from gradientmail_core.mailbox.objectstore.error_responses import WRONG_REGION_CODES, ErrorResponse
 from gradientmail_core.mailbox.objectstore.location import S3Location
 from gradientmail_core.mailbox.objectstore.obstore import CLIENT_CONFIG, RETRY_CONFIG, ObstoreTransport
-from gradientmail_core.mailbox.objectstore.s3_bucket import find_unfinished_uploads, list_pages, read_bucket_info
+from gradientmail_core.mailbox.objectstore.s3_bucket import (
+    find_region,
+    find_unfinished_uploads,
+    list_pages,
+    read_bucket_info,
+)
 from gradientmail_core.mailbox.objectstore.s3_client import S3Client, parse_botocore_error
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
 
 if TYPE_CHECKING:
     from obstore.store import S3Config, S3Credential, S3CredentialProvider
+
+T = TypeVar("T")
 
 
 class S3ObstoreTransport(ObstoreTransport):
@@ -29,7 +38,20 @@ class S3ObstoreTransport(ObstoreTransport):
     def __init__(self, location: S3Location, credentials: CredentialSource) -> None:
         super().__init__(open_s3_store(location, credentials))
         self._location = location
+        self._credentials = credentials
         self._client = S3Client(location, credentials)
+
+    async def get(self, path: str, limit: int | None) -> bytes:
+        return await self._send_to_region(partial(super().get, path, limit))
+
+    async def put(self, path: str, body: Body) -> None:
+        await self._send_to_region(partial(super().put, path, body))
+
+    async def create(self, path: str, body: Body) -> None:
+        await self._send_to_region(partial(super().create, path, body))
+
+    async def delete(self, path: str) -> None:
+        await self._send_to_region(partial(super().delete, path))
 
     def list(self, prefix: str, after: str) -> AsyncIterator[Sequence[Entry]]:
         return list_pages(self._client.request, self._location.bucket, prefix, after)
@@ -46,6 +68,23 @@ class S3ObstoreTransport(ObstoreTransport):
     def parse_error(self, error: Exception) -> ErrorResponse | None:
         return parse_botocore_error(error) or super().parse_error(error)
 
+    async def _send_to_region(self, request: Callable[[], Awaitable[T]]) -> T:
+        """Send ``request``, and once more if the bucket is in another region. botocore does this by itself."""
+        region = self._location.region
+        try:
+            return await request()
+        except Exception as error:
+            response = self.parse_error(error)
+            if response is None or response.code not in WRONG_REGION_CODES:
+                raise
+            found = await find_region(self._client.request, self._location.bucket)
+            if found in (None, region):
+                raise
+        if found != self._location.region:  # unless a request at the same time was faster
+            self._location = replace(self._location, region=found)
+            self._store = open_s3_store(self._location, self._credentials)
+        return await request()
+
 
 def open_s3_store(location: S3Location, credentials: CredentialSource) -> ObjectStore:
     """The bucket, with credentials looked up for every request."""
@@ -55,13 +94,17 @@ def open_s3_store(location: S3Location, credentials: CredentialSource) -> Object
         "disable_bulk_delete": True,
     }
     if location.endpoint_url is not None:
-        config["endpoint"] = location.endpoint_url
+        # The second one beats the first, and obstore would take it from the environment.
+        config["endpoint"] = config["aws_endpoint_url_s3"] = location.endpoint_url
     if location.region is not None:
         config["region"] = location.region
+    options = CLIENT_CONFIG.copy()
+    if certificates := read_configured_certificates():
+        options["root_certificate"] = certificates
     return S3Store(
         location.bucket,
         config=config,
-        client_options=CLIENT_CONFIG,
+        client_options=options,
         retry_config=RETRY_CONFIG,
         credential_provider=_make_provider(credentials),
     )

@@ -23,7 +23,7 @@ from gradientmail_core import large_arrays
 from gradientmail_core.errors import PayloadTooLarge
 from gradientmail_core.mailbox.base import Body, Entry, as_bytes, check_size
 from gradientmail_core.mailbox.objectstore.credentials import CredentialSource
-from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse
+from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse, describe_network_fault
 from gradientmail_core.mailbox.objectstore.location import S3Location
 from gradientmail_core.mailbox.objectstore.object_mailbox import choose_part_size
 from gradientmail_core.mailbox.objectstore.s3_bucket import find_unfinished_uploads, list_pages, read_bucket_info
@@ -123,7 +123,7 @@ class S3fsTransport:
 
     def parse_error(self, error: Exception) -> ErrorResponse | None:
         if isinstance(error, aiohttp.ClientError | TimeoutError | OSError):
-            return ErrorResponse(None, type(error).__name__)
+            return describe_network_fault(error, type(error).__name__)
         return parse_botocore_error(error)
 
     async def _request(self, operation: str, **arguments: object) -> S3Response:
@@ -179,7 +179,7 @@ class _RenewingCredentials(AioCredentials):  # type: ignore[misc]  # the base is
 
     async def get_frozen_credentials(self) -> ReadOnlyCredentials:
         current = await self._source.current()
-        return ReadOnlyCredentials(current.access_key, current.secret_key, current.session_token, None)
+        return ReadOnlyCredentials(current.access_key, current.secret_key, current.session_token)
 
 
 async def _read_body(stream: Untyped, size: int) -> bytes:
@@ -196,7 +196,8 @@ async def _receive_into(stream: Untyped, view: memoryview) -> None:
 
     The library's own ``read`` copies every byte twice, which on one thread takes longer than the transfer.
     """
-    content, connection, position = stream.raw_stream.content, stream.raw_stream.connection, 0
+    response = getattr(stream, "raw_stream", stream)  # before aiobotocore 3.8, it is aiohttp's response itself
+    content, connection, position = response.content, response.connection, 0
     if hasattr(content, "set_read_chunk_size"):  # since aiohttp 3.14
         content.set_read_chunk_size(RECEIVE_BUFFER_BYTES)
     if connection is not None and hasattr(connection.transport, "max_size"):  # not with TLS

@@ -1,6 +1,8 @@
 """An S3 server that sends scripted responses and records the requests."""
 
 import contextlib
+import ssl
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -52,19 +54,31 @@ class Reply:
 Script = Callable[[Request], Reply]
 
 
+class _Server(ThreadingHTTPServer):
+    request_queue_size = 128
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        """Clients may hang up at any time."""
+        if not isinstance(sys.exception(), OSError):
+            raise
+
+
 class Endpoint:
     """A running server."""
 
-    def __init__(self, script: Script) -> None:
+    def __init__(self, script: Script, tls: ssl.SSLContext | None = None) -> None:
         self.script = script
         self.requests: list[Request] = []
-        self.server = ThreadingHTTPServer(("127.0.0.1", 0), self._handler())
+        self.server = _Server(("127.0.0.1", 0), self._handler())
         self.server.daemon_threads = True
+        self._scheme = "http" if tls is None else "https"
+        if tls is not None:
+            self.server.socket = tls.wrap_socket(self.server.socket, server_side=True)
 
     @property
     def url(self) -> str:
         """Its address."""
-        return f"http://127.0.0.1:{self.server.server_port}"
+        return f"{self._scheme}://127.0.0.1:{self.server.server_port}"
 
     def mailbox(self, backend: Backend, provider: CredentialProvider | None = None, prefix: str = "run") -> S3Mailbox:
         """A mailbox on this server."""
@@ -77,6 +91,7 @@ class Endpoint:
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
+            disable_nagle_algorithm = True
 
             def answer(self) -> None:
                 parts = urlsplit(self.path)
@@ -95,7 +110,7 @@ class Endpoint:
                         self.send_header(name, value)
                     self.send_header("content-length", str(len(content)))
                     self.end_headers()
-                    self.wfile.write(content[: len(content) - reply.cut])
+                    self.wfile.write(content[: len(content) - reply.cut] if self.command != "HEAD" else b"")
                     if reply.cut:
                         self.close_connection = True
 
@@ -113,9 +128,9 @@ def given_credentials() -> Credentials:
 
 
 @contextlib.contextmanager
-def scripted(script: Script) -> Iterator[Endpoint]:
+def scripted(script: Script, tls: ssl.SSLContext | None = None) -> Iterator[Endpoint]:
     """Run a server that responds by ``script``."""
-    endpoint = Endpoint(script)
+    endpoint = Endpoint(script, tls)
     thread = threading.Thread(target=endpoint.server.serve_forever, args=(0.01,), daemon=True)
     thread.start()
     try:

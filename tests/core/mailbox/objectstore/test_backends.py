@@ -4,6 +4,8 @@ import asyncio
 import logging
 import random
 import socket
+import ssl
+import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -44,6 +46,7 @@ from tests.core.mailbox.objectstore.scripted import (
     listing_document,
     scripted,
 )
+from tests.core.mailbox.providers import Bucket, Profile
 
 BACKENDS: tuple[Backend, ...] = ("s3fs", "obstore")
 both = pytest.mark.parametrize("backend", BACKENDS)
@@ -76,6 +79,7 @@ async def open_scripted(backend: Backend, script: Script) -> AsyncIterator[tuple
         ([Reply(501, "NotImplemented")], MailboxUnsupported),
         ([Reply(503, "SlowDown"), Reply(500), Reply(200)], CreateOutcome.CREATED),
         ([Reply(silence=5.0), Reply(412)], CreateOutcome.TAKEN),
+        ([Reply(400, "ClientDisconnect"), Reply(400, "XAmzContentSHA256Mismatch"), Reply(200)], CreateOutcome.CREATED),
         ([Reply(403, "AccessDenied")], MailboxDenied),
     ],
     ids=lambda value: "-".join(str(reply.status) for reply in value) if isinstance(value, list) else "",
@@ -285,3 +289,48 @@ def test_other_url_schemes(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
         mailbox = open_mailbox(url)
         assert mailbox.url == url.partition("?")[0]
         assert not isinstance(mailbox, MemoryMailbox | DirectoryMailbox)
+
+
+@both
+async def test_endpoint_of_the_url_beats_the_variables(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> None:
+    with scripted(Bucket(Profile())) as other:
+        monkeypatch.setenv("AWS_ENDPOINT_URL_S3", other.url)
+        monkeypatch.setenv("AWS_ENDPOINT_URL", other.url)
+        async with open_scripted(backend, Bucket(Profile())) as (mailbox, _):
+            await mailbox.put("a", b"x")
+            assert await list_keys(mailbox) == ["a"]
+    assert other.requests == []
+
+
+@both
+async def test_bucket_is_followed_to_its_region(backend: Backend) -> None:
+    async with open_scripted(backend, Bucket(Profile(region="eu-west-1"))) as (mailbox, requests):
+        outcomes = await asyncio.gather(*(mailbox.create("a", b"x") for _ in range(4)))
+        assert outcomes.count(CreateOutcome.CREATED) == 1 and await list_keys(mailbox) == ["a"]
+        requests.clear()
+        assert await mailbox.get("a", limit=1) == b"x" and len(requests) == 1
+
+
+@both
+async def test_private_certificate_authority(backend: Backend, tmp_path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def issue(name: str, *options: str) -> None:
+        files = ["-keyout", f"{name}.key", "-out", f"{name}.pem", "-subj", f"/CN={name}"]
+        key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"]
+        subprocess.run(["openssl", "req", "-x509", *key, *files, *options], cwd=tmp_path, check=True)
+
+    issue("ca", "-addext", "keyUsage=keyCertSign")
+    uses = ["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=CA:FALSE"]
+    issue("server", "-CA", "ca.pem", "-CAkey", "ca.key", *uses)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(tmp_path / "server.pem", tmp_path / "server.key")
+    with scripted(Bucket(Profile()), context) as endpoint:
+        untrusting = endpoint.mailbox(backend)
+        for call in (untrusting.get("a"), list_keys(untrusting)):
+            with pytest.raises(MailboxUnavailable, match=r"certificate isn't trusted.*AWS_CA_BUNDLE"):
+                await call
+        await untrusting.close()
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
+        mailbox = endpoint.mailbox(backend)
+        await mailbox.put("a", b"x")
+        assert await list_keys(mailbox) == ["a"]
+        await mailbox.close()

@@ -1,6 +1,8 @@
 import secrets
 
+import aiohttp
 import pytest
+from azure.core import exceptions as azure
 
 from gradientmail_core.errors import ConfigurationError, MailboxUnsupported, PayloadTooLarge
 from gradientmail_core.mailbox import CreateOutcome, Entry, open_mailbox, probe_store
@@ -69,6 +71,13 @@ class HttpError(Exception):
         (HttpError(status_code=409), ErrorResponse(409)),
         (TimeoutError(), ErrorResponse(None, "TimeoutError")),
         (ConnectionResetError(), ErrorResponse(None, "ConnectionResetError")),
+        (azure.ServiceRequestError("x"), ErrorResponse(None, "ServiceRequestError")),
+        (azure.ServiceResponseError("x"), ErrorResponse(None, "ServiceResponseError")),
+        (azure.IncompleteReadError("x"), ErrorResponse(None, "IncompleteReadError")),
+        (azure.ClientAuthenticationError("x"), ErrorResponse(401, "NoCredentials")),
+        (aiohttp.ServerDisconnectedError(), ErrorResponse(None, "ServerDisconnectedError")),
+        (aiohttp.ClientPayloadError(), ErrorResponse(None, "ClientPayloadError")),
+        (OSError("Forbidden: b/bucket/o\nno permission"), ErrorResponse(403, "AccessDenied")),
         (ValueError("a bug"), None),
     ],
 )
@@ -90,11 +99,11 @@ def test_rejected_settings_are_not_quoted() -> None:
 def test_azure_settings(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("ACCOUNT_NAME", "ACCOUNT_KEY", "SAS_TOKEN"):
         monkeypatch.delenv(f"AZURE_STORAGE_{name}", raising=False)
-    assert fsspec.make_azure_settings({}) == {}
-    assert fsspec.make_azure_settings({"account": "me"}) == {"account_name": "me"}
+    assert fsspec.make_azure_settings({}) == {"anon": False}
+    assert fsspec.make_azure_settings({"account": "me"}) == {"anon": False, "account_name": "me"}
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "mine")
     monkeypatch.setenv("AZURE_STORAGE_SAS_TOKEN", "sig=1")
-    assert fsspec.make_azure_settings({}) == {"account_name": "mine"}
+    assert fsspec.make_azure_settings({}) == {"anon": False, "account_name": "mine", "sas_token": "sig=1"}
     given = fsspec.make_azure_settings({"endpoint_url": "http://host/mine"})
     assert given == {"connection_string": "BlobEndpoint=http://host/mine;AccountName=mine;SharedAccessSignature=sig=1"}
 

@@ -101,3 +101,10 @@ def test_credentials_in_urls_are_refused(url: str) -> None:
 def test_url_parts() -> None:
     parts = parse_store_url("GS://bucket//a/b/?account=x")
     assert (parts.scheme, parts.host, parts.path, parts.query) == ("gs", "bucket", ("a", "b"), {"account": "x"})
+
+
+def test_hugging_face_writes_buckets_in_front() -> None:
+    assert parse_s3_url("hf://buckets/me/bucket/runs/1") == parse_s3_url("hf://me/bucket/runs/1")
+    for url in ("hf://buckets", "hf://buckets/me"):
+        with pytest.raises(ConfigurationError, match="no bucket"):
+            parse_s3_url(url)

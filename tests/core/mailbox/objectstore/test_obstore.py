@@ -1,9 +1,11 @@
+from contextlib import nullcontext
+
 import obstore as library
 import pytest
 from obstore.exceptions import AlreadyExistsError, GenericError
 from obstore.store import MemoryStore
 
-from gradientmail_core.errors import MailboxDenied, MailboxUnsupported
+from gradientmail_core.errors import MailboxDenied, MailboxUnavailable, MailboxUnsupported
 from gradientmail_core.mailbox import CreateOutcome
 from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse
 from gradientmail_core.mailbox.objectstore.object_mailbox import ObjectMailbox
@@ -72,3 +74,16 @@ async def test_invalid_foreign_key_error() -> None:
 def test_google_and_azure_stores() -> None:
     assert "bucket" in repr(open_google_store("bucket"))
     assert "container" in repr(open_azure_store("container", "account"))
+
+
+@pytest.mark.parametrize(("status", "error"), [(403, MailboxDenied), (503, MailboxUnavailable), (404, None)])
+async def test_refusal_within_a_batch_of_azure(status, error) -> None:
+    part = f"Content-Type: application/http\r\nContent-ID: 0\r\n\r\nHTTP/1.1 {status} No\r\nContent-Length: 0\r\n\r\n"
+    body = f"--batch\r\n{part}\r\n--batch--\r\n".encode()
+    with scripted(
+        in_turn(Reply(202, body=body, headers={"content-type": "multipart/mixed; boundary=batch"}))
+    ) as endpoint:
+        store = open_azure_store("container", "me", endpoint.url, skip_signature=True)
+        mailbox = ObjectMailbox(ObstoreTransport(store), "az://container/run", "run", max_concurrency=4)
+        with pytest.raises(error, match=str(status)) if error else nullcontext():
+            await mailbox.delete("a")
