@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException
@@ -23,6 +24,8 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from gradientmail_core.session.sigterm import GRACE_VARIABLE, TERMINATION, send_sigterm
+from gradientmail_core.units import parse_seconds
+from gradientmail_core.user_text import read_saved_text, read_variable
 
 METADATA_HOST: Final = "169.254.169.254"
 FIRMWARE: Final = Path("/sys/class/dmi/id")
@@ -30,8 +33,15 @@ FILE_VARIABLE: Final = "GRADIENTMAIL_PREEMPTION_FILE"
 POLL_SECONDS: Final = 5.0
 REQUEST_SECONDS: Final = 2.0
 MAX_FAILURES: Final = 3
+"""Until it is known whether this is a spot machine. In some containers, the address never answers."""
+SILENT_POLLS: Final = 12
+"""On a spot machine, before the user is warned: a minute or more."""
+AZURE_START_SECONDS: Final = 150.0
+"""The first request for events switches the service on, which may take two minutes."""
 GOOGLE_SECONDS: Final = 30.0
 AZURE_SECONDS: Final = 30.0
+
+_FAULTS: Final = (OSError, ValueError, KeyError, TypeError)
 
 logger = logging.getLogger("gradientmail")
 
@@ -59,11 +69,9 @@ class File:
 
     def seconds_left(self) -> float | None:
         try:
-            text = self._path.read_text("utf-8").strip()
+            return parse_seconds(read_saved_text(self._path), allow_zero=True)
         except OSError:
             return None
-        try:
-            return float(text)
         except ValueError:
             return TERMINATION.grace
 
@@ -74,9 +82,11 @@ class Metadata:
     def __init__(self, host: str = METADATA_HOST) -> None:
         self._host = host
 
-    def _request(self, path: str, headers: Mapping[str, str], method: str = "GET") -> str | None:
+    def _request(
+        self, path: str, headers: Mapping[str, str], method: str = "GET", seconds: float | None = None
+    ) -> str | None:
         """Return the answer; None if there is nothing at ``path``. Raises OSError if the address doesn't answer."""
-        connection = HTTPConnection(self._host, timeout=REQUEST_SECONDS)
+        connection = HTTPConnection(self._host, timeout=seconds or REQUEST_SECONDS)
         try:
             connection.request(method, path, headers=dict(headers))
             response = connection.getresponse()
@@ -95,6 +105,8 @@ class Metadata:
 class Amazon(Metadata):
     """EC2 gives a notice of two minutes."""
 
+    _asks_for_token = True
+
     def is_expected(self) -> bool:
         return self._read("instance-life-cycle") == "spot"
 
@@ -103,18 +115,33 @@ class Amazon(Metadata):
         return None if notice is None else _seconds_until(datetime.fromisoformat(json.loads(notice)["time"]))
 
     def _read(self, name: str) -> str | None:
-        token = self._request("/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
-        return self._request(f"/latest/meta-data/{name}", {"X-aws-ec2-metadata-token": token or ""})
+        headers = {}
+        if self._asks_for_token:
+            with suppress(OSError):  # with a hop limit of 1, no token reaches a container, but it may be optional
+                token = self._request("/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"}, "PUT")
+                headers["X-aws-ec2-metadata-token"] = token or ""
+        self._asks_for_token = True  # in case that the request fails
+        answer = self._request(f"/latest/meta-data/{name}", headers)
+        self._asks_for_token = bool(headers)
+        return answer
 
 
 class Google(Metadata):
     """Compute Engine gives a notice of 30 seconds."""
 
+    _was_safe_at: float | None = None
+
     def is_expected(self) -> bool:
         return self._read("scheduling/preemptible") == "TRUE"
 
     def seconds_left(self) -> float | None:
-        return GOOGLE_SECONDS if self._read("preempted") == "TRUE" else None
+        asked_at = time.monotonic()
+        if self._read("preempted") != "TRUE":
+            self._was_safe_at = asked_at
+            return None
+        # The notice may have come right after the last request.
+        late = 0.0 if self._was_safe_at is None else time.monotonic() - self._was_safe_at
+        return GOOGLE_SECONDS - min(late, POLL_SECONDS + REQUEST_SECONDS)
 
     def _read(self, name: str) -> str:
         return (self._request(f"/computeMetadata/v1/instance/{name}", {"Metadata-Flavor": "Google"}) or "").strip()
@@ -126,6 +153,7 @@ class Azure(Metadata):
     # The first request for events may take two minutes, so other machines must not ask.
 
     _name = ""
+    _has_events = False
 
     def is_expected(self) -> bool:
         machine = self._read("instance/compute?api-version=2021-02-01&format=json")
@@ -133,14 +161,16 @@ class Azure(Metadata):
         return bool(machine.get("priority") == "Spot")
 
     def seconds_left(self) -> float | None:
-        for event in self._read("scheduledevents?api-version=2020-07-01").get("Events", ()):
+        answer = self._read("scheduledevents?api-version=2020-07-01", None if self._has_events else AZURE_START_SECONDS)
+        self._has_events = True
+        for event in answer.get("Events", ()):
             if event["EventType"] == "Preempt" and self._name in event["Resources"]:
                 begins = event.get("NotBefore")
                 return _seconds_until(parsedate_to_datetime(begins)) if begins else AZURE_SECONDS
         return None
 
-    def _read(self, path: str) -> dict[str, Any]:
-        answer = json.loads(self._request(f"/metadata/{path}", {"Metadata": "true"}) or "{}")
+    def _read(self, path: str, seconds: float | None = None) -> dict[str, Any]:
+        answer = json.loads(self._request(f"/metadata/{path}", {"Metadata": "true"}, seconds=seconds) or "{}")
         return answer if isinstance(answer, dict) else {}
 
 
@@ -151,7 +181,7 @@ def _seconds_until(moment: datetime) -> float:
 
 def find_source(environment: Mapping[str, str], firmware: Path = FIRMWARE) -> Source | None:
     """Return where a notice would appear; None if this machine is known not to get any."""
-    if path := environment.get(FILE_VARIABLE):
+    if path := read_variable(FILE_VARIABLE, environment):
         return File(Path(path))
     names = " ".join(_read_firmware(firmware / name) for name in ("sys_vendor", "product_name", "bios_vendor"))
     for name, kind in (("Amazon", Amazon), ("Google", Google), ("Microsoft", Azure)):
@@ -186,23 +216,35 @@ class Watcher:
             self._thread.start()
 
     def watch(self, source: Source, poll_seconds: float = POLL_SECONDS) -> None:
-        """Wait for a notice and announce it. Gives up if the source doesn't answer, as in some containers."""
-        failures, seconds, is_expected = 0, None, False
-        while failures < MAX_FAILURES and seconds is None:
+        """Wait for a notice and announce it. On a machine that may be taken away, this never gives up."""
+        if not _ask_if_expected(source, poll_seconds):
+            return
+        self.expects_preemption, failures = True, 0
+        while True:
             try:
-                is_expected = is_expected or source.is_expected()
-                if not is_expected:
-                    return
-                self.expects_preemption = True
-                seconds = source.seconds_left()
-                failures = 0
-            except (OSError, ValueError, KeyError, TypeError) as problem:
-                failures += 1
-                logger.debug("Can't ask whether this machine will be taken away: %s", problem)
-            if seconds is None:
-                time.sleep(poll_seconds)
-        if seconds is not None:
-            announce_preemption(seconds)
+                seconds, failures = source.seconds_left(), 0
+            except _FAULTS as problem:
+                seconds, failures = None, failures + 1
+                if failures == SILENT_POLLS:
+                    logger.warning("The cloud doesn't say whether this spot machine will be taken away: %s", problem)
+            if seconds is not None:
+                return announce_preemption(seconds)
+            time.sleep(poll_seconds)
+
+
+def _ask_if_expected(source: Source, poll_seconds: float) -> bool:
+    for _ in range(MAX_FAILURES):
+        try:
+            return source.is_expected()
+        except _FAULTS as problem:
+            logger.debug("Can't ask whether this machine will be taken away: %s", problem)
+            time.sleep(poll_seconds)
+    if isinstance(source, Amazon):  # the firmware of the other two is also that of laptops
+        logger.warning(
+            "EC2's metadata service doesn't answer, so this node would miss a spot notice. In a container, use "
+            "--network host, or set the instance's metadata hop limit to 2."
+        )
+    return False
 
 
 WATCHER = Watcher()
@@ -215,8 +257,9 @@ def announce_preemption(seconds: float) -> None:
     Call it on any thread if your program learns this by itself. Training continues until the time that is left is just
     enough. Then this acts like a SIGTERM.
     """
-    TERMINATION.announce(seconds)
-    timer = threading.Timer(max(seconds - TERMINATION.estimate_seconds(), 0.0), _terminate)
+    delay = max(seconds - TERMINATION.estimate_seconds(), 0.0)
+    TERMINATION.announce(seconds, delay)
+    timer = threading.Timer(delay, _terminate)
     timer.daemon = True
     timer.start()
 

@@ -81,6 +81,7 @@ class Termination:
         self.grace = GRACE_SECONDS
         """Seconds between SIGTERM and the end of the process."""
         self._ends_at: float | None = None
+        self._own_signal_at = 0.0
         self._state: Literal["running", "requested", "leaving"] = "running"
         self._is_overdue = False
         self._timer: threading.Timer | None = None
@@ -127,8 +128,9 @@ class Termination:
         finally:
             self._waits -= 1
 
-    def announce(self, seconds: float) -> None:
-        """Note that the process will be ended in so many seconds."""
+    def announce(self, seconds: float, signal_after: float = 0.0) -> None:
+        """Note that the process will be ended in so many seconds, and when it will send itself the signal."""
+        self._own_signal_at = time.monotonic() + signal_after
         self._ends_at = time.monotonic() + seconds
 
     def request(self) -> bool:
@@ -139,6 +141,8 @@ class Termination:
             return self._state == "leaving" or not self._is_overdue
         if self._ends_at is None or self._ends_at < time.monotonic():
             self.announce(self.grace)
+        elif time.monotonic() < self._own_signal_at:  # from a launcher, which won't wait as long as the cloud does
+            self.announce(min(self.grace, self.seconds_left))
         # Several processes of a node don't get the signal in the same step.
         if self._waits or os.environ.get("WORLD_SIZE", "1") != "1":
             return False

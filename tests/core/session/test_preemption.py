@@ -5,7 +5,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import gradientmail_core as gm
-from gradientmail_core.session import preemption
+from gradientmail_core.session import preemption, sigterm
 from gradientmail_core.session.preemption import Amazon, Azure, File, Google, Metadata, Watcher, find_source
 from gradientmail_core.sim.node import ToyModel
 
@@ -22,7 +22,13 @@ Answers = dict[str, str]
 
 
 @contextmanager
-def metadata(answers: Answers, headers: Mapping[str, str], *, needs_token: bool = False) -> Iterator[str]:
+def metadata(
+    answers: Answers,
+    headers: Mapping[str, str],
+    *,
+    needs_token: bool = False,
+    delay: Callable[[str], float] = lambda path: 0.0,
+) -> Iterator[str]:
     """Serve ``answers`` by path to requests with these headers. With a token as EC2 does, if that is needed."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -37,14 +43,16 @@ def metadata(answers: Answers, headers: Mapping[str, str], *, needs_token: bool 
             self.answer(200 if self.path in answers else 404, answers.get(self.path, "not found"))
 
         def answer(self, status: int, text: str) -> None:
-            self.send_response(status)
-            self.end_headers()
-            self.wfile.write(text.encode())
+            time.sleep(delay(self.path))
+            with suppress(OSError):
+                self.send_response(status)
+                self.end_headers()
+                self.wfile.write(text.encode())
 
         def log_message(self, *arguments: object) -> None: ...
 
     server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     try:
         yield f"127.0.0.1:{server.server_port}"
     finally:
@@ -70,8 +78,12 @@ def test_google() -> None:
     path = "/computeMetadata/v1/instance/"
     answers = {f"{path}scheduling/preemptible": "TRUE", f"{path}preempted": "FALSE"}
     with metadata(answers, {"Metadata-Flavor": "Google"}) as host:
-        assert Google(host).is_expected() and Google(host).seconds_left() is None
+        machine = Google(host)
+        assert machine.is_expected() and machine.seconds_left() is None
         answers[f"{path}preempted"] = "TRUE"
+        time.sleep(0.1)
+        seconds = machine.seconds_left()
+        assert seconds is not None and 23 <= seconds <= 29.9, "the notice may be as old as the last request"
         assert Google(host).seconds_left() == 30
 
 
@@ -144,3 +156,72 @@ def test_programs_without_a_session_go_on(default_handler: None) -> None:
     gm.announce_preemption(0.1)
     time.sleep(0.5)
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+@pytest.fixture
+def notices(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """What the watcher announces. Requests time out sooner than usual."""
+    announced: list[float] = []
+    monkeypatch.setattr(preemption, "announce_preemption", announced.append)
+    monkeypatch.setattr(preemption, "REQUEST_SECONDS", 0.2)
+    return announced
+
+
+def test_azure_may_take_long_to_start_its_service(notices: list[float]) -> None:
+    scheduled = "/metadata/scheduledevents?api-version=2020-07-01"
+    answers = {
+        "/metadata/instance/compute?api-version=2021-02-01&format=json": '{"name": "gpu-1", "priority": "Spot"}',
+        scheduled: '{"Events": [{"EventType": "Preempt", "Resources": ["gpu-1"]}]}',
+    }
+    with metadata(answers, {}, delay=lambda path: 0.5 * (path == scheduled)) as host:
+        Watcher().watch(Azure(host), poll_seconds=0.0)
+    assert notices == [30.0]
+
+
+def test_watcher_outlasts_an_outage(notices: list[float], caplog: pytest.LogCaptureFixture) -> None:
+    failures = iter(range(30))
+
+    class Interrupted(File):
+        def seconds_left(self) -> float:
+            if next(failures, None) is not None:
+                raise TimeoutError("timed out")
+            return 20.0
+
+    Watcher().watch(Interrupted(Path()), poll_seconds=0.0)
+    assert notices == [20.0] and caplog.text.count("doesn't say whether") == 1
+
+
+@pytest.mark.parametrize("needs_token", [False, True])
+def test_token_does_not_reach_a_container(
+    needs_token: bool, notices: list[float], caplog: pytest.LogCaptureFixture
+) -> None:
+    answers = {
+        "/latest/meta-data/instance-life-cycle": "spot",
+        "/latest/meta-data/spot/instance-action": json.dumps({"time": soon(120).isoformat()}),
+    }
+    with metadata(answers, {}, needs_token=needs_token, delay=lambda path: 0.5 * path.endswith("token")) as host:
+        Watcher().watch(Amazon(host), poll_seconds=0.0)
+    assert (len(notices), "hop limit to 2" in caplog.text) == (int(not needs_token), needs_token)
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("90", 90), ("1m30s\r\n", 90), ("0", 0), ("", 7), ("nan", 7)])
+def test_seconds_in_the_file(text: str, seconds: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sigterm.TERMINATION, "grace", 7)
+    (tmp_path / "notice").write_text(text, "utf-16")
+    assert File(tmp_path / "notice").seconds_left() == seconds
+
+
+@pytest.mark.parametrize(("signal_after", "seconds"), [(100.0, 12), (0.0, 120)])
+def test_signal_of_a_launcher_shortens_the_notice(signal_after: float, seconds: float) -> None:
+    termination = sigterm.Termination()
+    termination.grace = 12
+    termination.begin_session(float)
+    termination.announce(120, signal_after)
+    termination.request()
+    termination.begin_leaving()
+    assert termination.seconds_left == pytest.approx(seconds, abs=3)
+
+
+@pytest.mark.parametrize("text", ["90", "90S", "90 seconds", "1m30s", '"90s"\r'])
+def test_forms_of_the_grace_period(text: str) -> None:
+    assert sigterm.read_grace({"GRADIENTMAIL_GRACE": text}) == 90
