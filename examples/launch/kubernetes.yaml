@@ -28,6 +28,10 @@ spec:
           env:
             - name: GRADIENTMAIL_MAILBOX
               value: s3://my-bucket/run-1
+            - name: AWS_REGION
+              value: us-east-1
+            - name: GRADIENTMAIL_GRACE # a pod on a spot machine of GKE gets only 15 seconds; elsewhere, use 25s
+              value: 12s
           envFrom:
             - secretRef:
                 name: bucket

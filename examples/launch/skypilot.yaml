@@ -15,6 +15,7 @@ resources:
 
 envs:
   GRADIENTMAIL_MAILBOX: s3://my-bucket/run-1
+  AWS_REGION: us-east-1
 
 secrets:
   AWS_ACCESS_KEY_ID: null
@@ -22,6 +23,12 @@ secrets:
 
 workdir: .
 
-setup: pip install --find-links . 'gradientmail-trainers[lightning,obstore]'
+# The images' own Python may be too old, so uv installs another one. SkyPilot brings uv along.
+setup: |
+  set -e
+  export PATH="$HOME/.local/bin:$PATH"
+  command -v uv || python3 -m pip install uv
+  uv venv --python 3.12 --allow-existing ~/gradientmail-venv
+  uv pip install --python ~/gradientmail-venv/bin/python --find-links . 'gradientmail-trainers[lightning,obstore]'
 
-run: exec python train.py
+run: exec ~/gradientmail-venv/bin/python train.py

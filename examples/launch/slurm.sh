@@ -17,6 +17,7 @@
 # for it. A job that you cancel stays cancelled.
 trap : TERM
 srun python train.py
-if scontrol show job "$SLURM_JOB_ID" | grep -q 'PreemptTime=[0-9]'; then
-    scontrol requeue "$SLURM_JOB_ID"
+task="${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}" # for one of the tasks, SLURM_JOB_ID names the whole array
+if scontrol show job "$task" | grep -q 'PreemptTime=[0-9]'; then
+    scontrol requeue "$task"
 fi

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Starts train.py on machines that you reach with ssh:
 #
-#     export GRADIENTMAIL_MAILBOX=s3://my-bucket/run-1 AWS_ACCESS_KEY_ID=... AWS_SECRET_ACCESS_KEY=...
+#     export GRADIENTMAIL_MAILBOX=s3://my-bucket/run-1
+#     export AWS_ACCESS_KEY_ID=... AWS_SECRET_ACCESS_KEY=... AWS_REGION=...
 #     bash ssh.sh gpu-1 gpu-2
 #
 # This library must be installed there. If there is a virtual environment "venv" in your home directory, it is used.
@@ -13,7 +14,9 @@ for host in "$@"; do
     scp -q train.py "$host":
     # The settings go through stdin, because other users of the machine can read command lines.
     {
-        export -p | grep -E '^declare -x (GRADIENTMAIL|AWS|GOOGLE|AZURE|HF)_'
+        for name in $(compgen -e | grep -E '^(GRADIENTMAIL|AWS|GOOGLE|AZURE|HF)_'); do
+            printf 'export %s=%q\n' "$name" "${!name}"
+        done
         cat << 'END'
 PATH="$HOME/venv/bin:$PATH" nohup python3 train.py > train.log 2>&1 < /dev/null &
 echo $! > train.pid

@@ -6,7 +6,7 @@
 # Both train through a directory. Ctrl-C ends both.
 set -eu
 export GRADIENTMAIL_MAILBOX="${GRADIENTMAIL_MAILBOX:-$(mktemp -d)/run-1}"
-echo "Watch them in another terminal: gradientmail status $GRADIENTMAIL_MAILBOX --watch"
+printf 'Watch them in another terminal: gradientmail status %q --watch\n' "$GRADIENTMAIL_MAILBOX"
 
 # Two processes that each use all cores would slow each other down.
 cores=$(getconf _NPROCESSORS_ONLN)

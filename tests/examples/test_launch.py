@@ -1,6 +1,7 @@
 """The files in examples/launch start nodes, on whatever of it can run here."""
 
 import asyncio
+import csv
 import os
 import shutil
 import signal
@@ -11,10 +12,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import yaml
 
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.sim.stored_run import read_commit_log
+from gradientmail_core.units import parse_seconds
 from tests.examples.slurm import can_start, run, slurm
+from tests.test_packaging import find_python
 
 LAUNCH = Path(__file__).parents[2] / "examples" / "launch"
 
@@ -122,6 +126,62 @@ def test_docker_gets_the_settings(tmp_path: Path) -> None:
     arguments = subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout.split("\n")
     assert {f"--env={name}" for name in settings} <= set(arguments)
     assert arguments[-4:-1] == ["--gpus", "all", "my-training"]
+
+
+def test_docker_gets_the_files_that_variables_name(tmp_path: Path) -> None:
+    write_program(tmp_path / "docker", 'printf "%s\\n" "$@"')
+    (tmp_path / ".aws").mkdir()
+    files = {
+        "GOOGLE_APPLICATION_CREDENTIALS": tmp_path / 'my "key", new.json',
+        "GRADIENTMAIL_SECRET": tmp_path / "secret",
+        "AWS_CONFIG_FILE": tmp_path / ".aws" / "config",
+        "AWS_SHARED_CREDENTIALS_FILE": tmp_path / ".aws" / "credentials",
+    }
+    for file in files.values():
+        file.touch()
+    environment = {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}", "HOME": str(tmp_path), "AWS_PROFILE": "mine"}
+    environment |= {"GRADIENTMAIL_MAILBOX": "s3://bucket/run", "GRADIENTMAIL_SECRET": "secret"}
+    environment["GOOGLE_APPLICATION_CREDENTIALS"] = str(files["GOOGLE_APPLICATION_CREDENTIALS"])
+    command = [str(LAUNCH / "docker.sh"), "my-training"]
+    arguments = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True).splitlines()
+    mounts = list(csv.reader(each for each in arguments if each.startswith("type=bind")))
+    for name, file in files.items():
+        assert ["type=bind", f"source={file}", f"target=/credentials/{name}", "readonly"] in mounts
+        assert f"--env={name}=/credentials/{name}" in arguments and f"--env={name}" not in arguments
+
+
+def test_slurm_requeues_only_its_own_task(tmp_path: Path) -> None:
+    write_program(tmp_path / "srun", "exit 143")
+    write_program(tmp_path / "scontrol", 'echo "$@" >> calls; echo PreemptTime=2026-01-01T00:00:00')
+    environment = {"SLURM_JOB_ID": "36", "SLURM_ARRAY_JOB_ID": "36", "SLURM_ARRAY_TASK_ID": "2"}
+    environment |= {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}", "GRADIENTMAIL_MAILBOX": "/shared/run"}
+    subprocess.run(["bash", str(LAUNCH / "slurm.sh")], cwd=tmp_path, env=environment, check=True)
+    assert (tmp_path / "calls").read_text().splitlines() == ["show job 36_2", "requeue 36_2"]
+
+
+def test_pod_leaves_within_the_time_that_gke_gives() -> None:
+    (container,) = yaml.safe_load((LAUNCH / "kubernetes.yaml").read_text())["spec"]["template"]["spec"]["containers"]
+    variables = {each["name"]: each["value"] for each in container["env"]}
+    assert parse_seconds(variables["GRADIENTMAIL_GRACE"]) < 15 and "AWS_REGION" in variables
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_skypilot_does_not_use_the_python_of_the_image(tmp_path: Path) -> None:
+    """Runs the setup with Python 3.10 first on the path, and without the extras, which would download CUDA."""
+    old = find_python("python3.10")
+    if old is None or find_python("python3.12") is None:
+        pytest.skip("needs Python 3.10, and 3.12 so that uv doesn't download it")
+    subprocess.run([old, "-m", "venv", str(tmp_path / "image")], check=True)
+    wheel = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(tmp_path)]
+    subprocess.run(wheel, cwd=LAUNCH.parents[1], check=True)
+    (tmp_path / "train.py").write_text(SMALL_TRAINING.format(steps=20))
+    task = yaml.safe_load((LAUNCH / "skypilot.yaml").read_text())
+    environment = {**os.environ, "HOME": str(tmp_path), "PYTHONPATH": "", "GRADIENTMAIL_MAILBOX": str(tmp_path / "run")}
+    environment["PATH"] = f"{tmp_path / 'image' / 'bin'}{os.pathsep}{os.environ['PATH']}"
+    for text in (task["setup"].replace("[lightning,obstore]", ""), task["run"]):
+        subprocess.run(["bash", "-c", text], cwd=tmp_path, env=environment, check=True)
+    assert asyncio.run(read_commit_log(DirectoryMailbox(tmp_path / "run")))
 
 
 # Runs with packages that the project doesn't need for anything else.

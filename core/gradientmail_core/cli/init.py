@@ -1,6 +1,5 @@
 """``gradientmail init``: three questions, then the lines to add to a script and the file that starts it."""
 
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +10,10 @@ from rich.syntax import Syntax
 
 from gradientmail_core.cli.console import console
 from gradientmail_core.cli.doctor import EXIT_CODES, check_store
+from gradientmail_core.cli.launch_files import EXAMPLE_MAILBOX, quote_for_shell, read_launch_file
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mailbox.addresses import clean_address, find_scheme
+from gradientmail_core.user_text import clean_text, read_variable
 
 Trainer: TypeAlias = Literal["lightning", "huggingface", "mlx", "loop"]
 Start: TypeAlias = Literal["terminals", "ssh", "docker", "slurm", "skypilot", "kubernetes", "mac"]
@@ -79,8 +81,14 @@ LAUNCH_FILES: Final[Mapping[Start, LaunchFiles]] = {
 }
 WITHOUT_DIRECTORIES: Final[frozenset[Start]] = frozenset({"docker", "skypilot", "kubernetes"})
 """Nodes started like this don't see the directories of this computer."""
-EXAMPLE_MAILBOXES: Final = ("s3://my-bucket/run-1", "/shared/run-1", "$(mktemp -d)/run-1")
-"""The mailboxes in the launch files. The user's takes their place."""
+STORE_VARIABLES: Final = (
+    "AWS_ENDPOINT_URL_S3",
+    "AWS_ENDPOINT_URL",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AZURE_STORAGE_ACCOUNT_NAME",
+)
+"""These say where the bucket is, so other machines need them too. They hold no credentials."""
 
 
 def prepare_training(
@@ -102,15 +110,15 @@ def prepare_training(
         start: How you start machines. Asked for if it isn't given.
     """
     trainer = trainer or ask("Which trainer does your script use?", list(TRAINERS), list(TRAINERS.values()))
-    mailbox = mailbox or ask_mailbox()
+    mailbox = clean_address(mailbox or ask_mailbox())
     start = start or ask("Where will you train?", list(LAUNCH_FILES), [files.use for files in LAUNCH_FILES.values()])
-    if "://" not in mailbox:
+    if find_scheme(mailbox) is None:
         mailbox = str(Path(mailbox).expanduser().absolute())
-        if start in WITHOUT_DIRECTORIES:
-            raise ConfigurationError(
-                f"Machines started with {start} can't reach the directory {mailbox}.",
-                f"Use a bucket, such as {EXAMPLE_MAILBOXES[0]}.",
-            )
+    if start in WITHOUT_DIRECTORIES and find_scheme(mailbox) in (None, "file"):
+        raise ConfigurationError(
+            f"Machines started with {start} can't reach the directory {mailbox}.",
+            f"Use a bucket, such as {EXAMPLE_MAILBOX}.",
+        )
 
     console.print()
     code = check_store(mailbox, races=2, mebibytes=2)
@@ -118,11 +126,14 @@ def prepare_training(
         return code
     _print_heading("1. Change your script")
     console.print(Syntax(CHANGES[trainer], "diff", background_color="default"))
+    variables = {name: value for name in STORE_VARIABLES if (value := read_variable(name))}
     for name in LAUNCH_FILES[start].names:
         _print_heading(f"2. Save this as {name}, next to your script, which it calls train.py")
-        console.print(read_launch_file(name, mailbox), markup=False, highlight=False, soft_wrap=True)
+        console.print(read_launch_file(name, mailbox, variables), markup=False, highlight=False, soft_wrap=True)
     _print_heading("3. Watch the run")
-    console.print(f"gradientmail status {shlex.quote(mailbox)} --watch", markup=False, highlight=False, soft_wrap=True)
+    console.print(
+        f"gradientmail status {quote_for_shell(mailbox)} --watch", markup=False, highlight=False, soft_wrap=True
+    )
     return code
 
 
@@ -134,8 +145,8 @@ def ask_mailbox() -> str:
     """Let the user type a URL or a path, and return it."""
     console.print("\nWhere do your machines meet? Give a bucket or a shared directory, with a name for this run.")
     answer = ""
-    while not answer:
-        answer = console.input(f"For example {EXAMPLE_MAILBOXES[0]}, or /tmp/run-1 on one computer: ").strip()
+    while not clean_text(answer):
+        answer = console.input(f"For example {EXAMPLE_MAILBOX}, or /tmp/run-1 on one computer: ").strip()
     return answer
 
 
@@ -150,14 +161,3 @@ def ask(question: str, values: Sequence[Value], descriptions: Sequence[str]) -> 
             return values[values.index(answer)]
         if answer.isdecimal() and 1 <= int(answer) <= len(values):
             return values[int(answer) - 1]
-
-
-def read_launch_file(name: str, mailbox: str) -> str:
-    """Return a file of ``examples/launch`` that uses ``mailbox``."""
-    here = Path(__file__).resolve()
-    folders = (here.parent / "launch", here.parents[3] / "examples" / "launch")  # in a wheel, and in the repository
-    text = next(folder / name for folder in folders if (folder / name).exists()).read_text("utf-8")
-    for example in EXAMPLE_MAILBOXES:
-        text = text.replace(f"GRADIENTMAIL_MAILBOX={example}", f"GRADIENTMAIL_MAILBOX={shlex.quote(mailbox)}")
-        text = text.replace(example, mailbox)
-    return text

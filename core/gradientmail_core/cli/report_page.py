@@ -3,6 +3,7 @@
 import json
 from importlib.resources import files
 from string import Template
+from urllib.parse import unquote
 
 from gradientmail_core.cli.state_labels import STATE_LABELS
 from gradientmail_core.inspect.report import RunReport
@@ -24,4 +25,4 @@ def render_page(report: RunReport, *, is_live: bool = False) -> str:
 def encode_report(report: RunReport) -> str:
     """The report as JSON, with the run's name in place of its address: people publish this page."""
     address = report.url.partition("?")[0].rstrip("/")
-    return json.dumps({**report.as_json(), "url": None, "name": address.rpartition("/")[2] or report.run[:8]})
+    return json.dumps({**report.as_json(), "url": None, "name": unquote(address.rpartition("/")[2]) or report.run[:8]})

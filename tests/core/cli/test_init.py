@@ -1,4 +1,5 @@
 import ast
+import re
 import subprocess
 from pathlib import Path
 
@@ -6,8 +7,10 @@ import pytest
 
 from gradientmail_core.cli import init
 from gradientmail_core.cli.console import console
+from gradientmail_core.cli.launch_files import read_launch_file
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import ConfigurationError
+from tests.core.cli.test_launch_files import find_mailboxes
 
 
 def answer(monkeypatch: pytest.MonkeyPatch, *answers: str) -> None:
@@ -38,6 +41,8 @@ def test_odd_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: py
 def test_containers_need_a_bucket(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"docker can't reach the directory.*Use a bucket"):
         run_command(["init", "--trainer", "huggingface", "--start", "docker", "--mailbox", str(tmp_path)])
+    with pytest.raises(ConfigurationError, match="skypilot can't reach the directory"):
+        run_command(["init", "--trainer", "huggingface", "--start", "skypilot", "--mailbox", tmp_path.as_uri()])
 
 
 def test_unusable_store_ends_the_questions(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -56,7 +61,30 @@ def test_changed_lines_are_valid_python(trainer: init.Trainer) -> None:
 
 @pytest.mark.parametrize("start", init.LAUNCH_FILES)
 def test_launch_files_use_the_mailbox(start: init.Start, tmp_path: Path) -> None:
-    text = init.read_launch_file(init.LAUNCH_FILES[start].names[-1], "s3://mine/run-3")
+    text = read_launch_file(init.LAUNCH_FILES[start].names[-1], "s3://mine/run-3")
     assert "s3://mine/run-3" in text
     if text.startswith("#!"):
         subprocess.run(["bash", "-n"], input=text, text=True, check=True)
+
+
+def print_launch_file(start, mailbox, capsys):
+    assert run_command(["init", "--trainer", "loop", "--start", start, "--mailbox", mailbox]) == 0
+    return re.split(r"\n[23]\. (?:Save this as|Watch the run).*\n\n", capsys.readouterr().out)[-2]
+
+
+@pytest.mark.parametrize("start", ["terminals", "ssh", "slurm", "mac"])
+def test_printed_scripts_yield_the_directory(start, tmp_path, capsys):
+    mailbox = f'{tmp_path}/Ana\'s [bold]runs:smile:\t"a$b" `x` {"long " * 30}/run-10'
+    text = print_launch_file(start, f"'{mailbox}'\r", capsys)
+    assert set(find_mailboxes(init.LAUNCH_FILES[start].names[-1], text)) == {mailbox}
+
+
+@pytest.mark.parametrize("start", ["skypilot", "kubernetes"])
+def test_other_machines_learn_where_the_bucket_is(start, moto_server, monkeypatch, capsys):
+    variables = {"AWS_ENDPOINT_URL": moto_server.endpoint_url, "AWS_REGION": "eu-west-1"}
+    for name, value in {**variables, "AWS_ACCESS_KEY_ID": "hidden", "AWS_SECRET_ACCESS_KEY": "hidden"}.items():
+        monkeypatch.setenv(name, f'"{value}"\r')  # as `docker run --env-file` passes the lines of a file from Windows
+    mailbox = f"s3://{moto_server.bucket}/run-10"
+    text = print_launch_file(start, mailbox, capsys)
+    assert find_mailboxes(f"{start}.yaml", text) == [mailbox] and "hidden" not in text
+    assert all(re.search(rf"{name}:?\s+(value: )?\"?{value}", text) for name, value in variables.items())

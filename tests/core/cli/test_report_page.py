@@ -55,3 +55,10 @@ def test_charts_fill_two_columns(store: str, wide: list[int], tmp_path: Path) ->
     page = open_in_browser(replace(make_report(), prices=BY_NAME[store]), tmp_path)
     widths = [int(width) for width in re.findall(r'class="u-wrap" style="width: (\d+)px', page)]
     assert [number for number, width in enumerate(widths) if width > 800] == wide
+
+
+def test_name_of_the_run_stays_text() -> None:
+    page = render_page(replace(make_report(), url=Path("/data/Ana's <!--<script> $data").as_uri()))
+    data = re.search(r'type="application/json">(.*?)</script>', page, re.DOTALL)
+    assert data is not None and "<" not in data[1]
+    assert json.loads(data[1])["name"] == "Ana's <!--<script> $data"

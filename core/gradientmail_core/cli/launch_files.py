@@ -1,0 +1,67 @@
+"""Writes a user's mailbox into the files of ``examples/launch``, quoted for the language of each file."""
+
+import os
+import re
+import shlex
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+EXAMPLE_MAILBOX: Final = "s3://my-bucket/run-1"
+_EXAMPLE_REGION: Final = "us-east-1"
+_SHELL_PLACES: Final = re.compile(
+    r"(?P<comment>(?<=GRADIENTMAIL_MAILBOX=)(?:s3://my-bucket/run-1|/shared/run-1))"
+    r'|^(?:: |export GRADIENTMAIL_MAILBOX=)"\$\{GRADIENTMAIL_MAILBOX:.*$',
+    re.MULTILINE,
+)
+
+
+def read_launch_file(name: str, mailbox: str, variables: Mapping[str, str] | None = None) -> str:
+    """Return a launch file that uses ``mailbox``.
+
+    Files for other machines than this one also get the ``variables``. Scripts pass their own environment on.
+    """
+    here = Path(__file__).resolve()
+    folders = (here.parent / "launch", here.parents[3] / "examples" / "launch")  # in a wheel, and in the repository
+    text = next(folder / name for folder in folders if (folder / name).exists()).read_text("utf-8")
+    if name.endswith(".sh"):
+        word = quote_for_shell(mailbox)
+        default = f'[ -n "${{GRADIENTMAIL_MAILBOX:-}}" ] || export GRADIENTMAIL_MAILBOX={word}'
+        return _SHELL_PLACES.sub(lambda place: word if place["comment"] else default, text)
+    format_variable = _FORMATS.get(name)
+    if format_variable is None:
+        return text
+    example = format_variable("GRADIENTMAIL_MAILBOX", EXAMPLE_MAILBOX) + format_variable("AWS_REGION", _EXAMPLE_REGION)
+    given = {"GRADIENTMAIL_MAILBOX": mailbox, **(variables or {})}
+    return text.replace(example, "".join(format_variable(*variable) for variable in given.items()))
+
+
+def quote_for_shell(text: str) -> str:
+    """Return ``text`` as one word of bash, in one line and without characters that a terminal would change."""
+    if text.isprintable():
+        return shlex.quote(text)
+    escaped = (chr(byte) if 32 <= byte < 127 and byte not in b"'\\" else f"\\{byte:03o}" for byte in os.fsencode(text))
+    return f"$'{''.join(escaped)}'"
+
+
+def quote_for_yaml(text: str) -> str:
+    """Return ``text`` as a string of YAML, in one line."""
+    if re.fullmatch(r"(?:[a-z0-9]+://|[a-z]+-)[\w./-]+", text, re.ASCII):
+        return text
+    escaped = (f"\\{each}" if each in '"\\' else each if each.isprintable() else f"\\U{ord(each):08x}" for each in text)
+    return f'"{"".join(escaped)}"'
+
+
+def _format_for_skypilot(name: str, value: str) -> str:
+    return f"  {name}: {quote_for_yaml(value)}\n"
+
+
+def _format_for_kubernetes(name: str, value: str) -> str:
+    value = re.sub(r"\$(?=[$(])", "$$", value)  # Kubernetes expands $(NAME), and turns $$ into $
+    return f"            - name: {name}\n              value: {quote_for_yaml(value)}\n"
+
+
+_FORMATS: Final[Mapping[str, Callable[[str, str], str]]] = {
+    "skypilot.yaml": _format_for_skypilot,
+    "kubernetes.yaml": _format_for_kubernetes,
+}
