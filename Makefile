@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-gain simulate soak docs venv-demo venv-dev pins clean
+.PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-gain simulate soak lowest docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
 RUN := .venv/bin/python
@@ -55,6 +55,9 @@ docs: venv-docs  ## Build the documentation in build/site.
 
 soak: venv-dev  ## Run the slow tests ten times.
 	for round in {1..10}; do echo "soak round $$round of 10"; $(RUN) -m pytest -q -m 'slow or soak' $(ARGS); done
+
+lowest: venv-dev  ## Train through S3 with the lowest allowed versions of all dependencies. Options: ARGS=--lowest-torch.
+	$(RUN) -m scripts.check_lowest_versions $(ARGS)
 
 venv-demo:
 	@$(PYTHON) scripts/install_environment.py demo

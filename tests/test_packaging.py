@@ -10,8 +10,10 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
-from tests.test_tidy import text_lines
+from scripts.check_lowest_versions import ENVIRONMENTS, pin_lowest
+from tests.test_tidy import LIBRARY, text_lines
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
@@ -70,3 +72,22 @@ def find_python(name: str) -> str | None:
     path = shutil.which(name)
     works = path is not None and subprocess.run([path, "--version"], capture_output=True, check=False).returncode == 0
     return path if works else None
+
+
+def test_every_imported_package_is_declared() -> None:
+    lists = (
+        PROJECT["dependencies"],
+        *(each for name, each in PROJECT["optional-dependencies"].items() if name != "dev"),
+    )
+    declared = {Requirement(text).name.replace("-", "_") for each in lists for text in each}
+    text = "\n".join(path.read_text("utf-8") for folder in LIBRARY for path in (ROOT / folder).rglob("*.py"))
+    imported = {
+        "".join(names) for names in re.findall(r"(?m)^ *(?:from (\w+)\S* import |import (\w+)\S*(?: as \w+)?$)", text)
+    }
+    foreign = {name for name in imported - sys.stdlib_module_names if not name.startswith("gradientmail_")}
+    assert foreign - declared == {"pytorch_lightning"}, "only programs that have imported it themselves use that one"
+
+
+def test_lowest_versions_cover_every_extra() -> None:
+    checked = {pin for environment in ENVIRONMENTS.values() for pin in pin_lowest(environment.extras)}
+    assert checked == set(pin_lowest(["all"]))

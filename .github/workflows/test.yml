@@ -10,3 +10,11 @@ jobs:
         with: {python-version: "3.11"}
       - run: make test
       - run: make docs
+  lowest:
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.11"}
+      - run: make lowest
