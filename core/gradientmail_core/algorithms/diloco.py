@@ -1,7 +1,6 @@
 """The settings of DiLoCo and its streaming and decoupled variants."""
 
 import math
-import re
 from collections.abc import Mapping
 from dataclasses import InitVar, dataclass, field, fields, replace
 from typing import Final, Literal, Self, TypeAlias, get_args
@@ -28,6 +27,7 @@ from gradientmail_core.protocol.payload_uploader import Compression
 from gradientmail_core.protocol.records import Estimates
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import Schema
+from gradientmail_core.units import parse_budget
 
 Dtype: TypeAlias = Literal["F32", "F16", "BF16"]
 MomentumDtype: TypeAlias = Literal[Dtype, "INT4"]
@@ -47,9 +47,6 @@ LARGE_MODEL_PARAMETERS = 4 * 10**6
 FULL_EVERY = 10
 LONGEST_AFFORDABLE_INTERVAL = 20_000
 DEFAULT_OUTER = Isotropic()
-
-_BUDGET = re.compile(r"\$?([0-9]+(?:\.[0-9]+)?(?:e[+-]?[0-9]+)?)(?: *(?:/|per) *(day|hour|week|month))?")
-_UNITS_PER_DAY = {"hour": 24.0, "day": 1.0, "week": 1 / 7, "month": 12 / 365}
 
 NODE_SETTINGS = frozenset(
     {
@@ -200,7 +197,7 @@ class DiLoCo:
                 outer = Nesterov() if self.outer == DEFAULT_OUTER else self.outer
                 self._set("outer", _replace_setting(outer, name, value))
         if self.max_cost is not None:
-            self._set("max_cost", parse_budget(self.max_cost))
+            self._set("max_cost", parse_budget(self.max_cost, "max_cost"))
         self._check_rounds()
         self._check_arithmetic()
 
@@ -533,18 +530,6 @@ def parse_diloco(shared: Mapping[str, object]) -> DiLoCo:
         return DiLoCo(**settings)  # type: ignore[arg-type]  # __post_init__ checks the values
     except (TypeError, ValueError, AttributeError) as problem:
         raise ConfigurationError(f"The run's settings are invalid: {problem}", "Start a new run.") from problem
-
-
-def parse_budget(budget: float | str) -> float:
-    """Return the dollars per day of a budget such as ``"20/day"``, ``"$0.5/hour"`` or 20."""
-    match = _BUDGET.fullmatch(str(budget).strip())
-    dollars = float(match[1]) * _UNITS_PER_DAY[match[2] or "day"] if match is not None else math.nan
-    _check(
-        0 < dollars < math.inf,
-        f"max_cost={budget!r} is not a budget",
-        "Use dollars for each node, such as '20/day' or '0.5/hour'.",
-    )
-    return dollars
 
 
 def settings_difference(node_settings: Mapping[str, object], run_settings: Mapping[str, object]) -> list[str]:

@@ -34,3 +34,8 @@ def test_budget_also_holds_for_a_fixed_interval() -> None:
     assert settings.choose_due_step(100, 0, usual) == 120
     assert settings.choose_due_step(100, 0, usual, least_seconds=10.0) == 200
     assert DiLoCo(fragments=1, max_cost=5).choose_due_step(100, 0, usual, least_seconds=10.0) == 200
+
+
+@pytest.mark.parametrize("text", ["12/Day", "12 USD/day", "12$/day", "0.5/h", ".5/hour"])
+def test_forms_of_a_budget(text: str) -> None:
+    assert DiLoCo(max_cost=text) == DiLoCo(max_cost=12)
