@@ -2,6 +2,7 @@
 
 import os
 import re
+import unicodedata
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
@@ -44,7 +45,7 @@ def resolve_secret(secret: str | os.PathLike[str] | None, environment: Mapping[s
 def _clean_secret(literal: str) -> str:
     if not (secret := clean_text(literal)):  # often the output of a command that failed; the run must not be public
         raise ConfigurationError("The secret is empty.", f"Set it, or leave out secret= and {ENV_PREFIX}SECRET.")
-    return secret
+    return unicodedata.normalize("NFKC", secret)  # editors and keyboards encode accents and spaces differently
 
 
 def _read_literal_secret(secret: str | os.PathLike[str] | None, environment: Mapping[str, str]) -> str | None:

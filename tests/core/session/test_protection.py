@@ -111,9 +111,13 @@ def test_secret_from_windows_is_the_clean_one(encoding: str, tmp_path: Path) -> 
         resolve_secret(file, {})
 
 
-@pytest.mark.parametrize("literal", [f"\ufeff{SECRET}", f'"{SECRET}"'])
+@pytest.mark.parametrize("literal", [f"\ufeff{SECRET}", f'"{SECRET}"', f"{SECRET}\u00a0u\u0308"])
 async def test_run_that_was_created_with_the_literal_secret_still_opens(literal: str, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text(literal, "utf-8")
     mailbox, clock = MemoryMailbox(), SystemClock()
     await ProtectedMailbox(mailbox, literal, clock).put("a", b"1")
     assert await protect_mailbox(mailbox, tmp_path / "secret", clock, print).get("a") == b"1"
+
+
+def test_secret_that_looks_the_same_is_the_same() -> None:
+    assert resolve_secret("gru\u0308n\u00a0horse battery", {}) == "gr\u00fcn horse battery"
