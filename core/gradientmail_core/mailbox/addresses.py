@@ -3,6 +3,7 @@
 A URL that isn't recognized would be taken for a directory on this machine, where a node trains alone.
 """
 
+import functools
 import logging
 import os
 import re
@@ -49,13 +50,19 @@ def _check_variables(address: str) -> None:
     free_prefix = _FREE_PREFIX.match(address)
     for variable in _VARIABLE.finditer(address):
         folder = address[: variable.end()] + address[variable.end() :].partition("/")[0]
-        if free_prefix and free_prefix.start(1) <= variable.start() < free_prefix.end(1):
-            logger.warning("The mailbox contains the variable %s, which is used as it stands.", variable[0])
-        elif not os.path.isdir(os.path.expanduser(folder)):
+        is_in_free_prefix = free_prefix and free_prefix.start(1) <= variable.start() < free_prefix.end(1)
+        if is_in_free_prefix or os.path.isdir(os.path.expanduser(folder)):
+            _warn_once(address, variable[0])
+        else:
             raise ConfigurationError(
                 f"The mailbox contains the variable {variable[0]}, which nothing has replaced by its value.",
                 "Write the value itself. If a directory really has this name, create it first.",
             )
+
+
+@functools.cache
+def _warn_once(address: str, variable: str) -> None:
+    logger.warning("The mailbox contains %s. This is used as a name, and not replaced by a variable's value.", variable)
 
 
 def _check_path(path: str) -> None:

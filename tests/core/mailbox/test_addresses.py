@@ -60,7 +60,7 @@ def test_existing_directory_keeps_its_name(name, tmp_path):
 
 def test_prefix_that_may_hold_a_run_stays_usable(caplog):
     assert clean_address("gs://bucket/$RUN") == "gs://bucket/$RUN"
-    assert "variable $RUN" in caplog.text
+    assert "contains $RUN. This is used as a name" in caplog.text
 
 
 def test_password_is_not_quoted():
