@@ -59,7 +59,7 @@ def test_invalid_settings_are_reported_before_loading_a_model(monkeypatch, capsy
     assert lora.main(["--train", "--model", "nowhere"]) == 1
     assert "No mailbox was given" in capsys.readouterr().err
     assert lora.main(["--train", "--mailbox", "memory://", "--sync-every", "many"]) == 1
-    assert "GRADIENTMAIL_SYNC_EVERY is 'many'" in capsys.readouterr().err
+    assert "GRADIENTMAIL_SYNC_EVERY='many' is not a whole number" in capsys.readouterr().err
 
 
 def test_help_lists_all_options(capsys):

@@ -1,6 +1,5 @@
 """The number of parameters of a model, from its directory, its ``config.json`` or its name."""
 
-import importlib.util
 import json
 import math
 import os
@@ -102,22 +101,14 @@ def _look_up_size(model: str) -> ModelSize:
 
 
 def _count_with_transformers(config: Config) -> int:
-    """Build the model without memory for its weights. Returns 0 if transformers doesn't know it; runs no other code."""
-    if "model_type" not in config or not all(map(importlib.util.find_spec, ("torch", "transformers"))):
+    """Returns 0 if transformers isn't installed, or doesn't know the model."""
+    if "model_type" not in config:  # saves the time of the import
         return 0
     try:
-        import torch
-        import transformers
-
-        settings = transformers.CONFIG_MAPPING[str(config["model_type"])].from_dict(dict(config))
-        names = settings.architectures or ["AutoModel"]
-        kind = getattr(transformers, names[0])
-        with torch.device("meta"):
-            model = getattr(kind, "from_config", kind)(settings)
-        model.tie_weights()
-        return sum(parameter.numel() for parameter in model.parameters())
-    except Exception:  # each architecture checks its configuration in its own way
+        from gradientmail_core.adapters.transformers_size import count_configured_parameters
+    except ImportError:
         return 0
+    return count_configured_parameters(config)
 
 
 def _find_weights(folder: Path) -> list[Path]:

@@ -74,7 +74,7 @@ def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) 
     if split_work is not None:
         raise ConfigurationError(f"split_work is {split_work!r}.", "Use True or False.")
     text = environment.get(name := ENV_PREFIX + "SPLIT_WORK", "")
-    word = text.strip().strip("\"'").lower()
+    word = clean_text(text).lower()
     if word not in ("1", "true", "yes", "on", "0", "false", "no", "off", ""):
         raise ConfigurationError(f"{name} is {text!r}.", "Set it to 1 or 0.")
     return word in ("1", "true", "yes", "on")
