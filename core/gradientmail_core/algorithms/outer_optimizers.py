@@ -1,8 +1,8 @@
 """Outer optimizers: how the merged delta changes the parameters.
 
 A delta is the old parameters minus the trained ones. It points in the direction of a gradient, so optimizers subtract
-it. :class:`Isotropic` is the default. The others work like the ones in ``torch.optim`` with the same name. Equal inputs
-give equal results on every CPU, down to the last bit.
+it. :class:`Isotropic` is the default. The others work like the ones in ``torch.optim`` with the same name, and give
+equal results on every CPU, down to the last bit. Those of :class:`Isotropic` only repeat on the same machine.
 
 The others have a setting ``scale_with_participants``, an exponent: with ``n`` participants, the learning rate is
 ``lr * n**exponent``. More nodes allow a higher outer learning rate, because the mean of their deltas is less noisy and
@@ -26,6 +26,7 @@ from gradientmail_core.algorithms.whitening import (
     group_tiles,
     measure_norms,
     read_tiles,
+    scratch_stack,
     whiten,
     write_tiles,
 )
@@ -188,23 +189,26 @@ class _IsotropicRound(Isotropic):
     ) -> None:
         deltas = read_tiles("outer.deltas", tiles, delta)
         earlier = read_tiles("outer.earlier", tiles, before.state[0])
-        parameters = read_tiles("outer.parameters", tiles, before.parameters)
-        is_pruned = (parameters == 0.0) & (deltas == 0.0)
         norms, earlier_norms = measure_norms(deltas), measure_norms(earlier)
         cosines = divide_each(dot_each(deltas, earlier), norms * earlier_norms)
         # Without earlier deltas, nothing says that a longer step is safe.
         trust = self.boost * np.clip(1.0 + cosines / OVERSHOOT_COSINE, 0.0, 1.0) * (earlier_norms > 0.0)
         continued = np.maximum(cosines, 0.0) * divide_each(norms, earlier_norms)
-        change = scratch("outer.change", deltas.size, np.float32).reshape(deltas.shape)
-        parameters -= multiply(deltas, 1.0 - trust, change)
-        kept = np.maximum(whiten(deltas, norms), MIN_KEPT_COSINE)
-        parameters -= multiply(deltas, trust * self.lr / kept, change)
-        parameters -= multiply(earlier, trust * CONTINUED_SHARE * continued, change)
-        parameters[is_pruned] = 0.0
+        white, change = (scratch_stack(name, deltas.shape) for name in ("outer.white", "outer.change"))
+        kept = np.maximum(whiten(deltas, norms, white), MIN_KEPT_COSINE)
+        multiply(white, trust * self.lr / kept, change)
+        term = scratch_stack("tile products", deltas.shape)
+        for values, shares in ((deltas, 1.0 - trust), (earlier, trust * CONTINUED_SHARE * continued)):
+            if shares.any():
+                change += multiply(values, shares, term)
         earlier *= np.float32(self.momentum)
-        earlier += deltas
-        write_tiles(parameters, tiles, after.parameters)
+        earlier += white
         write_tiles(earlier, tiles, after.state[0])
+        parameters = read_tiles("outer.earlier", tiles, before.parameters)
+        if (is_zero := parameters == 0.0).any():  # pruned weights stay zero
+            change *= ~is_zero | (deltas != 0.0)
+        parameters -= change
+        write_tiles(parameters, tiles, after.parameters)
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,7 @@
 """Convert algorithms, such as outer optimizers and merges, to plain JSON for the manifest, and back.
 
 An algorithm is a frozen dataclass. Its JSON contains the class name under ``"name"``, and all fields. Nodes with equal
-settings compute the same results, down to the last bit.
+settings compute the same results, up to rounding errors.
 """
 
 import dataclasses

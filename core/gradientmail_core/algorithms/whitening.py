@@ -5,8 +5,8 @@ training is slow, and a longer step helps. IsoLoCo (arXiv 2607.03011) therefore 
 equal. Here that is done for *tiles* of a matrix, so that the time for each parameter doesn't grow with the model, and
 a matrix may be divided among fragments.
 
-The results are the same bytes on every CPU, although BLAS multiplies the matrices. All factors are rounded to multiples
-of 2**-22, and all sums stay below 2**9. So fp64 holds every product and sum exactly, in any order.
+BLAS multiplies the matrices in fp32. So the last bits of the results depend on the CPU and the BLAS, but not on the
+number of threads.
 """
 
 import math
@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,20 +23,23 @@ from gradientmail_core.tensors.kernels import BLOCK, scratch
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
-S = TypeVar("S", bound=np.generic)
 Stack: TypeAlias = NDArray[np.float32]
 """Matrices of one shape: (matrices, rows, columns)."""
-ExactStack: TypeAlias = NDArray[np.float64]
 
 TILE_WIDTH: Final = 64
-STACK_ELEMENTS: Final = 2 * BLOCK
-CHUNK: Final = 64
-"""Tiles are multiplied in parts of this length. For longer ones, BLAS starts threads that slow down the training."""
+TILE_ELEMENTS: Final = 2 * BLOCK
+STACK_ELEMENTS: Final = 4 * BLOCK
+"""Smaller stacks spend their time in Python, and larger ones outside the processor's cache."""
+MAX_PRODUCT: Final = 64**3
+MAX_DOT: Final = 8192
+"""The most multiplications in a product of matrices, and of vectors. For more, OpenBLAS starts threads of its own.
+
+They would slow down the training. Limiting them instead would also limit the trainer, if it uses the same BLAS.
+"""
 MIN_NORM: Final = 1e-14
 FLOOR: Final = 0.05
 """Directions with less than this share of the mean squared length stay short. They may be rounding errors."""
 
-_ROUNDING: Final = 1.5 * 2.0**30  # fp64 numbers near this are multiples of 2**-22
 _STRETCHES: Final = (2.91, 2.78, 2.47, 1.92, 1.32)
 
 
@@ -74,8 +77,10 @@ def group_tiles(layout: FragmentLayout) -> tuple[tuple[Tile, ...], ...]:
 
 def read_tiles(name: str, tiles: tuple[Tile, ...], fragment: FlatArray) -> Stack:
     """Copy tiles of one shape to this thread's scratch array of that name."""
-    stack = _scratch(name, (len(tiles), *tiles[0].shape), np.float32)
-    return np.stack([tile.view(fragment) for tile in tiles], out=stack)
+    stack = scratch_stack(name, (len(tiles), *tiles[0].shape))
+    for matrix, tile in zip(stack, tiles, strict=True):
+        matrix[:] = tile.view(fragment)
+    return stack
 
 
 def write_tiles(stack: Stack, tiles: tuple[Tile, ...], fragment: FlatArray) -> None:
@@ -86,9 +91,7 @@ def write_tiles(stack: Stack, tiles: tuple[Tile, ...], fragment: FlatArray) -> N
 
 def dot_each(a: Stack, b: Stack) -> Stack:
     """Return the inner product of each pair of matrices, with the shape (matrices, 1, 1)."""
-    products = np.multiply(a, b, out=_scratch("tile products", a.shape, np.float32))
-    sums: Stack = np.add.reduce(products.reshape(len(a), -1), axis=1)
-    return sums[:, None, None]
+    return _multiply_rows(a.reshape(len(a), 1, -1), b.reshape(len(b), 1, -1), MAX_DOT)
 
 
 def measure_norms(stack: Stack) -> Stack:
@@ -104,60 +107,70 @@ def divide_each(a: Stack, b: Stack) -> Stack:
     return quotient
 
 
-def whiten(stack: Stack, norms: Stack) -> Stack:
-    """Whiten matrices that have these ``norms``, in place; return the cosine between each one and what it was.
+def whiten(stack: Stack, norms: Stack, out: Stack) -> Stack:
+    """Whiten matrices that have these ``norms`` into ``out``; return the cosine between each one and what it was.
 
     The norms stay the same. So do rows and columns of zeros.
     """
-    count, rows, columns = stack.shape
-    ones = np.ones_like(norms)
-    if min(rows, columns) == 1:
-        return ones
-    is_wide = rows <= columns
-    shape = (count, rows, columns + -columns % CHUNK) if is_wide else (count, rows + -rows % CHUNK, columns)
-    unit, white = (_scratch(name, shape, np.float64) for name in ("unit tiles", "tile products"))
-    stack *= divide_each(ones, norms)
-    unit[:, :rows, :columns], unit[:, rows:], unit[:, :, columns:] = stack, 0.0, 0.0
-    chunks, white_chunks = (_view_chunks(each if is_wide else each.swapaxes(1, 2)) for each in (_round(unit), white))
+    if min(stack.shape[1:]) == 1:
+        out[:] = stack
+        return np.ones_like(norms)
+    if stack.shape[1] > stack.shape[2]:
+        stack, out = stack.swapaxes(1, 2), out.swapaxes(1, 2)
+    chunk = MAX_PRODUCT // stack.shape[1] ** 2
+    gram = _multiply_rows(stack, stack, chunk)
+    gram *= divide_each(np.ones_like(norms), norms * norms)
     with np.errstate(all="ignore"):  # Apple's BLAS reports floating-point errors that didn't happen
-        parts = _scratch("tile products", (*chunks.shape[:3], chunks.shape[2]), np.float64)
-        gram = _round(np.matmul(chunks, chunks.swapaxes(2, 3), out=parts).sum(axis=1))
         root = _compute_inverse_root(gram)
-        np.matmul(root[:, None], chunks, out=white_chunks)
-    stack[:] = white[:, :rows, :columns]
-    stack += 0.0  # whether a sum of zeros is -0.0 depends on the BLAS
-    lengths = measure_norms(stack)
-    stack *= divide_each(norms, lengths)
-    return divide_each(dot_each(root.astype(np.float32), gram.astype(np.float32)), lengths)
+        # The small matrices tell how long the result would be, which saves two passes over the large ones.
+        root *= divide_each(np.ones_like(norms), np.sqrt(dot_each(root @ gram, root)))
+        for chunks, white_chunks in zip(_view_chunks(stack, chunk), _view_chunks(out, chunk), strict=True):
+            np.matmul(chunks.swapaxes(2, 3), root[:, None], out=white_chunks.swapaxes(2, 3))
+    return dot_each(root, gram)
 
 
-def _compute_inverse_root(gram: ExactStack) -> ExactStack:
+def scratch_stack(name: str, shape: tuple[int, ...]) -> Stack:
+    """Return this thread's scratch array of that name."""
+    return scratch(name, math.prod(shape), np.float32).reshape(shape)
+
+
+def _compute_inverse_root(gram: Stack) -> Stack:
     """Return about ``(gram + floor)**-0.5`` for matrices with a trace of 1, by a Newton-Schulz iteration."""
-    identity = np.eye(gram.shape[1])
-    rest = _round((gram + identity * (FLOOR / len(identity))) / (1.0 + FLOOR))
-    root = identity
+    rest = _scale_and_shift(gram, 1.0 / (1.0 + FLOOR), FLOOR / gram.shape[1] / (1.0 + FLOOR))
+    root = rest
     # The eigenvalues of the rest approach 1 from below. Stretching them first saves half of the steps.
     for stretch in _STRETCHES:
-        factor = _round(rest * (-0.5 * stretch * math.sqrt(stretch)) + identity * (1.5 * math.sqrt(stretch)))
-        root = factor if stretch == _STRETCHES[0] else _round(factor @ root)
+        factor = _scale_and_shift(rest, -0.5 * stretch * math.sqrt(stretch), 1.5 * math.sqrt(stretch))
+        root = factor if stretch == _STRETCHES[0] else factor @ root
         if stretch != _STRETCHES[-1]:
-            rest = _round(_round(factor @ rest) @ factor)
+            rest = factor @ rest @ factor
     return root
 
 
-def _round(values: ExactStack) -> ExactStack:
-    values += _ROUNDING
-    values -= _ROUNDING
-    return values
+def _scale_and_shift(squares: Stack, scale: float, shift: float) -> Stack:
+    """Return ``scale * squares + shift * identity``."""
+    result = squares * np.float32(scale)
+    result.reshape(len(result), -1)[:, :: result.shape[1] + 1] += np.float32(shift)
+    return result
 
 
-def _view_chunks(stack: ExactStack) -> ExactStack:
-    """Return a view with the shape (matrices, chunks, rows, columns of a chunk)."""
-    return stack.reshape(*stack.shape[:2], -1, CHUNK).swapaxes(1, 2)
+def _multiply_rows(a: Stack, b: Stack, chunk: int) -> Stack:
+    """Return the inner products of all rows of ``a`` with all rows of ``b``, summed over chunks of columns."""
+    total = np.zeros((len(a), a.shape[1], b.shape[1]), np.float32)
+    with np.errstate(all="ignore"):  # as in whiten
+        for left, right in zip(_view_chunks(a, chunk), _view_chunks(b, chunk), strict=True):
+            parts = scratch_stack("tile products", (*left.shape[:3], right.shape[2]))
+            total += np.matmul(left, right.swapaxes(2, 3), out=parts).sum(axis=1)
+    return total
 
 
-def _scratch(name: str, shape: tuple[int, ...], dtype: type[S]) -> NDArray[S]:
-    return scratch(name, math.prod(shape), dtype).reshape(shape)
+def _view_chunks(stack: Stack, chunk: int) -> Iterator[Stack]:
+    """Yield views with the shape (matrices, chunks, rows, columns of a chunk): the whole chunks, and what is left."""
+    whole = stack.shape[2] // chunk * chunk
+    if whole:
+        yield stack[:, :, :whole].reshape(*stack.shape[:2], -1, chunk).swapaxes(1, 2)
+    if whole < stack.shape[2]:
+        yield stack[:, None, :, whole:]
 
 
 def _find_matrix_shape(piece: Piece) -> tuple[int, int]:
@@ -169,7 +182,7 @@ def _cut_piece(piece: Piece) -> Iterator[Tile]:
     """Yield strips along the longer side."""
     rows, columns = _find_matrix_shape(piece)
     width = min(rows, columns, TILE_WIDTH)
-    length = STACK_ELEMENTS // width
+    length = TILE_ELEMENTS // width
     most_rows, most_columns = (width, length) if rows <= columns else (length, width)
     for some_rows in _divide(rows, most_rows):
         for some_columns in _divide(columns, most_columns):

@@ -35,6 +35,7 @@ That is faster than blocks although it exceeds a core's cache: the CPU can prefe
 often for the interpreter lock.
 """
 
+CACHE_LINE = 64  # scratch arrays start at one, because vector instructions that span two are slower
 MAX_THREADS = 8
 INLINE_BLOCKS, INLINE_SPANS = 16, 4  # up to a million elements, waking other threads takes longer than the work
 
@@ -161,7 +162,8 @@ def scratch(name: str, count: int, dtype: type[S]) -> NDArray[S]:
     needed = count * np.dtype(dtype).itemsize
     buffer = _thread.buffers.get(name)
     if buffer is None or buffer.nbytes < needed:
-        buffer = _thread.buffers[name] = np.empty(needed, np.uint8)
+        memory = np.empty(needed + CACHE_LINE, np.uint8)
+        buffer = _thread.buffers[name] = memory[-memory.ctypes.data % CACHE_LINE :]
     return buffer[:needed].view(dtype)
 
 

@@ -1,6 +1,5 @@
 """Whitening, and the outer optimizer that uses it."""
 
-import hashlib
 import math
 from itertools import accumulate
 
@@ -42,35 +41,73 @@ def test_tiles_cover_each_parameter_once():
     assert (counts == 1).all()
 
 
-@pytest.mark.parametrize("shape", [(64, 300), (300, 64), (3, 5)])
+@pytest.mark.parametrize("shape", [(64, 300), (300, 64), (64, 2048), (65, 64), (16, 1025), (3, 5)])
 @pytest.mark.parametrize("scale", [1e-9, 1.0, 1e9])
 def test_whitening_agrees_with_an_svd(shape, scale):
     matrix = (draw(*shape) + 8 * draw(shape[0], 1) * draw(1, shape[1])) * np.float32(scale)
     left, values, right = np.linalg.svd(matrix.astype(float), full_matrices=False)
     equal = values / np.sqrt(values**2 + whitening.FLOOR * np.mean(values**2))
     equal *= np.linalg.norm(values) / np.linalg.norm(equal)
-    stack = matrix[None].copy()
-    cosine = whiten(stack, measure_norms(stack)).item()
+    stack = np.empty_like(matrix[None])
+    cosine = whiten(matrix[None], measure_norms(matrix[None]), stack).item()
+    assert np.linalg.norm(stack) == pytest.approx(np.linalg.norm(values), rel=1e-3)
     assert np.linalg.norm(stack[0] - left * equal @ right) < 0.03 * np.linalg.norm(values)
     assert cosine == pytest.approx(equal @ values / (values @ values), abs=0.02)
 
 
 def test_single_direction_stays():
     matrix = draw(1, 64, 1) * draw(1, 1, 2048)
-    stack = matrix.copy()
-    whiten(stack, measure_norms(stack))
+    stack = np.empty_like(matrix)
+    whiten(matrix, measure_norms(matrix), stack)
     np.testing.assert_allclose(stack, matrix, atol=0.005)
 
 
-@pytest.mark.parametrize(("threads", "chunk"), [("1", 64), ("3", 64), ("1", 16)])
-def test_bytes_depend_on_no_cpu_and_no_order_of_sums(monkeypatch, threads, chunk):
-    monkeypatch.setenv("GRADIENTMAIL_THREADS", threads)
-    monkeypatch.setattr(whitening, "CHUNK", chunk)
-    layout = make_layout(*SHAPES, (300, 300))
+def step_all_shapes(*, in_place=False):
+    """Return the change of the parameters and the new state, for tensors whose steps are of all kinds."""
+    layout = make_layout(*SHAPES, (300, 300), (3000, 128))
     parameters, delta, earlier = draw(3, layout.size)
-    out = CommittedState(delta, (np.empty_like(earlier),))
-    Isotropic().for_round(5, merge=MeasuredMerge(layout, 1.7)).step(parameters, delta, (earlier,), 2, out=out)
-    assert hashlib.sha256(delta.tobytes() + out.state[0].tobytes()).hexdigest()[:16] == "b91b541060f7eaef"
+    delta *= np.geomspace(0.01, 1.0, 97, dtype=np.float32)[np.arange(layout.size) % 97]
+    earlier += delta * np.linspace(-1.0, 1.0, layout.size, dtype=np.float32)
+    outer, before = Isotropic().for_round(5, merge=MeasuredMerge(layout, 1.7)), parameters.copy()
+    out = CommittedState(parameters, (earlier,)) if in_place else CommittedState(delta, (np.empty_like(earlier),))
+    outer.step(parameters, delta, (earlier,), 2, out=None if in_place else out)
+    return np.stack([before - out.parameters, out.state[0]])
+
+
+def test_bytes_depend_on_neither_threads_nor_the_place_of_the_result(monkeypatch):
+    monkeypatch.setenv("GRADIENTMAIL_THREADS", "1")
+    expected = step_all_shapes().tobytes()
+    monkeypatch.setenv("GRADIENTMAIL_THREADS", "3")
+    assert step_all_shapes().tobytes() == step_all_shapes(in_place=True).tobytes() == expected
+
+
+def test_step_is_the_one_that_stored_runs_began_with():
+    """The expected values were computed with exact products in fp64."""
+    results = step_all_shapes().astype(float)
+    probes = draw(3, results.shape[1], seed=1)
+    expected = [[-0.011, 0.187, 33.923], [-83.993, -46.882, 131.467]]
+    np.testing.assert_allclose(results @ probes.T, expected, atol=0.01)
+
+
+def test_products_are_too_small_for_blas_to_start_threads(monkeypatch):
+    sizes, matmul = set(), np.matmul
+
+    def record(a, b, out):
+        sizes.add((*a.shape[-2:], b.shape[-1]))
+        return matmul(a, b, out=out)
+
+    monkeypatch.setattr(np, "matmul", record)
+    step_all_shapes()
+    assert max(map(math.prod, sizes)) == 64**3
+    assert max(inner for rows, inner, columns in sizes if rows == columns == 1) <= 10_000
+
+
+@pytest.mark.parametrize("shape", [(50,), (30, 40)])
+def test_delta_that_is_not_finite_shows_in_the_step(shape):
+    delta, earlier = draw(2, *shape)
+    delta.flat[7] = np.inf
+    with np.errstate(all="ignore"):
+        assert not np.isfinite(take_step(delta, earlier)).all()
 
 
 def test_step_averages_at_first_after_overshooting_and_at_the_end():
