@@ -85,8 +85,8 @@ class WeightedMean(NamedAlgorithm):
     ) -> MergeResult:
         measured = measure_contributions(contributions, layout)
         cosine = CosineAccumulator(measured)
-        delta, _ = weighted_sum(measured, _mean_coefficients(measured, self.clip), out, cosine)
-        return MergeResult(delta, cosine.mean(), measured.norms_in_order_of(contributions))
+        delta, squares = weighted_sum(measured, _mean_coefficients(measured, self.clip), out, cosine)
+        return MergeResult(delta, cosine.mean(), measured.norms_in_order_of(contributions), squares)
 
 
 @dataclass(frozen=True)

@@ -66,11 +66,13 @@ class MergeResult:
     * ``delta``: the merged delta.
     * ``cosine``: mean cosine similarity over all pairs of deltas; None if fewer than two are not zero.
     * ``norms``: the L2 norm of each delta before clipping, in the order in which they were given.
+    * ``squares``: the merged delta's sum of squares for each piece, if the merge has computed them anyway.
     """
 
     delta: FlatArray
     cosine: float | None
     norms: tuple[float, ...]
+    squares: PieceTotals | None = None
 
 
 @dataclass(frozen=True, slots=True)

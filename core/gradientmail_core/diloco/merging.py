@@ -1,7 +1,7 @@
 """Merges a round's snapshots into the next version of a fragment, and writes what the commit names.
 
-Merging is deterministic: from the same snapshots every node computes the same bytes. So it doesn't matter which node
-aggregates a round.
+From the same snapshots, one machine always computes the same bytes. Another one may round differently. That does no
+harm, because all nodes continue from the one result that is committed.
 """
 
 import asyncio
@@ -16,8 +16,9 @@ import numpy as np
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.batch_shares import update_shares
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.merge import Contribution, Rda, WeightedMean
+from gradientmail_core.algorithms.merge import Contribution, MergeResult, Rda, WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge, round_trip
+from gradientmail_core.algorithms.reduction import piece_squares
 from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.quorum import (
@@ -36,7 +37,7 @@ from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment
-from gradientmail_core.tensors.kernels import add, is_finite, subtract, sum_of_squares
+from gradientmail_core.tensors.kernels import add, is_finite, subtract
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
@@ -121,7 +122,7 @@ def merge_snapshots(
         flat_state = large_arrays.empty(layout.size * len(outer_state.arrays))
         state = tuple(flat_state.reshape(-1, layout.size))
         steps = median_low(snapshot.record.steps for snapshot in accepted)
-        measured = _measure_merge(layout, accepted, weights, merged.delta)
+        measured = _measure_merge(layout, accepted, weights, merged)
         outer = settings.outer.for_round(steps, latest.newest_step, last_step, measured)
         result_state = CommittedState(stepped, state)
         outer.step(exact, merged.delta, outer_state.arrays, latest.version + 1, len(accepted), out=result_state)
@@ -138,16 +139,19 @@ def merge_snapshots(
 
 
 def _measure_merge(
-    layout: FragmentLayout, accepted: Sequence[AcceptedSnapshot], weights: Sequence[float], delta: FlatArray
+    layout: FragmentLayout, accepted: Sequence[AcceptedSnapshot], weights: Sequence[float], merged: MergeResult
 ) -> MeasuredMerge:
-    """Compare the merged ``delta`` with those of the nodes. Buffers don't count: they have other units."""
+    """Compare the merged delta with those of the nodes. Buffers don't count: they have other units."""
     before = math.fsum(
         weight * square
         for snapshot, weight in zip(accepted, weights, strict=True)
         for piece, square in zip(layout.pieces, snapshot.squares, strict=True)
         if piece.role != "buffer"
     )
-    after = sum_of_squares(delta) - math.fsum(sum_of_squares(delta[span]) for span in buffer_spans(layout))
+    squares = merged.squares
+    if squares is None:
+        squares = piece_squares(lambda start, stop, _: merged.delta[start:stop], layout)
+    after = math.fsum(square for piece, square in zip(layout.pieces, squares, strict=True) if piece.role != "buffer")
     # More than the number of nodes isn't noise: the nodes pull in opposite directions.
     return MeasuredMerge(layout, min(before / after, len(accepted)) if after > 0 else 1.0)
 

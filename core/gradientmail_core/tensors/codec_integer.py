@@ -60,15 +60,13 @@ class UniformCoder:
             np.copyto(packed, whole, casting="unsafe")
         else:
             codes = code_scratch(rows)
-            np.copyto(codes, np.bitwise_and(whole, 0xF, out=whole), casting="unsafe")
-            pack_codes(codes, self.bits, packed)
+            np.copyto(codes, whole, casting="unsafe")
+            pack_codes(np.bitwise_and(codes, 0xF, out=codes), self.bits, packed)
 
     def decode(self, packed: Uint8Array, scales: Uint8Array, rows: Rows) -> None:
         """Multiply the integers by their scale."""
-        if self.bits == 8:
-            np.copyto(rows.reshape(-1), packed.view(np.int8))
-        else:
-            unpack_values(INT4_VALUES, packed, rows.reshape(-1))
+        integers = packed.view(np.int8) if self.bits == 8 else _unpack_halves(packed)[: rows.size]
+        np.copyto(rows.reshape(-1), integers)
         with np.errstate(invalid="ignore", over="ignore", under="ignore"):
             np.multiply(rows, _read_scales(scales)[:, None], out=rows)
 
@@ -125,6 +123,18 @@ class FourLevelCoder:
             np.add(rows, high, out=rows)
 
 
+def _unpack_halves(packed: Uint8Array) -> NDArray[np.int8]:
+    """Return the two signed integers in each byte. This takes half as long as looking them up in a table."""
+    pairs, shifted = (scratch(name, packed.size, np.uint16) for name in ("unpacked", "packed"))
+    np.copyto(pairs, packed)
+    pairs |= np.left_shift(pairs, 4, out=shifted)
+    pairs &= 0x0F0F
+    pairs ^= 0x0808  # with the subtraction below, this extends the sign
+    integers = pairs.view(np.int8)
+    integers -= 8
+    return integers
+
+
 def _find_levels(magnitudes: Rows) -> NDArray[np.float32]:
     """Return the levels ``low`` and ``high`` of each group, of shape (groups, 2)."""
     width = np.float32(magnitudes.shape[1])
@@ -160,7 +170,6 @@ def _read_scales(scales: Uint8Array) -> NDArray[np.float32]:
     return values
 
 
-INT4_VALUES = build_byte_table([*range(8), *range(-8, 0)], 4)
 LOW_SIGNS = build_byte_table([1, 0, -1, 0], 2)
 HIGH_SIGNS = build_byte_table([0, 1, 0, -1], 2)
 
