@@ -1,9 +1,9 @@
-"""Measures all outer optimizers on 64 Mi parameters, and all merges on eight deltas of 16 Mi values.
+"""Measures the elementwise outer optimizers on 64 Mi parameters, and all merges on eight deltas of 16 Mi values.
 
     python benchmarks/outer_optimizers.py [--json FILE] [--repeat 7]
 
 ``copies`` is the time divided by that of a memory copy of as many fp32 values. ``GB/s`` counts all inputs and outputs.
-Times are the best of the repeats.
+Times are the best of the repeats. ``round_arithmetic.py`` measures the default outer optimizer.
 """
 
 import argparse
