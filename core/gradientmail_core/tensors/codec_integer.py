@@ -101,12 +101,12 @@ class FourLevelCoder:
             np.multiply(rows, 1 / unit[:, None], out=magnitudes)
             np.bitwise_and(magnitudes.view(np.uint32), MAGNITUDE, out=magnitudes.view(np.uint32))
             levels = _find_levels(magnitudes)
-            high_half = np.greater(magnitudes, levels.mean(axis=1, keepdims=True), out=_flags(rows))
+            high_half = np.greater(magnitudes, (levels[:, :1] + levels[:, 1:]) / 2, out=_flags(rows))
             scaled = levels * unit[:, None]
         round_to_bf16(scaled.reshape(-1), scales.view(np.uint16))
         codes = code_scratch(rows)
-        signs = np.right_shift(rows.reshape(-1).view(np.uint32), 31, out=scratch("signs", rows.size, np.uint32))
-        np.copyto(codes, np.left_shift(signs, 1, out=signs), casting="unsafe")
+        np.signbit(rows.reshape(-1), out=codes.view(np.bool_))
+        np.add(codes, codes, out=codes)
         np.bitwise_or(codes, high_half.reshape(-1).view(np.uint8), out=codes)
         pack_codes(codes, 2, packed)
 
@@ -138,14 +138,13 @@ def _unpack_halves(packed: Uint8Array) -> NDArray[np.int8]:
 def _find_levels(magnitudes: Rows) -> NDArray[np.float32]:
     """Return the levels ``low`` and ``high`` of each group, of shape (groups, 2)."""
     width = np.float32(magnitudes.shape[1])
-    total = np.add.reduce(magnitudes, axis=1)
+    total = np.einsum("ij->i", magnitudes)  # three times as fast as np.sum for such short rows
     border = total / width
-    above, part = _flags(magnitudes), scratch("part", magnitudes.size, np.float32).reshape(magnitudes.shape)
+    flags, above = _flags(magnitudes), scratch("part", magnitudes.size, np.float32).reshape(magnitudes.shape)
     low = high = border
     for _ in range(LLOYD_PASSES):
-        np.greater(magnitudes, border[:, None], out=above)
-        count = np.add.reduce(above, axis=1, dtype=np.float32)
-        sum_above = np.add.reduce(np.multiply(magnitudes, above, out=part), axis=1)
+        np.copyto(above, np.greater(magnitudes, border[:, None], out=flags).view(np.uint8))
+        count, sum_above = np.einsum("ij->i", above), np.einsum("ij,ij->i", magnitudes, above)
         high = np.where(count > 0, sum_above / np.maximum(count, 1), border)
         low = (total - sum_above) / np.maximum(width - count, 1)
         border = (low + high) / 2
