@@ -60,15 +60,13 @@ class UniformCoder:
             np.copyto(packed, whole, casting="unsafe")
         else:
             codes = code_scratch(rows)
-            np.copyto(codes, np.bitwise_and(whole, 0xF, out=whole), casting="unsafe")
-            pack_codes(codes, self.bits, packed)
+            np.copyto(codes, whole, casting="unsafe")
+            pack_codes(np.bitwise_and(codes, 0xF, out=codes), self.bits, packed)
 
     def decode(self, packed: Uint8Array, scales: Uint8Array, rows: Rows) -> None:
         """Multiply the integers by their scale."""
-        if self.bits == 8:
-            np.copyto(rows.reshape(-1), packed.view(np.int8))
-        else:
-            unpack_values(INT4_VALUES, packed, rows.reshape(-1))
+        integers = packed.view(np.int8) if self.bits == 8 else _unpack_halves(packed)[: rows.size]
+        np.copyto(rows.reshape(-1), integers)
         with np.errstate(invalid="ignore", over="ignore", under="ignore"):
             np.multiply(rows, _read_scales(scales)[:, None], out=rows)
 
@@ -103,12 +101,12 @@ class FourLevelCoder:
             np.multiply(rows, 1 / unit[:, None], out=magnitudes)
             np.bitwise_and(magnitudes.view(np.uint32), MAGNITUDE, out=magnitudes.view(np.uint32))
             levels = _find_levels(magnitudes)
-            high_half = np.greater(magnitudes, levels.mean(axis=1, keepdims=True), out=_flags(rows))
+            high_half = np.greater(magnitudes, (levels[:, :1] + levels[:, 1:]) / 2, out=_flags(rows))
             scaled = levels * unit[:, None]
         round_to_bf16(scaled.reshape(-1), scales.view(np.uint16))
         codes = code_scratch(rows)
-        signs = np.right_shift(rows.reshape(-1).view(np.uint32), 31, out=scratch("signs", rows.size, np.uint32))
-        np.copyto(codes, np.left_shift(signs, 1, out=signs), casting="unsafe")
+        np.signbit(rows.reshape(-1), out=codes.view(np.bool_))
+        np.add(codes, codes, out=codes)
         np.bitwise_or(codes, high_half.reshape(-1).view(np.uint8), out=codes)
         pack_codes(codes, 2, packed)
 
@@ -125,17 +123,28 @@ class FourLevelCoder:
             np.add(rows, high, out=rows)
 
 
+def _unpack_halves(packed: Uint8Array) -> NDArray[np.int8]:
+    """Return the two signed integers in each byte. This takes half as long as looking them up in a table."""
+    pairs, shifted = (scratch(name, packed.size, np.uint16) for name in ("unpacked", "packed"))
+    np.copyto(pairs, packed)
+    pairs |= np.left_shift(pairs, 4, out=shifted)
+    pairs &= 0x0F0F
+    pairs ^= 0x0808  # with the subtraction below, this extends the sign
+    integers = pairs.view(np.int8)
+    integers -= 8
+    return integers
+
+
 def _find_levels(magnitudes: Rows) -> NDArray[np.float32]:
     """Return the levels ``low`` and ``high`` of each group, of shape (groups, 2)."""
     width = np.float32(magnitudes.shape[1])
-    total = np.add.reduce(magnitudes, axis=1)
+    total = np.einsum("ij->i", magnitudes)  # three times as fast as np.sum for such short rows
     border = total / width
-    above, part = _flags(magnitudes), scratch("part", magnitudes.size, np.float32).reshape(magnitudes.shape)
+    flags, above = _flags(magnitudes), scratch("part", magnitudes.size, np.float32).reshape(magnitudes.shape)
     low = high = border
     for _ in range(LLOYD_PASSES):
-        np.greater(magnitudes, border[:, None], out=above)
-        count = np.add.reduce(above, axis=1, dtype=np.float32)
-        sum_above = np.add.reduce(np.multiply(magnitudes, above, out=part), axis=1)
+        np.copyto(above, np.greater(magnitudes, border[:, None], out=flags).view(np.uint8))
+        count, sum_above = np.einsum("ij->i", above), np.einsum("ij,ij->i", magnitudes, above)
         high = np.where(count > 0, sum_above / np.maximum(count, 1), border)
         low = (total - sum_above) / np.maximum(width - count, 1)
         border = (low + high) / 2
@@ -160,7 +169,6 @@ def _read_scales(scales: Uint8Array) -> NDArray[np.float32]:
     return values
 
 
-INT4_VALUES = build_byte_table([*range(8), *range(-8, 0)], 4)
 LOW_SIGNS = build_byte_table([1, 0, -1, 0], 2)
 HIGH_SIGNS = build_byte_table([0, 1, 0, -1], 2)
 
