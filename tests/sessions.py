@@ -28,6 +28,8 @@ class RecordingSession:
     """Records its calls in place of a session. At step ``n``, it sets all parameters to ``commits[n]``."""
 
     node = "a"
+    splits_work = False
+    job = None
     parts: Mapping[int, BatchPart] = {}
 
     def __init__(self, model: Model, commits: dict[int, float] | None = None) -> None:
