@@ -107,6 +107,23 @@ class OldRunContinued:
 
 
 @dataclass(frozen=True, slots=True)
+class SettingsAdopted:
+    """The run began with other ``settings`` than this script's defaults, and this node uses the run's."""
+
+    settings: tuple[str, ...]
+
+    @property
+    def has_global_batch(self) -> bool:
+        """Whether the run divides a batch. Trainers prepare their loaders for that before they see the run."""
+        return any(setting.startswith("global_batch_size=") for setting in self.settings)
+
+    def __str__(self) -> str:
+        text = f"using the settings with which the run began: {', '.join(self.settings)}"
+        remedy = ". Name global_batch_size in the script too, or its batches may keep their size"
+        return text + remedy if self.has_global_batch else text
+
+
+@dataclass(frozen=True, slots=True)
 class NodeWaiting:
     """This node pauses until something happens; ``reason`` says what it waits for."""
 
@@ -747,6 +764,7 @@ Event: TypeAlias = (
     | RunJoined
     | RunResumed
     | OldRunContinued
+    | SettingsAdopted
     | NodeWaiting
     | SessionEnded
     | SessionSummary
@@ -797,6 +815,8 @@ def event_level(event: Event) -> int:
     match event:
         case SnapshotRefused(reason=reason) if reason not in WARNING_REASONS:
             return logging.INFO
+        case SettingsAdopted():
+            return logging.WARNING if event.has_global_batch else logging.INFO
         case SessionSummary() if not event.trained_alone:
             return logging.INFO
         case (

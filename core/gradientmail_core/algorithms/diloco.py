@@ -23,6 +23,13 @@ from gradientmail_core.algorithms.schedule import (
     choose_interval,
     first_due_after,
 )
+from gradientmail_core.algorithms.settings import (
+    MAX_SHOWN_CHARACTERS,
+    RemembersArguments,
+    adopt_settings,
+    change_setting,
+    describe_conflicts,
+)
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.payload_uploader import Compression
 from gradientmail_core.protocol.records import Estimates
@@ -39,7 +46,6 @@ ShareRule: TypeAlias = Literal["equal", "speed"]
 ALL_LEARNERS = 2**31 - 1
 """A ``quorum_size`` that always means all nodes."""
 
-MAX_SHOWN_CHARACTERS = 200
 AUTOMATIC: Final = "auto"
 MAX_FRAGMENT_ELEMENTS = 64 * 2**20
 MAX_AUTOMATIC_FRAGMENTS = 100
@@ -66,10 +72,11 @@ NODE_SETTINGS = frozenset(
 """Settings that may differ between nodes. All others are stored in the manifest and must be the same on every node."""
 
 _ALIASES = {"delta_dtype": "delta_codec", "commit_dtype": "commit_codec", "mixing": "alignment"}
+_PARSERS = {"outer": parse_outer_optimizer, "merge": parse_merge, "partition": parse_partition}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DiLoCo:
+@dataclass(frozen=True, kw_only=True)
+class DiLoCo(RemembersArguments):
     """Train on several machines that exchange little data: every ``sync_every`` steps, their models are merged.
 
     The model is divided into ``fragments``, which are merged one after the other. For each merge, called a *round*, a
@@ -79,6 +86,9 @@ class DiLoCo:
 
     You need no settings: the run chooses them from the size of the model and its own timings. If you change anything,
     it is probably ``max_cost``, ``sync_every`` or ``global_batch_size``. The others are for research.
+
+    A run keeps the settings with which it began. A node that joins takes them over, except those that only concern the
+    node itself. It is refused only if its script names another value.
 
     The presets ``DiLoCo.standard()``, ``.streaming()``, ``.decoupled()``, ``.eager()``, ``.sparse()`` and
     ``.local_sgd()`` have the values of published methods, except that the outer momentum warms up and is lower in short
@@ -190,6 +200,7 @@ class DiLoCo:
         outer_lr: float | None,
         outer_momentum: float | None,
     ) -> None:
+        self._set_named(self._find_named())
         self._set_from_alias("delta_codec", delta_dtype, AUTOMATIC, "delta_dtype")
         self._set_from_alias("commit_codec", commit_dtype, AUTOMATIC, "commit_dtype")
         if mixing is not None:
@@ -214,6 +225,13 @@ class DiLoCo:
 
     def _set(self, name: str, value: object) -> None:
         object.__setattr__(self, name, value)
+        self._set_named({**self._named, name: value})
+
+    def _choose(self, **values: object) -> Self:
+        """Return the settings with values that the library or the run has chosen, and not the script."""
+        settings = replace(self, **values)  # type: ignore[arg-type]  # __post_init__ checks the values
+        settings._set_named(self._named)
+        return settings
 
     def _set_from_alias(self, name: str, value: object, default: object, alias: str) -> None:
         if value is None:
@@ -333,7 +351,7 @@ class DiLoCo:
         settings = self.for_size(schema.elements)
         rows = sum(tensor.shape[0] if tensor.shape else 1 for tensor in schema.tensors if tensor.elements)
         # Rows are never divided, so a model of a few huge ones has fewer fragments.
-        return settings if self.fragments else replace(settings, fragments=min(settings.fragments, max(rows, 1)))
+        return settings if self.fragments else settings._choose(fragments=min(settings.fragments, max(rows, 1)))
 
     def for_size(self, parameters: int) -> Self:
         """Return the settings for a model with so many trained parameters."""
@@ -350,8 +368,7 @@ class DiLoCo:
         # Isotropic only takes a direction from its state, which would otherwise be two thirds of each commit.
         momentum_dtype: MomentumDtype = "INT4" if is_large and isinstance(self.outer, Isotropic) else short_dtype
         fragments = max(-(-parameters // MAX_FRAGMENT_ELEMENTS), 1)
-        return replace(
-            self,
+        return self._choose(
             fragments=self.fragments or min(fragments, self.sync_every or MAX_AUTOMATIC_FRAGMENTS),
             overlap_steps=self.overlap_limit if is_large or self.fragments > 1 else self.overlap_steps,
             delta_codec=delta_codec,
@@ -487,6 +504,28 @@ class DiLoCo:
 
     # -- the manifest --------------------------------------------------------------------------------------
 
+    def find_conflicts(self, stored: Mapping[str, object]) -> list[str]:
+        """Describe each setting that the script names with another value than the ``stored`` one, in a line."""
+        if stored.get("name") != "diloco":
+            return describe_conflicts({"name": "diloco"}, stored)
+        named = {
+            name: _codec_name(value) if name.endswith("_codec") and isinstance(value, str) else value
+            for name, value in self._named.items()
+            if name not in NODE_SETTINGS and value != (0 if name in ("fragments", "full_every") else AUTOMATIC)
+        }
+        if stored.get("commit_codec") is None:  # then it has no effect, and is stored as 1
+            named.pop("full_every", None)
+        return describe_conflicts(named, stored)
+
+    def for_run(self, stored: Mapping[str, object]) -> Self:
+        """Return these settings with the ``stored`` ones of a run. Raises :class:`ConfigurationError` if invalid."""
+        own = {name: getattr(self, name) for name in self.shared_settings() if name != "name"}
+        try:
+            settings = self._choose(**adopt_settings(own, stored, _PARSERS))
+        except (TypeError, AttributeError) as problem:
+            raise ConfigurationError(f"The run's settings are invalid: {problem}", "Start a new run.") from problem
+        return settings._choose(overlap_steps=settings.overlap_limit) if settings.fragments > 1 else settings
+
     def shared_settings(self) -> dict[str, object]:
         """Return the settings that all nodes must share, as plain JSON for the manifest."""
         return {
@@ -524,10 +563,9 @@ def parse_diloco(shared: Mapping[str, object]) -> DiLoCo:
             "The run was created with another algorithm or another version of this library.",
             "Use the version that created it.",
         )
-    parsers = {"outer": parse_outer_optimizer, "merge": parse_merge, "partition": parse_partition}
     try:
         settings = {
-            name: parsers[name](value) if name in parsers else value  # type: ignore[arg-type]  # parsers check the type
+            name: _PARSERS[name](value) if name in _PARSERS else value  # type: ignore[arg-type]  # parsers check the type
             for name, value in values.items()
         }
         return DiLoCo(**settings)  # type: ignore[arg-type]  # __post_init__ checks the values
@@ -570,7 +608,7 @@ def _replace_setting(outer: OuterOptimizer, name: str, value: float) -> OuterOpt
         f"the outer optimizer {type(outer).__name__} has no {name}",
         f"Remove outer_{name}, or use another optimizer.",
     )
-    return replace(outer, **{name: value})  # type: ignore[type-var]  # every outer optimizer is a dataclass
+    return change_setting(outer, name, value)
 
 
 def _check(is_valid: bool, cause: str, remedy: str) -> None:

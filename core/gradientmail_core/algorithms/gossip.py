@@ -44,7 +44,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
-from typing import ClassVar, Literal, TypeAlias, cast
+from typing import ClassVar, Literal, Self, TypeAlias, cast
 
 from gradientmail_core.algorithms.mixing import All, Mix, Nothing, Pair, Peers, parse_mix
 from gradientmail_core.algorithms.outer_optimizers import (
@@ -54,7 +54,7 @@ from gradientmail_core.algorithms.outer_optimizers import (
     parse_outer_optimizer,
 )
 from gradientmail_core.algorithms.partition import ByBytes, Partition, block_number
-from gradientmail_core.algorithms.settings import Settings
+from gradientmail_core.algorithms.settings import RemembersArguments, Settings, adopt_settings, describe_conflicts
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Schema, TensorSpec
@@ -65,12 +65,12 @@ DEFAULT_OUTER = HeavyBall(lr=1.0, momentum=0.9)
 Pull: TypeAlias = Literal["base", "gradient"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FactoredGossip:
+@dataclass(frozen=True, kw_only=True)
+class FactoredGossip(RemembersArguments):
     """Gossip: every node keeps its own parameters and averages them with other nodes.
 
     Use one of the presets: :meth:`global_m1`, :meth:`global_m1_local_m2`, :meth:`local_m1_local_m2` or :meth:`noloco`.
-    The settings must be the same on every node.
+    A node that joins takes over the settings of the run. It is refused only if its script names another value.
 
     * ``sync_every``: optimizer steps in a round.
     * ``fragments``: parts of the model. Each is averaged by one node, so as many as there are nodes spread the traffic
@@ -109,6 +109,7 @@ class FactoredGossip:
     global_batch_size: int | None = None
 
     def __post_init__(self) -> None:
+        self._set_named(self._find_named())
         for name, most in (("sync_every", 2**31), ("fragments", 999), ("mixes_per_round", 9)):
             value = getattr(self, name)
             _check(type(value) is int and 1 <= value <= most, f"{name} is {value!r}", f"Use 1 to {most}.")
@@ -134,6 +135,22 @@ class FactoredGossip:
     def is_blocking(self) -> bool:
         """True if a node may wait for others at the end of a round."""
         return not isinstance(self.mix2, Nothing)
+
+    def find_conflicts(self, stored: Mapping[str, object]) -> list[str]:
+        """Describe each setting that the script names with another value than the ``stored`` one, in a line."""
+        if stored.get("name") != ALGORITHM_NAME:
+            return describe_conflicts({"name": ALGORITHM_NAME}, stored)
+        codecs = {name: get_codec(getattr(self, name)).name for name in self._named if name.endswith("_codec")}
+        return describe_conflicts({**self._named, **codecs}, stored)
+
+    def for_run(self, stored: Mapping[str, object]) -> Self:
+        """Return these settings with the ``stored`` ones of a run. Raises :class:`ConfigurationError` if invalid."""
+        own = {name: getattr(self, name) for name in self.shared_settings() if name != "name"}
+        parsers = {"mix1": parse_mix, "mix2": parse_mix, "outer": parse_outer_optimizer}
+        try:
+            return replace(self, **adopt_settings(own, stored, parsers))  # type: ignore[arg-type]  # checked there
+        except (TypeError, AttributeError) as problem:
+            raise ConfigurationError(f"The settings of {ALGORITHM_NAME} do not fit: {problem}") from problem
 
     def shared_settings(self) -> Settings:
         """Return the settings as plain JSON, for the run's manifest. :func:`parse_gossip` reads them back."""
@@ -164,7 +181,7 @@ class FactoredGossip:
         parameters), and the one with the highest loss: a perplexity of 19.42 after 10B tokens, where DiLoCo has 18.65.
         ``docs/performance.md`` compares both.
         """
-        return _replace_settings(FactoredGossip(sync_every=sync_every, mix1=All(), mix2=Nothing()), changes)
+        return _make_preset(changes, sync_every=sync_every, mix1=All(), mix2=Nothing())
 
     @staticmethod
     def global_m1_local_m2(sync_every: int = 100, **changes: object) -> "FactoredGossip":
@@ -176,10 +193,9 @@ class FactoredGossip:
         of the downloads. ``mix2_on=()`` covers every tensor, and ``mixes_per_round=2`` averages twice; both reduce the
         loss in our study (``docs/performance.md``).
         """
-        settings = FactoredGossip(
-            sync_every=sync_every, mix1=All(), mix2=Peers(3), mix2_on=SENSITIVE_TENSORS, outer=Nesterov()
+        return _make_preset(
+            changes, sync_every=sync_every, mix1=All(), mix2=Peers(3), mix2_on=SENSITIVE_TENSORS, outer=Nesterov()
         )
-        return _replace_settings(settings, changes)
 
     @staticmethod
     def local_m1_local_m2(sync_every: int = 100, **changes: object) -> "FactoredGossip":
@@ -189,7 +205,7 @@ class FactoredGossip:
         all nodes, and momentum amplifies it. So the momentum is 0.5, as in NoLoCo, and warms up over ten rounds.
         """
         outer = Nesterov(momentum=0.5, warmup=10.0)
-        return _replace_settings(FactoredGossip(sync_every=sync_every, mix1=Pair(), mix2=Pair(), outer=outer), changes)
+        return _make_preset(changes, sync_every=sync_every, mix1=Pair(), mix2=Pair(), outer=outer)
 
     @staticmethod
     def noloco(sync_every: int = 50, **changes: object) -> "FactoredGossip":
@@ -198,12 +214,11 @@ class FactoredGossip:
         With the settings of the authors' code: a rate of 0.7, a momentum of 0.5, and 50 steps in a round.
         """
         outer = HeavyBall(lr=0.7, momentum=0.5, warmup=0.0)
-        settings = FactoredGossip(sync_every=sync_every, mix1=Pair(), mix2=Pair(), outer=outer, pull="gradient")
-        return _replace_settings(settings, changes)
+        return _make_preset(changes, sync_every=sync_every, mix1=Pair(), mix2=Pair(), outer=outer, pull="gradient")
 
 
-def _replace_settings(settings: "FactoredGossip", changes: Mapping[str, object]) -> "FactoredGossip":
-    return replace(settings, **changes)  # type: ignore[arg-type]  # __post_init__ checks the values
+def _make_preset(changes: Mapping[str, object], **values: object) -> FactoredGossip:
+    return FactoredGossip(**{**values, **changes})  # type: ignore[arg-type]  # __post_init__ checks the values
 
 
 def parse_gossip(settings: Mapping[str, object]) -> FactoredGossip:

@@ -2,16 +2,21 @@
 
 An algorithm is a frozen dataclass. Its JSON contains the class name under ``"name"``, and all fields. Nodes with equal
 settings compute the same results, down to the last bit.
+
+Algorithms remember which settings the script has *named*. Only these can conflict with a stored run: for all others,
+the run's values count, so that a new default never locks a script out of its run.
 """
 
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Protocol, TypeAlias, TypeVar, cast
+from typing import Protocol, Self, TypeAlias, TypeVar, cast
 
 from gradientmail_core.errors import ConfigurationError
 
 T = TypeVar("T")
+
+MAX_SHOWN_CHARACTERS = 200
 
 Settings: TypeAlias = dict[str, object]
 """Values that can be written as JSON."""
@@ -29,8 +34,41 @@ class AlgorithmSettings(Protocol):
         """Return the settings that all nodes must share, for the manifest."""
         ...
 
+    def find_conflicts(self, stored: Mapping[str, object]) -> list[str]:
+        """Describe each setting that the script names with another value than the ``stored`` one, in a line."""
+        ...
 
-class NamedAlgorithm:
+    def for_run(self, stored: Mapping[str, object]) -> Self:
+        """Return these settings with the ``stored`` ones of a run. Raises :class:`ConfigurationError` if invalid."""
+        ...
+
+
+class RemembersArguments:
+    """Base class of dataclasses that have to tell an argument from a default with the same value."""
+
+    _named: Mapping[str, object]
+    """The fields that the script names, with the values that it gave them."""
+
+    def __new__(cls, *values: object, **keywords: object) -> Self:
+        instance = super().__new__(cls)
+        names = getattr(cls, "__match_args__", ())
+        instance._set_named(dict(zip(names, values, strict=False)) | keywords)
+        return instance
+
+    def _set_named(self, named: Mapping[str, object]) -> None:
+        object.__setattr__(self, "_named", named)
+
+    def _find_named(self) -> dict[str, object]:
+        """Return the fields that were arguments, without other arguments."""
+        fields = {field.name: field for field in dataclasses.fields(self)}  # type: ignore[arg-type]  # a dataclass
+        named = {name: value for name, value in self._named.items() if name in fields}
+        if len(named) < len(fields):
+            return named
+        # dataclasses.replace() and command line parsers pass every field, whatever their user wrote.
+        return {name: value for name, value in named.items() if value != _get_default(fields[name])}
+
+
+class NamedAlgorithm(RemembersArguments):
     """Base class of algorithms that are frozen dataclasses."""
 
     # Subclasses have no __slots__ either: LightningCLI reads the default values of DiLoCo's settings with vars().
@@ -58,10 +96,75 @@ def parse_algorithm(settings: Mapping[str, object], classes: Iterable[type[T]], 
         raise ConfigurationError(f"The settings of the {kind} {name} are invalid: {problem}") from problem
 
 
+def change_setting(algorithm: T, name: str, value: object) -> T:
+    """Return the algorithm with one more named setting."""
+    changed = dataclasses.replace(algorithm, **{name: value})  # type: ignore[type-var]  # a dataclass
+    if isinstance(algorithm, RemembersArguments) and isinstance(changed, RemembersArguments):
+        changed._set_named({**algorithm._named, name: getattr(changed, name)})
+    return changed
+
+
+def describe_conflicts(named: Mapping[str, object], stored: Mapping[str, object]) -> list[str]:
+    """Describe each of the ``named`` settings that has another ``stored`` value, in one line each.
+
+    Of an algorithm among them, such as an outer optimizer, only the class and the named fields count.
+    """
+    return [
+        f"{name}: {_shorten(store_setting(value))} here, {_shorten(stored[name]) if name in stored else 'nothing'} "
+        "in the run"
+        for name, value in sorted(named.items())
+        if name not in stored or not _agrees(value, stored[name])
+    ]
+
+
+def adopt_settings(
+    own: Mapping[str, object], stored: Mapping[str, object], parsers: Mapping[str, Callable[[Settings], object]]
+) -> dict[str, object]:
+    """Return the ``stored`` values that differ from this node's ``own``. ``parsers`` make algorithms of theirs.
+
+    Algorithms that are equal are left out, because only the script knows a class of its own.
+    """
+    adopted: dict[str, object] = {}
+    for name, value in own.items():
+        theirs = stored.get(name)
+        if name not in stored or store_setting(value) == theirs:
+            continue
+        if name not in parsers:
+            adopted[name] = _from_json(theirs)
+        elif not isinstance(theirs, dict):
+            raise ConfigurationError(f"The setting {name} is {_shorten(theirs)}.")
+        elif isinstance(value, NamedAlgorithm) and theirs.get("name") == type(value).__name__:
+            adopted[name] = parse_algorithm(theirs, [type(value)], name)
+        else:
+            adopted[name] = parsers[name](theirs)
+    return adopted
+
+
+def store_setting(value: object) -> object:
+    """Return the value of a setting as the manifest has it."""
+    settings = getattr(value, "settings", None)
+    return settings() if callable(settings) else _to_json(value)
+
+
 def check_range(name: str, value: float, low: float, high: float = math.inf) -> None:
     """Raise :class:`ConfigurationError` unless ``value`` is a finite number with ``low <= value <= high``."""
     if type(value) not in (int, float) or not math.isfinite(value) or not low <= value <= high:
         raise ConfigurationError(f"{name}={value!r} is not supported.", f"Use a number from {low:g} to {high:g}.")
+
+
+def _agrees(value: object, stored: object) -> bool:
+    if not isinstance(value, NamedAlgorithm) or not isinstance(stored, dict):
+        return store_setting(value) == stored
+    defaults = {field.name for field in dataclasses.fields(value)} - value._named.keys()  # type: ignore[arg-type]
+    return all(name in defaults or stored.get(name) == each for name, each in value.settings().items())
+
+
+def _get_default(field: "dataclasses.Field[object]") -> object:
+    return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+
+
+def _shorten(value: object) -> str:
+    return repr(value)[:MAX_SHOWN_CHARACTERS]
 
 
 def _to_json(value: object) -> object:

@@ -38,7 +38,7 @@ from gradientmail_core.diloco.resuming import (
     resume_from,
 )
 from gradientmail_core.diloco.versions import load_latest_commits
-from gradientmail_core.engine.join import FoundRun, create_run, open_run
+from gradientmail_core.engine.join import FoundRun, create_run, open_run, report_adopted
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
@@ -123,6 +123,7 @@ class Node(NodeBase[Learner]):
                 found = await create_run(self._host, self._settings, schema, frozen, layouts, parameters, self._syncer)
             settings = self._settings or parse_diloco(found.manifest.algorithm)
             self._run = run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
+            report_adopted(self._host, found, settings, run.settings, schema)
             await self._apply_store_capabilities(run)
             self._check_splitting(run)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
@@ -338,7 +339,7 @@ class Node(NodeBase[Learner]):
 
     @property
     def batch_share(self) -> int | None:
-        settings = self._settings or (self._run.settings if self._run is not None else None)
+        settings = self._run.settings if self._run is not None else self._settings
         if settings is None or settings.global_batch_size is None:
             return None
         if settings.share == "equal":

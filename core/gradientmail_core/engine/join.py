@@ -8,6 +8,7 @@ the run has trained.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo, settings_difference
 from gradientmail_core.algorithms.settings import AlgorithmSettings
@@ -15,14 +16,15 @@ from gradientmail_core.engine.handover import HANDOVERS
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS, read_until_lost
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.store_capabilities import StoreCapabilities, adapt_mailbox, probe_capabilities
-from gradientmail_core.errors import MailboxError, RunMismatch, SchemaMismatch
-from gradientmail_core.events import NodeWaiting, RunCreated
+from gradientmail_core.errors import ConfigurationError, MailboxError, RunMismatch, SchemaMismatch
+from gradientmail_core.events import NodeWaiting, RunCreated, SettingsAdopted
 from gradientmail_core.mailbox import ListBeforeReadMailbox
 from gradientmail_core.mailbox.diagnosis import DOCTOR_PREFIX
 from gradientmail_core.mailbox.probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import MAX_PROTECTION_BYTES, PROTECTION
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.protocol.formats import check_format
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema, manifest_layouts, manifest_schema
 from gradientmail_core.protocol.keys import HEARTBEATS, JOB, MANIFEST, HeartbeatKey, creation_key, parse_live_key
 from gradientmail_core.protocol.liveness import KnownNodes, is_alive, observe_heartbeats
@@ -40,7 +42,9 @@ from gradientmail_core.protocol.records import (
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.protocol.transfers import transfer_each
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tensors.schema import FragmentLayout, Schema, schema_difference
+from gradientmail_core.tensors.schema import RUNNING_STATISTICS, FragmentLayout, Schema, schema_difference
+
+S = TypeVar("S", bound=AlgorithmSettings)
 
 RUN_PREFIXES = (
     "creation/",
@@ -89,6 +93,7 @@ async def find_run(host: Host) -> FoundRun | None:
 
 
 def _open_manifest(host: Host, body: bytes) -> FoundRun:
+    check_format(body, host.mailbox.url)
     manifest = parse_manifest(body)
     layouts = manifest if isinstance(manifest, Rejected) else manifest_layouts(manifest)
     if isinstance(layouts, Rejected):
@@ -137,18 +142,17 @@ async def _check_prefix_is_unused(host: Host) -> None:
 
 def open_run(found: FoundRun, settings: DiLoCo, schema: Schema, frozen: str | None, url: str) -> Run:
     """Return the run if this node fits it; otherwise raise as :func:`check_same_run` does."""
-    check_same_run(found, settings, schema, frozen, url)
-    return Run(found.manifest, found.digest, found.layouts, settings)
+    return Run(found.manifest, found.digest, found.layouts, check_same_run(found, settings, schema, frozen, url))
 
 
-def check_same_run(found: FoundRun, settings: AlgorithmSettings, schema: Schema, frozen: str | None, url: str) -> None:
-    """Check that this node's model and settings are those of the run.
+def check_same_run(found: FoundRun, settings: S, schema: Schema, frozen: str | None, url: str) -> S:
+    """Check that this node's model and the settings that its script names are those of the run. Return the run's.
 
     ``frozen`` is the fingerprint of the parameters that are not trained. Raises :class:`SchemaMismatch` or
     :class:`RunMismatch`, which list the differences.
     """
     run_schema = manifest_schema(found.manifest)
-    if run_schema.digest != schema.digest:
+    if run_schema.digest != schema.digest and not _keeps_statistics_local(run_schema, schema):
         lines = schema_difference(schema, run_schema)
         hidden = len(lines) - MAX_DIFFERENCES_SHOWN
         more = f"\n  and {hidden} more" if hidden > 0 else ""
@@ -159,17 +163,53 @@ def check_same_run(found: FoundRun, settings: AlgorithmSettings, schema: Schema,
             + "\n",
             "Build the same model on every node. For a new run, use another mailbox.",
         )
-    differences = settings_difference(settings.shared_settings(), found.manifest.algorithm)
-    if differences:
-        raise RunMismatch(
-            f"These settings differ from those of the run at {url}:\n  " + "\n  ".join(differences) + "\n",
-            "Use the run's settings on every node. For a new run, use another mailbox.",
-        )
+    settings = _adopt_settings(found, settings, url)
     if found.manifest.frozen_fingerprint != frozen:
         raise RunMismatch(
             f"The frozen parameters of this model differ from those of the run at {url}.",
             "Load the same base model on every node.",
         )
+    return settings
+
+
+def _keeps_statistics_local(run_schema: Schema, schema: Schema) -> bool:
+    """Return True if the run merges no buffers, and the model only adds those that are merged by default."""
+    others = Schema.of(t for t in schema.tensors if t.role != "buffer" or not t.name.endswith(RUNNING_STATISTICS))
+    return others.digest == run_schema.digest and all(tensor.role != "buffer" for tensor in others.tensors)
+
+
+def _adopt_settings(found: FoundRun, settings: S, url: str) -> S:
+    stored = found.manifest.algorithm
+    if conflicts := settings.find_conflicts(stored):
+        raise RunMismatch(
+            f"These settings differ from those of the run at {url}:\n  " + "\n  ".join(conflicts) + "\n",
+            "Leave them out, or use the run's values. For a new run, use another mailbox.",
+        )
+    try:
+        settings = settings.for_run(stored)
+        problems = settings_difference(settings.shared_settings(), stored)
+    except ConfigurationError as error:
+        problems = [error.cause]
+    if not problems and stored.get("fragments") != len(found.layouts):
+        problems = [f"fragments: {stored.get('fragments')} in the settings, {len(found.layouts)} in the plan"]
+    if problems:
+        raise RunMismatch(
+            f"This version can't use the settings of the run at {url}:\n  " + "\n  ".join(problems) + "\n",
+            "Use the version of gradientmail that created the run. For a new run, use another mailbox.",
+        )
+    return settings
+
+
+def report_adopted(
+    host: Host, found: FoundRun, own: AlgorithmSettings, used: AlgorithmSettings, schema: Schema
+) -> None:
+    """Emit an event if this node uses other settings than in a run of its ``own``."""
+    before, after = own.shared_settings(), used.shared_settings()
+    adopted = [f"{name}={getattr(used, name)!r}" for name in after if before[name] != after[name]]
+    if len(schema.tensors) != len(found.manifest.schema):
+        adopted.append("buffers='local'")
+    if adopted:
+        host.emit(SettingsAdopted(tuple(adopted)))
 
 
 # -- creating a run ----------------------------------------------------------------------------------------

@@ -19,6 +19,7 @@ from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import SessionEnded
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.protocol.keys import HEARTBEATS
@@ -68,6 +69,8 @@ class NodeBase(ABC, Generic[L]):
         self._min_nodes = min_nodes
         self._run_has_commits = False
         self._divisions: tuple[Division, ...] = ()
+        self._may_write = True
+        """False if the mailbox holds something that this version doesn't understand."""
         self._learner: L | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._on_failure: Callable[[BaseException], None] = lambda failure: None
@@ -87,7 +90,11 @@ class NodeBase(ABC, Generic[L]):
     async def find_run(self) -> FoundRun | None:
         """Send the first heartbeat and look for the run; None if there is none yet."""
         self._heartbeats.continue_from(await list_lease_keys(self._host))
-        found = await find_run(self._host)
+        try:
+            found = await find_run(self._host)
+        except RunMismatch:
+            self._may_write = False
+            raise
         await self._heartbeats.send()
         return found
 
@@ -274,8 +281,9 @@ class NodeBase(ABC, Generic[L]):
     async def abort(self, reason: str) -> None:
         """Stop at once, publish nothing more, and release the lease if the store answers quickly."""
         await self.stop()
-        with contextlib.suppress(Exception):  # a lease that can't be released expires by itself
-            await self._host.clock.within(LEASE_RELEASE_SECONDS, self._heartbeats.send("x"))
+        if self._may_write:
+            with contextlib.suppress(Exception):  # a lease that can't be released expires by itself
+                await self._host.clock.within(LEASE_RELEASE_SECONDS, self._heartbeats.send("x"))
         self._host.emit(SessionEnded(self._host.node, self.rounds_seen, reason))
 
     async def stop(self) -> None:

@@ -15,7 +15,7 @@ from gradientmail_core.algorithms.batch_shares import divide_batch
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME, FactoredGossip
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.heartbeats import Heartbeats
-from gradientmail_core.engine.join import FoundRun, check_same_run, create_run
+from gradientmail_core.engine.join import FoundRun, check_same_run, create_run, report_adopted
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
@@ -102,7 +102,9 @@ class GossipNode(NodeBase[GossipLearner]):
         try:
             if found is None:
                 found = await create_run(self._host, self._settings, schema, frozen, layouts, parameters)
-            check_same_run(found, self._settings, schema, frozen, self._host.mailbox.url)
+            own = self._settings
+            self._settings = check_same_run(found, own, schema, frozen, self._host.mailbox.url)
+            report_adopted(self._host, found, own, self._settings, schema)
             await check_conditional_create(self._host)
             mailbox = adapt_mailbox(self._host, capabilities_from(found.manifest))
             self.run_view.host = self._host = replace(self._host, mailbox=mailbox)

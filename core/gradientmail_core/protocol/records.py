@@ -10,11 +10,12 @@ object metadata.
 
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import lru_cache
 from typing import Literal, TypeAlias, get_args
 
 from gradientmail_core.mailbox.base import CreateGuarantee
+from gradientmail_core.protocol.formats import FORMATS, READABLE_SINCE
 from gradientmail_core.protocol.keys import MAX_ROUND, is_blob_key
 from gradientmail_core.protocol.step_sets import StepSet, parse_steps
 from gradientmail_core.protocol.strict_json import (
@@ -31,7 +32,7 @@ from gradientmail_core.protocol.strict_json import (
 from gradientmail_core.tensors.schema import ROLES
 
 FORMAT = 1
-"""Version of all record formats. Records with another number are rejected."""
+"""The format of records, unless a run needs another one of :data:`FORMATS`."""
 
 JOB_FORMAT = 2
 """The format of a run whose nodes share a job: its snapshots and commits name the job's steps that they contain."""
@@ -186,7 +187,7 @@ class Manifest:
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
-        return canonical_json(self)
+        return canonical_json(self if self.format == 1 else asdict(self) | {READABLE_SINCE: FORMATS[self.format]})
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,8 +347,8 @@ class Claim:
 
 def _check_format(fields: Fields) -> None:
     version = fields.count("format")
-    if version not in (FORMAT, JOB_FORMAT):
-        raise InvalidField(f"it has format {version}, but this version of the library reads format {FORMAT}")
+    if version not in FORMATS:
+        raise InvalidField(f"it has format {version}, but this version of the library reads formats up to {max(FORMATS)}")
 
 
 def _encode_with_job_steps(record: RoundRecord | SnapshotRecord) -> bytes:

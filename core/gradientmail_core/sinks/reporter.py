@@ -25,6 +25,7 @@ from gradientmail_core.events import (
     RunResumed,
     SessionEnded,
     SessionSummary,
+    SettingsAdopted,
     SnapshotRefused,
     SyncerRoleChanged,
     WorkRepeated,
@@ -107,6 +108,7 @@ class Reporter(Sink):
             case (
                 NodeWaiting()
                 | RunResumed()
+                | SettingsAdopted()
                 | SyncerRoleChanged()
                 | SessionSummary()
                 | NodeInterrupted()
