@@ -38,6 +38,7 @@ from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.algorithms import with_budget
+from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.environment import (
     ENV_PREFIX,
     algorithm_from_env,
@@ -124,6 +125,7 @@ class GradientMailCallback(TrainerCallback):
     attached.
     """
 
+    @accept_old_arguments("gradientmail_hf.GradientMailCallback")
     def __init__(
         self,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,

@@ -13,6 +13,7 @@ from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.keys import check_node_id
+from gradientmail_core.session.migration.translation import translate_progress
 
 logger = logging.getLogger("gradientmail")
 
@@ -70,7 +71,7 @@ def _parse_progress(path: Path) -> Progress | None:
         content = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError, RecursionError):
         return None
-    match content:
+    match translate_progress(content):
         case {
             "node": str(node), "global_step": int(step), "rounds": int(rounds),
             "session": dict(session), "data_position": dict(data_position), "stage": dict(stage),

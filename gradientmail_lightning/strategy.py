@@ -35,6 +35,7 @@ from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session
 from gradientmail_core.session.algorithms import with_budget
+from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.environment import (
     ENV_PREFIX,
     SettingValue,
@@ -124,6 +125,7 @@ class GradientMailMixin(RestoreMixin):
     _namespace: ClassVar[str]
     _supports_remote_checkpoint: ClassVar[bool] = True
 
+    @accept_old_arguments("gradientmail_lightning.GradientMailStrategy")
     def __init__(
         self,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,

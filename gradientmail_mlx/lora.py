@@ -16,6 +16,7 @@ from typing import Final
 from mlx_lm import lora as stock
 
 from gradientmail_core.errors import GradientMailError
+from gradientmail_core.session.deprecated import rename_flags
 from gradientmail_core.session.environment import (
     ENV_PREFIX,
     algorithm_from_env,
@@ -48,6 +49,7 @@ _OPTIONS: Final[Mapping[str, str]] = {
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run mlx-lm's command with ``arguments`` (default: those of the process); returns the exit code."""
     parser = _build_parser()
+    arguments = rename_flags(parser.prog, sys.argv[1:] if arguments is None else arguments)
     options, stock_arguments = parser.parse_known_args(arguments)
     if options.help:
         print(parser.format_help(), "\nOptions of mlx_lm.lora:\n", stock.build_parser().format_help(), sep="\n")

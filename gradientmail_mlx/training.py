@@ -27,6 +27,7 @@ from gradientmail_core.events import (
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.algorithms import with_budget
+from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.environment import (
     ENV_PREFIX,
     algorithm_from_env,
@@ -43,6 +44,7 @@ from gradientmail_mlx.remote_checkpoint import DataPosition
 from gradientmail_mlx.split_work import Schedules, TrainerJob
 
 
+@accept_old_arguments("gradientmail_mlx.train")
 def train(
     model: Module,
     optimizer: Optimizer,

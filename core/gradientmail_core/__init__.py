@@ -28,7 +28,7 @@ from gradientmail_core.errors import (
 from gradientmail_core.events import Event, log_event
 from gradientmail_core.mailbox import DirectoryMailbox, Mailbox, MemoryMailbox, MeteredMailbox, open_mailbox
 from gradientmail_core.patterns.shared_queue import SharedQueue
-from gradientmail_core.session import Session, announce_preemption, load_latest
+from gradientmail_core.session import Session, announce_preemption, deprecated, load_latest
 
 if TYPE_CHECKING:
     from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
@@ -95,3 +95,6 @@ def __getattr__(name: str) -> object:
     from gradientmail_core.mailbox import objectstore
 
     return getattr(objectstore, name)
+
+
+deprecated.install()

@@ -8,6 +8,7 @@ from typing import Final
 from cyclopts import App, CycloptsError, Parameter
 
 from gradientmail_core.errors import GradientMailError
+from gradientmail_core.session.deprecated import rename_flags
 
 FAILED, USAGE_ERROR, INTERRUPTED = 1, 2, 130
 
@@ -19,6 +20,7 @@ COMMANDS: Final = {
     "export": "export:export_model",
     "plan": "plan:plan_run",
     "gc": "gc:collect_garbage",
+    "migrate": "migrate:migrate_run",
     "syncer": "syncer:merge_for_run",
     "invite": "members:invite_member",
     "expel": "members:expel_member",
@@ -54,6 +56,7 @@ def run_command(arguments: Sequence[str]) -> int:
     if not arguments or arguments[0] not in COMMANDS:
         for name in COMMANDS:
             _ = app[name]  # imports the command, so that the list of commands can describe it
+    arguments = rename_flags(" ".join(["gradientmail", *arguments[:1]]), arguments)
     result = app(arguments, exit_on_error=False, print_error=False, result_action="return_value")
     return result if isinstance(result, int) else 0
 

@@ -1,12 +1,12 @@
 """The algorithms that a session can run, and the code that belongs to each."""
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import TypeAlias
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
 from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip
+from gradientmail_core.algorithms.settings import change_setting
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.diloco.versions import load_latest_commits
 from gradientmail_core.engine.join import FoundRun
@@ -17,6 +17,7 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.gossip.context import GossipRun
 from gradientmail_core.gossip.node import GossipNode, load_newest_model
+from gradientmail_core.session.migration.tape_view import find_tape_step
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import Schema
 
@@ -34,7 +35,7 @@ def with_budget(algorithm: Algorithm, max_cost: float | str | None) -> Algorithm
         return algorithm
     if isinstance(algorithm, FactoredGossip):
         raise ConfigurationError("FactoredGossip has no budget.", "Use DiLoCo, or leave max_cost out.")
-    return replace(algorithm, max_cost=max_cost)
+    return change_setting(algorithm, "max_cost", max_cost)
 
 
 def create_node(
@@ -62,4 +63,6 @@ async def download_parameters(host: Host, found: FoundRun) -> tuple[Sequence[Fla
         sync_every=sync_every if isinstance(sync_every, int) and sync_every > 0 else 10**6, fragments=len(found.layouts)
     )
     commits = await load_latest_commits(host, Run(found.manifest, found.digest, found.layouts, diloco), {})
-    return [commit.parameters for commit in commits], max(commit.latest.newest_step for commit in commits)
+    latest = [commit.latest for commit in commits]
+    step = await find_tape_step(host, found.manifest.run, latest) or max(commit.newest_step for commit in latest)
+    return [commit.parameters for commit in commits], step

@@ -24,6 +24,7 @@ from gradientmail_core.mailbox.retrying import RetryingMailbox, RetryPolicy
 from gradientmail_core.mailbox.store_info import StoreInfo, SupportsStoreInfo
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.liveness import Timeouts
+from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.protection import protect_mailbox
 
 T = TypeVar("T")
@@ -55,11 +56,18 @@ class Connection:
         return self.meter.usage
 
 
-async def run_connected(url: str, lease_timeout: float, writes: bool, work: Callable[[Connection], Awaitable[T]]) -> T:
+async def run_connected(
+    url: str,
+    lease_timeout: float,
+    writes: bool,
+    work: Callable[[Connection], Awaitable[T]],
+    *,
+    is_converting: bool = False,
+) -> T:
     """Connect to the mailbox at ``url`` and return what ``work`` returns.
 
     ``writes`` says whether ``work`` may write. Raises :class:`MailboxUnavailable` if the store doesn't answer, and the
-    errors of :func:`open_mailbox`.
+    errors of :func:`open_mailbox`. With ``is_converting``, ``work`` sees an old run beside its converted copy.
     """
     store, clock = open_mailbox(url, must_exist=True), SystemClock()
     meter, rng = MeteredMailbox(store), random.Random(secrets.randbits(64))
@@ -67,7 +75,8 @@ async def run_connected(url: str, lease_timeout: float, writes: bool, work: Call
         deadline=REQUEST_TIMEOUT_SECONDS, report_after=GIVE_UP_SECONDS, connect_timeout=CONNECT_TIMEOUT_SECONDS
     )
     protected = protect_mailbox(meter, None, clock, lambda event: None)
-    mailbox = RetryingMailbox(protected, clock, rng, _FailWhenStalled(store.url), policy)
+    followed = protected if is_converting else follow_conversion(protected)
+    mailbox = RetryingMailbox(followed, clock, rng, _FailWhenStalled(store.url), policy)
     notice = asyncio.get_running_loop().call_later(NOTICE_SECONDS, _report_silence, store.url)
     try:
         timeouts = Timeouts(lease_timeout)

@@ -23,6 +23,8 @@ from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.algorithms import download_parameters
 from gradientmail_core.session.background import BackgroundLoop
+from gradientmail_core.session.migration.converted_mailbox import follow_conversion
+from gradientmail_core.session.migration.tape_view import view_tape_run
 from gradientmail_core.session.protection import name_node, protect_mailbox
 from gradientmail_core.session.stages import open_newest_stage
 from gradientmail_core.tensors.schema import RUNNING_STATISTICS, BufferMode, Schema, schema_difference
@@ -112,7 +114,7 @@ def _open_run(
     """Find the newest stage of the run at ``mailbox``, and provide what is needed to read it."""
     store = resolve_mailbox(mailbox, must_exist=True)
     with open_read_only(store, "reader", secret=secret) as (loop, host):
-        host = loop.run(open_newest_stage(host, store, secret))
+        host = loop.run(view_tape_run(loop.run(open_newest_stage(host, store, secret))))
         found = loop.run(find_run(host))
         if found is None:
             raise RunMismatch(f"There is no run at {store.url}.", "Check the URL, or start a node first.")
@@ -128,7 +130,7 @@ def open_read_only(
 ) -> Iterator[tuple[BackgroundLoop, Host]]:
     """Provide an event loop, and a host that reads ``store`` under the name ``node``. Closes ``store`` at the end."""
     loop, clock, emit = BackgroundLoop(), SystemClock(), combine_callbacks(callbacks)
-    store = protect_mailbox(store, secret, clock, emit)
+    store = follow_conversion(protect_mailbox(store, secret, clock, emit))
     mailbox = RetryingMailbox(store, clock, random.Random(0), emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
     try:
         yield loop, Host(node, "0", mailbox, clock, random.Random(0), Timeouts(), emit)

@@ -65,10 +65,12 @@ from gradientmail_core.session.arguments import (
     parse_sample_count,
 )
 from gradientmail_core.session.background import BackgroundLoop, call_at_exit, make_fork_error
+from gradientmail_core.session.deprecated import rename_variables
 from gradientmail_core.session.download import resolve_mailbox
 from gradientmail_core.session.environment import find_ignored_variables, resolve_split_work
 from gradientmail_core.session.handover import SessionHandover
 from gradientmail_core.session.job import SessionJob, check_splitting
+from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.old_run import EarlierNodes, find_earlier_nodes
 from gradientmail_core.session.patterns import SessionPatterns, load_unit_number
 from gradientmail_core.session.preemption import WATCHER
@@ -212,7 +214,7 @@ class Session:
             "remote_checkpoint_every": remote_checkpoint_every,
             "grace": grace,
         }
-        for sentence in find_ignored_variables(os.environ, algorithm or DiLoCo(), arguments):
+        for sentence in find_ignored_variables(rename_variables(os.environ), algorithm or DiLoCo(), arguments):
             logger.warning("%s", sentence)
         self.node, self._is_invited = name_node(check_node_id(node) if node is not None else default_node(), secret)
         """This node's name in the run."""
@@ -224,7 +226,7 @@ class Session:
         callbacks = (Reporter(),) if callbacks is None else callbacks
         entropy = random.Random(secrets.randbits(64))
         emit = _serialize_calls(combine_callbacks((self._statistics.add_event, *callbacks, self._note_merge)))
-        store = protect_mailbox(self._meter, secret, self._clock, emit, encrypt=encrypt)
+        store = follow_conversion(protect_mailbox(self._meter, secret, self._clock, emit, encrypt=encrypt))
         prices = find_prices(self._meter.url)
         self._host = Host(
             node=self.node,

@@ -21,6 +21,7 @@ from gradientmail_core.mailbox.retrying import CONNECT_SECONDS, RetryingMailbox,
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import OWN_STORE_SPEED, PayloadUploader
+from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.protection import protect_mailbox
 
 POLL_SECONDS = 2.0
@@ -43,7 +44,7 @@ async def run_syncer(
     """
     timeouts, clock, emit = timeouts or Timeouts(), clock or SystemClock(), combine_callbacks(callbacks)
     rng = random.Random(secrets.randbits(64))
-    store = protect_mailbox(mailbox, None, clock, emit)
+    store = follow_conversion(protect_mailbox(mailbox, None, clock, emit))
     retrying = RetryingMailbox(store, clock, rng, emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
     signer = store if isinstance(store, ProtectedMailbox) else None
     prices = find_prices(retrying.url)
