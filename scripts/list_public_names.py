@@ -1,0 +1,165 @@
+"""Writes the list of everything public, ``tests/released/public_names.txt``. It refuses to drop a line.
+
+    python scripts/list_public_names.py
+
+``docs/reference/public.md`` says what counts as public. To rename something, keep its old name in
+``gradientmail_core/session/deprecated.py``: then it stays in this list.
+"""
+
+import dataclasses
+import importlib
+import inspect
+import re
+import sys
+import warnings
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, get_args
+
+from gradientmail_core import errors, events
+from gradientmail_core.cli.main import COMMANDS, build_app
+from gradientmail_core.session import deprecated, environment
+from gradientmail_core.sinks.metrics import METRICS
+
+LIST: Final = Path(__file__).resolve().parent.parent / "tests" / "released" / "public_names.txt"
+
+PACKAGES: Final = (
+    "gradientmail_core",
+    "gradientmail_core.adapters",
+    "gradientmail_core.mailbox",
+    "gradientmail_core.session",
+    "gradientmail_core.sinks",
+    "gradientmail_hf",
+    "gradientmail_lightning",
+    "gradientmail_mlx",
+)
+"""Their ``__all__`` is public, with all arguments."""
+
+DOCUMENTED: Final = (
+    "gradientmail_core.adapters.mlx.MlxModel",
+    "gradientmail_core.adapters.mlx_checkpoint.MlxCheckpoint",
+    "gradientmail_core.adapters.torch.TorchModel",
+    "gradientmail_core.adapters.torch_checkpoint.TorchCheckpoint",
+    "gradientmail_core.protocol.saved_state.SavedState",
+    "gradientmail_lightning.pytorch_lightning.GradientMailDDPStrategy",
+    "gradientmail_lightning.pytorch_lightning.GradientMailModelParallelStrategy",
+    "gradientmail_lightning.pytorch_lightning.GradientMailStrategy",
+)
+"""Further names that the documentation offers."""
+
+WITH_MEMBERS: Final = ("Mailbox", "Session", "SharedQueue", "TokenAccounting")
+"""Classes whose methods and properties are all public. Of others, only presets and the following are."""
+
+MEMBERS: Final = {
+    "gradientmail_hf.GradientMailCallback": ("attach",),
+    "gradientmail_lightning.GradientMailStrategy": ("session",),
+    "gradientmail_mlx.GradientMailCallback": ("iterate_batches",),
+}
+MADE_BY_SESSIONS: Final = ("SharedQueue", "TokenAccounting")
+
+
+def list_public_names() -> set[str]:
+    """One line for each name, argument, command, flag, variable, event and metric that works today."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)
+        return {*_list_python(), *_list_events(), *_list_commands(), *_list_variables(), *_list_deprecated()}
+
+
+def _find(name: str) -> object:
+    module, _, attribute = name.rpartition(".")
+    return getattr(importlib.import_module(module), attribute)
+
+
+def _list_python() -> Iterator[str]:
+    exported = [f"{package}.{name}" for package in PACKAGES for name in importlib.import_module(package).__all__]
+    described: list[object] = []
+    for name in (*exported, *DOCUMENTED):
+        yield name
+        value = _find(name)
+        if not any(value is other for other in described):  # many have several names
+            described.append(value)
+            yield from _describe(name, value)
+    for name, value in vars(errors).items():
+        if isinstance(value, type):
+            yield f"gradientmail_core.errors.{name}"
+
+
+def _describe(name: str, value: object) -> Iterator[str]:
+    if inspect.isfunction(value):
+        yield from _list_arguments(name, value)
+    if not isinstance(value, type):
+        return
+    if value.__name__ not in MADE_BY_SESSIONS:
+        yield from _list_arguments(name, inspect.getattr_static(value, "__init__"))
+    for member, attribute in inspect.getmembers_static(value):
+        is_preset = isinstance(attribute, classmethod | staticmethod) and dataclasses.is_dataclass(value)
+        is_public = is_preset or value.__name__ in WITH_MEMBERS or member in MEMBERS.get(name, ())
+        if is_public and not member.startswith("_"):
+            yield f"{name}.{member}"
+            yield from _list_arguments(f"{name}.{member}", getattr(attribute, "__func__", attribute))
+
+
+def _list_arguments(name: str, function: object) -> Iterator[str]:
+    if not inspect.isfunction(function):
+        return
+    parameters = [each for each in inspect.signature(function).parameters.values() if each.name not in ("self", "cls")]
+    for position, parameter in enumerate(parameters, 1):
+        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+            yield f"{name}({parameter.name}=)"
+            if parameter.default is not parameter.empty:
+                yield f"{name}({parameter.name}=) is optional"
+        if parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
+            yield f"{name}({parameter.name}=) is argument {position}"
+
+
+def _list_events() -> Iterator[str]:
+    for event in get_args(events.Event):
+        yield f"gradientmail_core.events.{event.__name__}"
+        yield from (f"gradientmail_core.events.{event.__name__}.{field.name}" for field in dataclasses.fields(event))
+    yield from (f"metric gradientmail.{metric.name}" for metric in METRICS)
+
+
+def _list_commands() -> Iterator[str]:
+    from gradientmail_mlx import lora
+
+    app = build_app()
+    for command in COMMANDS:
+        yield f"gradientmail {command}"
+        for argument in app[command].assemble_argument_collection(default_parameter=app.default_parameter):
+            yield from (f"gradientmail {command} {flag}" for flag in argument.names if flag.startswith("-"))
+    parser = lora._build_parser()
+    yield from (f"{parser.prog} {flag}" for flag in re.findall(r"--[a-z-]+", parser.format_usage().replace("\n", " ")))
+
+
+def _list_variables() -> Iterator[str]:
+    yield from (
+        environment.ENV_PREFIX + name.upper() for name in (*environment._ENV_ARGUMENTS, *environment._ENV_FIELDS)
+    )
+
+
+def _list_deprecated() -> Iterator[str]:
+    for module, names in deprecated.NAMES.items():
+        yield from (f"{module}.{name}" for name in names if _find(f"{module}.{name}") is not None)
+    for owner, arguments in {**deprecated.ARGUMENTS, **deprecated.PLUGIN_ARGUMENTS}.items():
+        yield from (f"{owner}({name}=){suffix}" for name in arguments for suffix in ("", " is optional"))
+    for owner, attributes in deprecated.ATTRIBUTES.items():
+        yield from (f"{owner}.{name}" for name in attributes if hasattr(_find(owner), name))
+    for command, flags in deprecated.FLAGS.items():
+        yield from (f"{command} {flag}" for flag in flags)
+    yield from deprecated.VARIABLES
+
+
+def read_list(path: Path = LIST) -> set[str]:
+    """The lines that were promised."""
+    return set(path.read_text(encoding="utf-8").splitlines()) if path.exists() else set()
+
+
+def write_list(names: set[str], path: Path = LIST) -> None:
+    """Replace the list. Raises ``SystemExit`` if it has lines that ``names`` lacks."""
+    if lost := sorted(read_list(path) - names):
+        sys.exit("\n  ".join(["These were public, and are gone. Keep them in session/deprecated.py:", *lost]))
+    path.write_text("".join(f"{name}\n" for name in sorted(names)), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    write_list(list_public_names())

@@ -1,0 +1,90 @@
+"""Lets a released commit write the runs with which ``make test`` checks that later versions continue them.
+
+    python scripts/store_runs.py COMMIT
+
+For each case of ``tests/released/program.py``, two nodes of that commit train and stop. The mailbox goes into
+``tests/released/runs/COMMIT/CASE.tar.xz``, and the digest of what that commit exports into ``exports.json`` beside it.
+"""
+
+import argparse
+import hashlib
+import io
+import json
+import os
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+PROGRAM = ROOT / "tests" / "released" / "program.py"
+RUNS = ROOT / "tests" / "released" / "runs"
+SECONDS_PER_CASE = 120
+
+# The commands of early commits were entry points, which only an installed package has.
+EXPORT = """
+import sys
+from gradientmail_core.cli import export, main
+sys.exit(export.main(sys.argv[1:]) if hasattr(export, "main") else main.run_command(["export", *sys.argv[1:]]))
+"""
+
+
+def check_out(commit: str, folder: Path) -> dict[str, str]:
+    """Write the files of ``commit`` to ``folder``, and return an environment in which Python imports them."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True).stdout
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        files.extractall(folder, filter="data")
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GRADIENTMAIL_")}
+    return environment | {"PYTHONPATH": os.pathsep.join([str(folder / "core"), str(folder)]), "OMP_NUM_THREADS": "1"}
+
+
+def store_run(case: str, mailbox: Path, environment: Mapping[str, str], secret: str | None) -> str:
+    """Train with two nodes, and return the digest of the exported file."""
+    nodes = [subprocess.Popen([sys.executable, PROGRAM, case, mailbox, node], env=environment) for node in "ab"]
+    try:
+        if any(node.wait(SECONDS_PER_CASE) for node in nodes):
+            raise SystemExit(f"A node of the case {case} has failed.")
+    finally:
+        for node in nodes:
+            node.kill()
+    exported = mailbox.with_suffix(".safetensors")
+    with_secret = {**environment, "GRADIENTMAIL_SECRET": secret} if secret else environment
+    subprocess.run([sys.executable, "-c", EXPORT, mailbox, exported], env=with_secret, cwd=mailbox.parent, check=True)
+    return hashlib.sha256(exported.read_bytes()).hexdigest()
+
+
+def pack(mailbox: Path, target: Path) -> None:
+    """Write the objects of a mailbox to an archive, without the names of this machine's users."""
+    with tarfile.open(target, "w:xz") as archive:
+        for path in sorted(path for path in mailbox.rglob("*") if path.is_file()):
+            member = tarfile.TarInfo(path.relative_to(mailbox).as_posix())
+            member.size, member.mtime = path.stat().st_size, int(path.stat().st_mtime)
+            archive.addfile(member, io.BytesIO(path.read_bytes()))
+
+
+def main() -> None:
+    """Store the runs of the commit on the command line."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("commit", help="a commit of this repository, as docs/protocol.md names it")
+    parser.add_argument("--to", type=Path, default=RUNS, help="the folder with the runs of all commits")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = Path(temporary)
+        try:
+            environment = check_out(options.commit, folder / "commit")
+        except subprocess.CalledProcessError:
+            raise SystemExit(f"This repository has no commit {options.commit}.") from None
+        listing = subprocess.run([sys.executable, PROGRAM], env=environment, stdout=subprocess.PIPE, check=True)
+        described = json.loads(listing.stdout)
+        exports = {case: store_run(case, folder / case, environment, secret) for case, secret in described.items()}
+        target = options.to / options.commit
+        target.mkdir(parents=True, exist_ok=True)
+        for case in exports:
+            pack(folder / case, target / f"{case}.tar.xz")
+        (target / "exports.json").write_text(json.dumps(exports, indent=1) + "\n", encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

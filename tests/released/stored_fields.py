@@ -1,0 +1,173 @@
+"""Lists the keys and fields that each format stores: ``python -m tests.released.stored_fields``.
+
+The command writes ``format-N.txt`` for new formats, and never changes an existing list. To add a format, add a function
+to :data:`WRITERS` that yields what a run of that format stores in addition, or in another way.
+"""
+
+import json
+import re
+import sys
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+from typing import get_args
+
+import numpy as np
+import torch
+
+import gradientmail_core as gm
+from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
+from gradientmail_core.protocol import gossip, keys, patterns, records
+from gradientmail_core.protocol.committed_payloads import encode_section
+from gradientmail_core.protocol.saved_state import decode_state
+from gradientmail_core.tensors.codecs import get_codec
+from gradientmail_core.tensors.schema import ROLES, FragmentLayout, Piece
+from tests.core.protocol.records import CLAIM, MANIFEST, ROUND, RUN, SNAPSHOT
+
+FOLDER = Path(__file__).parent
+SHA = "1" * 64
+CODECS = ("F32", "F16", "BF16", "F8_E4M3", "F4_E3M0", "INT8", "INT4", "INT2", "TOPK(64/4096,INT2)")
+ALGORITHMS = (
+    *(gm.Isotropic, gm.Nesterov, gm.HeavyBall, gm.SGD, gm.Adam, gm.WeightedMean, gm.Rda, gm.TrimmedMean, gm.Median),
+    *(gm.ByBytes, gm.Strided, gm.All, gm.Nothing, gm.Pair, gm.Peers),
+)
+
+
+def list_fields(name, value):
+    """The paths of all fields in a JSON value. Values don't count: a new default is no new format."""
+    if isinstance(value, dict):
+        yield name
+        for key, inner in value.items():
+            is_algorithm = isinstance(inner, dict) and key in ("outer", "merge", "partition", "mix1", "mix2")
+            yield from [f"{name}.{key}"] if is_algorithm else list_fields(f"{name}.{key}", inner)
+    elif isinstance(value, list) and value:
+        for item in value:
+            yield from list_fields(f"{name}[]", item)
+    else:
+        yield name
+
+
+def list_records():
+    """Records with every list filled, and the words that may stand in them."""
+    payload = gossip.PayloadReference(keys.blob_key(2, "a", SHA), SHA, "F32")
+    full = replace(ROUND, shares=(records.BatchShare("a", 1, 1.0),))
+    examples = {
+        "manifest": MANIFEST.encode(),
+        "commit": full.encode(),
+        "participants": records.encode_participants(full),
+        "snapshot": SNAPSHOT.encode(),
+        "claim": CLAIM.encode(),
+        "roster": gossip.RosterRecord(RUN, 1, "a", "0", "0", (gossip.Member("a", "0"),), ("a",), True).encode(),
+        "mean": gossip.MeanRecord(RUN, 1, 0, "a", "0", ("a",), SHA, payload, None, 0.0, 0).encode(),
+        "share": gossip.ShareRecord(RUN, 1, "start", 0, "a", "0", "", 0, SHA, "F32", 1, 1).encode(),
+        "unit": patterns.UnitRecord(RUN, "a", "0", 1).encode(),
+    }
+    for name, body in examples.items():
+        yield from list_fields(name, json.loads(body))
+        yield f"{name} has format {json.loads(body).get('format')}"
+    for name, words in {
+        "section": get_args(records.SectionName),
+        "refusal": get_args(records.RefusalReason),
+        "node state": get_args(keys.NodeState),
+        "role": ROLES,
+    }.items():
+        yield from (f"{name} {word}" for word in words)
+    yield from list_fields("diloco", gm.DiLoCo().shared_settings())
+    yield from list_fields("gossip", gm.FactoredGossip().shared_settings())
+    for algorithm in ALGORITHMS:
+        yield from list_fields(algorithm.__name__, algorithm().settings())
+
+
+def list_keys():
+    paths = (
+        keys.HeartbeatKey("a", 1, "t", 2, "0" * 16),
+        keys.CommitHintKey(1, 3),
+        keys.ClaimKey(3, 1),
+        keys.SnapshotKey(3, "a"),
+        keys.MissingPayloadKey(3),
+        gossip.RosterKey(3),
+        gossip.MeanKey(3, 1, True),
+        gossip.MeanKey(3, 1, False),
+        *(gossip.ShareKey(3, kind, 1, "a") for kind in get_args(gossip.ShareKind)),
+        *(patterns.UnitKey("data", 3, action, 1) for action in get_args(patterns.UnitAction)),
+    )
+    texts = (
+        keys.MANIFEST,
+        keys.creation_key(1),
+        keys.syncer_key(1),
+        keys.commit_key(10_003, 1),
+        keys.blob_key(3, "a", SHA, compressed=True),
+        keys.participants_key(3, "a", SHA),
+    )
+    yield from (f"key {key}" for key in (*texts, *(each.path for each in paths)))
+
+
+def list_payloads():
+    """The header of a payload in each codec. It says how many values of which type are stored."""
+    layout = FragmentLayout(0, (Piece("w", (2, 4096), 0, (0, 2)),))
+    for codec in CODECS:
+        body = bytes(encode_section("parameters", layout, get_codec(codec), np.zeros(layout.size, np.float32))[0])
+        yield f"payload {codec} {body[8 : 8 + int.from_bytes(body[:8], 'little')].decode().strip()}"
+
+
+def list_run(**options):
+    """What a node leaves that is taken away: a checkpoint or a handover, and the objects of shared work."""
+    with tempfile.TemporaryDirectory() as folder:
+        model = torch.nn.Linear(2, 1)
+        optimizer = torch.optim.Adam(model.parameters())
+        if options.pop("has_checkpoint", False):
+            options["remote_checkpoint"] = TorchCheckpoint(model, optimizer)
+        with gm.Session(model, mailbox=folder, node="a", ranks=1, callbacks=(), **options) as session:
+            session.barrier("start", 1)
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+            session.step()
+            yield from list_fields("session", session.state_dict())
+            session.close(within=10)
+        for path in sorted(path for path in Path(folder).rglob("*") if path.is_file()):
+            key = re.sub(r"[0-9a-f]{16}", "TAG", path.relative_to(folder).as_posix())
+            if key.startswith(("checkpoints/", "handovers/", "ranks/", "orders/", "barriers/", "manifest")):
+                yield f"key {key}"
+                yield from _list_content(key, path.read_bytes())
+
+
+def _list_content(key, body):
+    if key == keys.MANIFEST:
+        yield from (f"{key}.{name}" for name in json.loads(body))
+        yield f"{key} has format {json.loads(body)['format']}"
+    elif body.startswith(b"{"):
+        yield from list_fields(key, json.loads(body))
+    else:
+        for name, part in decode_state(body).plain.items():
+            yield from (f"{key}.{name}.{inner}" for inner in (part if isinstance(part, dict) else [""]))
+
+
+def list_protection():
+    with tempfile.TemporaryDirectory() as folder:
+        gm.Session(torch.nn.Linear(2, 1), mailbox=folder, secret="a secret of a run", callbacks=()).join().close()
+        yield from list_fields("protection.json", json.loads((Path(folder) / "protection.json").read_bytes()))
+
+
+def write_format_1():
+    yield from (*list_records(), *list_keys(), *list_payloads(), *list_protection())
+    yield from (*list_run(), *list_run(has_checkpoint=True))
+
+
+WRITERS = {1: write_format_1}
+
+
+def list_stored_fields(number):
+    return sorted(set(WRITERS[number]()))
+
+
+def list_path(number):
+    return FOLDER / f"format-{number}.txt"
+
+
+if __name__ == "__main__":
+    for number in WRITERS:
+        text = "".join(f"{line}\n" for line in list_stored_fields(number))
+        if not list_path(number).exists():
+            list_path(number).write_text(text, encoding="utf-8")
+        elif list_path(number).read_text(encoding="utf-8") != text:
+            sys.exit(f"Format {number} has changed. Store the change under a new number: protocol/formats.py.")

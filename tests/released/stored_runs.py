@@ -1,0 +1,44 @@
+"""The runs that released commits wrote, for tests."""
+
+import hashlib
+import json
+import tarfile
+from pathlib import Path
+
+from gradientmail_core.cli.main import run_command
+
+RUNS = Path(__file__).parent / "runs"
+TAPE = "c57d8d8"
+EXPORTS = {
+    (folder.name, case): digest
+    for folder in sorted(RUNS.iterdir())
+    for case, digest in json.loads((folder / "exports.json").read_text()).items()
+}
+
+
+def unpack(commit, case, folder):
+    """Return the path of a new mailbox with the run."""
+    with tarfile.open(RUNS / commit / f"{case}.tar.xz") as archive:
+        archive.extractall(folder / "run", filter="data")
+    return folder / "run"
+
+
+def export(mailbox):
+    """Return the digest of the exported file, which is beside the mailbox."""
+    target = mailbox.with_suffix(".safetensors")
+    assert run_command(["export", str(mailbox), str(target)]) == 0
+    return hashlib.sha256(target.read_bytes()).hexdigest()
+
+
+def migrate(mailbox, *options):
+    assert run_command(["migrate", str(mailbox), *options]) == 0
+
+
+def read_objects(folder, without=None):
+    """The contents of all files by key, except for those in one folder."""
+    paths = [path for path in folder.rglob("*") if path.is_file() and without not in path.relative_to(folder).parts]
+    return {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
+
+
+def edit_json(path, **changes):
+    path.write_text(json.dumps(json.loads(path.read_text()) | changes))

@@ -1,0 +1,27 @@
+"""The examples of released commits run unchanged. They come from the history of the repository."""
+
+import subprocess
+
+import pytest
+
+from scripts.store_runs import ROOT, check_out
+from tests.examples.test_examples import SEVERAL_PROCESSES, read_commits, run
+from tests.released.stored_runs import RUNS
+
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
+
+
+def list_examples(commit):
+    """Nothing if this clone doesn't have the commit."""
+    command = ["git", "ls-tree", "--name-only", f"{commit}:examples"]
+    names = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout.split()
+    return [(commit, name) for name in names if name.endswith(".py")]
+
+
+@pytest.mark.parametrize(
+    ("commit", "name"), [each for runs in sorted(RUNS.iterdir()) for each in list_examples(runs.name)]
+)
+def test_released_example_runs(commit, name, tmp_path):
+    check_out(commit, tmp_path / "commit")
+    run([str(tmp_path / "commit" / "examples" / name)], tmp_path, ranks=2 if name in SEVERAL_PROCESSES else None)
+    assert any(commit["participants"] for commit in read_commits(tmp_path))

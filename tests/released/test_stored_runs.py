@@ -1,0 +1,135 @@
+"""Runs that released commits wrote can be exported, and their unchanged script continues them."""
+
+import json
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import gradientmail_core as gm
+from gradientmail_core import events
+from gradientmail_core.algorithms import diloco
+from gradientmail_core.cli.main import run_command
+from gradientmail_core.protocol.formats import FORMATS
+from tests.released import program, stored_fields
+from tests.released.stored_runs import EXPORTS, RUNS, TAPE, export, migrate, read_objects, unpack
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+ROOT = Path(__file__).parents[2]
+
+
+def train_on(case, mailbox, nodes):
+    """Run the script on ``nodes`` at once. Return the events, and each node's first step, model and optimizer."""
+    seen, starts = [], {}
+    has_joined, all_joined = threading.Semaphore(0), threading.Barrier(len(nodes), timeout=60)
+
+    def train(node):
+        def note_start(session, model, optimizer):
+            state = {name: value.clone() for name, value in model.state_dict().items()}
+            starts[node] = session.global_step, state, len(optimizer.state)
+            has_joined.release()
+            all_joined.wait()
+            session._wait_for(session._engine._heartbeats.list_nodes())  # which a node does only every few seconds
+            all_joined.wait()
+
+        try:
+            program.train(case, mailbox, node, min_nodes=1, steps=9, callbacks=[seen.append], on_join=note_start)
+        finally:
+            has_joined.release()
+
+    with ThreadPoolExecutor() as threads:
+        running = []
+        for node in nodes:  # one after the other, because they seed the same generator
+            running.append(threads.submit(train, node))
+            has_joined.acquire()
+        for each in running:
+            each.result()
+    return seen, starts
+
+
+def of_kind(seen, kind):
+    return [event for event in seen if isinstance(event, kind)]
+
+
+@pytest.mark.parametrize(("commit", "case"), EXPORTS)
+def test_stored_run_is_exported_and_continued(commit, case, tmp_path, monkeypatch, capsys):
+    if case == "encrypted":
+        monkeypatch.setenv("GRADIENTMAIL_SECRET", program.SECRET)
+    mailbox = unpack(commit, case, tmp_path)
+    before = read_objects(mailbox)
+    assert run_command(["status", str(mailbox)]) == 0
+    status = capsys.readouterr().out
+    assert "No node is training" in status and "  a: " in status and "  b: " in status and "Recent merges" in status
+    assert export(mailbox) == EXPORTS[commit, case]
+    assert read_objects(mailbox) == before
+    if commit == TAPE:
+        migrate(mailbox)
+        assert export(mailbox) == EXPORTS[commit, case]
+    exported_step = int(re.findall(r"at step (\d+)", capsys.readouterr().out)[-1])
+    exported = {name: value.clone() for name, value in load_file(mailbox.with_suffix(".safetensors")).items()}
+
+    seen, starts = train_on(case, mailbox, "ab" if case in ("preset", "changes") else "a")
+
+    step, state, optimized = starts["a"]
+    assert step >= exported_step > 0
+    assert not of_kind(seen, events.RunCreated | events.ObjectIgnored | events.CommitSkipped)
+    assert not of_kind(seen, events.RemoteCheckpointSkipped | events.HandoverSkipped)
+    assert bool(optimized) == (case in ("checkpoint", "handoff", "handover"))
+    resumed = of_kind(seen, events.RunResumed)
+    assert len(resumed) == (case in ("checkpoint", "handoff"))
+    if not any(event.kept_fragments for event in resumed):  # which would also have the steps since their last merge
+        assert all(torch.equal(state[name], value) for name, value in exported.items())
+    if len(starts) == 2:
+        assert any(len(event.participants) == 2 for event in of_kind(seen, events.RoundCommitted))
+    assert export(mailbox) != EXPORTS[commit, case]
+    trained = load_file(mailbox.with_suffix(".safetensors"))
+    assert 0 < (trained["layers.0.weight"] - exported["layers.0.weight"]).abs().max() < 1
+    if commit == TAPE:
+        assert read_objects(mailbox, without="format-1") == before
+
+
+def test_run_continues_after_defaults_have_changed(tmp_path, monkeypatch):
+    for name, value in {"quorum_size": 2, "outer": gm.Nesterov(), "master_dtype": "BF16", "sync_every": 50}.items():
+        monkeypatch.setitem(gm.DiLoCo.__init__.__wrapped__.__kwdefaults__, name, value)
+    monkeypatch.setattr(diloco, "LARGE_MODEL_PARAMETERS", 10)
+    program.train("small", tmp_path / "new", "a", min_nodes=1, steps=1)
+    mailbox = unpack("985eea5", "small", tmp_path)
+    stored, new = (json.loads((run / "manifest.json").read_text())["algorithm"] for run in (mailbox, tmp_path / "new"))
+    assert sum(stored[name] != new[name] for name in stored) >= 8
+
+    seen, starts = train_on("small", mailbox, "a")
+
+    (adopted,) = of_kind(seen, events.SettingsAdopted)
+    assert {"sync_every=0", "delta_codec='BF16'", "master_dtype='F32'"} <= set(adopted.settings)
+    newest = json.loads(max((mailbox / "commits").rglob("*-0")).read_text())
+    assert starts["a"][0] == 240 and newest["newest_step"] == 249
+    assert {section["codec"] for section in newest["sections"]} == {"F32"}
+
+
+def test_default_of_an_outer_optimizer_may_change(tmp_path, monkeypatch):
+    monkeypatch.setattr(gm.Nesterov.__init__, "__defaults__", (0.1, 0.5, 20.0, 0.5, 1.0))
+    seen, _ = train_on("changes", unpack("985eea5", "changes", tmp_path), "a")
+    assert of_kind(seen, events.SettingsAdopted)[0].settings == (f"outer={gm.Nesterov(0.5, 0.9, 3.0, 0.0, 10.0)!r}",)
+
+
+def test_stored_runs_are_small():
+    assert sum(path.stat().st_size for path in RUNS.rglob("*") if path.is_file()) < 10**6
+
+
+@pytest.mark.parametrize("number", FORMATS)
+def test_stored_fields_have_not_changed(number):
+    promised = stored_fields.list_path(number).read_text(encoding="utf-8").splitlines()
+    assert stored_fields.list_stored_fields(number) == promised, "a change of what is stored needs a new format number"
+
+
+def test_formats_and_commits_are_documented():
+    section = (ROOT / "docs" / "protocol.md").read_text(encoding="utf-8").split("## Formats\n")[1].split("\n## ")[0]
+    rows = [
+        [cell.strip(" `") for cell in line.split("|")[1:4]] for line in section.splitlines() if line.startswith("| ")
+    ]
+    assert {int(number): version for number, _, version in rows if number.isdecimal()} == FORMATS
+    assert all(commit in section for commit, _ in EXPORTS)
