@@ -108,6 +108,8 @@ nav:
   - Reference:
       - reference/api.md
       - reference/command-line.md
+      - reference/public.md
+      - reference/deprecated.md
       - environment.md
       - events.md
       - glossary.md

@@ -17,6 +17,7 @@ from mkdocs.utils import get_relative_url
 from docs.example_pages import EXAMPLES, TUTORIALS, render_notebook, render_page
 from docs.messages import find_messages, read_error_classes
 from gradientmail_core.cli.main import build_app
+from gradientmail_core.session import deprecated
 
 ROOT = Path(__file__).resolve().parent.parent
 ROLE = re.compile(r":(?:class|meth|func|data|attr|mod|exc):(?:`~?([^`]+)`|<code>~?([^<]+)</code>)")
@@ -57,6 +58,26 @@ def render_messages() -> str:
     )
 
 
+def render_deprecated() -> str:
+    """All old names, with what to write now."""
+    forms = (
+        ("{}.{}", deprecated.NAMES),
+        ("{}({}=)", {**deprecated.ARGUMENTS, **deprecated.PLUGIN_ARGUMENTS}),
+        ("{}.{}", {**deprecated.ATTRIBUTES, "DiLoCo": {"solo()": deprecated.SOLO}}),
+        ("{} {}", deprecated.FLAGS),
+        ("{}{}", {"": deprecated.VARIABLES}),
+    )
+    rows = [
+        f"| `{form.format(owner.removeprefix('gradientmail_core.'), old)}` | "
+        f"{new.instead if isinstance(new, deprecated.Gone) else f'`{new}`'} |"
+        for form, table in forms
+        for owner, names in table.items()
+        for old, new in names.items()
+    ]
+    introduction = "These [still work](public.md), with a `DeprecationWarning`."
+    return "\n".join(["# Old names", "", introduction, "", "| old | now |", "|---|---|", *rows, ""])
+
+
 def _escape(text: str) -> str:
     text = " ".join(text.split()).replace("|", "\\|").replace("<", "&lt;").replace("*", "\\*")
     return re.sub(r"\[([^\]]*)\]", r"\\[\1\\]", text)
@@ -86,6 +107,7 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "contributing.md": read_root_file("CONTRIBUTING.md"),
     "changelog.md": read_root_file("CHANGELOG.md"),
     "reference/command-line.md": render_command_line,
+    "reference/deprecated.md": render_deprecated,
     "reference/messages.md": render_messages,
 }
 
