@@ -17,9 +17,10 @@ import torch
 
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
-from gradientmail_core.protocol import gossip, keys, patterns, records
+from gradientmail_core.protocol import gossip, job, keys, patterns, records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
+from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import ROLES, FragmentLayout, Piece
 from tests.core.protocol.records import CLAIM, MANIFEST, ROUND, RUN, SNAPSHOT
@@ -153,7 +154,24 @@ def write_format_1():
     yield from (*list_run(), *list_run(has_checkpoint=True))
 
 
-WRITERS = {1: write_format_1}
+def write_format_2():
+    steps = StepSet.between(0, 4)
+    assignment = job.Assignment(RUN, "0", job.Job(4), steps, steps, (job.Holder("a", "0", steps),))
+    examples = {"commit": replace(ROUND, job_steps=steps), "snapshot": replace(SNAPSHOT, job_steps=steps)}
+    for name, record in (examples | {"assignment": assignment}).items():
+        yield from list_fields(name, json.loads(record.encode()))
+        yield f"{name} has format {json.loads(record.encode())['format']}"
+    with tempfile.TemporaryDirectory() as folder:
+        loader = torch.utils.data.DataLoader(range(4), batch_size=2, shuffle=True)
+        with gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()) as session:
+            for _ in session.split(loader, steps=2):
+                session.step()
+        yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
+        for path in (Path(folder) / keys.JOB).rglob("*/*"):
+            yield "key " + re.sub(r"[0-9a-f]{64}|\d{10}", "N", path.relative_to(folder).as_posix())
+
+
+WRITERS = {1: write_format_1, 2: write_format_2}
 
 
 def list_stored_fields(number):

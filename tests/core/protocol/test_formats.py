@@ -1,7 +1,10 @@
 import json
+import tomllib
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
+from packaging.version import Version
 
 from gradientmail_core import RunMismatch, Session, load_latest
 from gradientmail_core.cli.main import run_command
@@ -64,3 +67,9 @@ def test_one_entry_adds_a_format_that_older_versions_explain(monkeypatch):
 def test_damaged_manifests_are_left_to_the_parser(body):
     formats.check_format(body, "s3://bucket/run")
     assert not formats.is_tape_manifest(body)
+
+
+def test_later_formats_name_later_versions():
+    versions = [Version(version) for number, version in sorted(formats.FORMATS.items()) if number >= 2]
+    project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
+    assert versions == sorted(set(versions)) and versions[-1] <= Version(project["version"])

@@ -9,6 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gradientmail_core.mailbox.base import is_valid_key
+from gradientmail_core.protocol.formats import FORMATS
 from gradientmail_core.protocol.records import (
     MAX_MANIFEST_BYTES,
     MAX_RECORD_BYTES,
@@ -195,8 +196,8 @@ def test_creation_claim_may_name_any_run() -> None:
 
 @pytest.mark.parametrize("kind", PARSERS)
 def test_other_formats_are_rejected(kind: str) -> None:
-    result = PARSERS[kind](changed(encoded(EXAMPLES[kind]), ("format",), 2))
-    assert result == Rejected("it has format 2, but this version of the library reads format 1")
+    result = PARSERS[kind](changed(encoded(EXAMPLES[kind]), ("format",), 99))
+    assert result == Rejected(f"it has format 99, but this version of the library reads formats up to {max(FORMATS)}")
 
 
 def test_record_of_another_round_is_rejected() -> None:
