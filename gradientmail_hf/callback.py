@@ -23,7 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.utils import logging as transformers_logging
 
-from gradientmail_core.adapters.optimizer_steps import is_skipped
+from gradientmail_core.adapters.optimizer_steps import is_skipped, reports_steps
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_loaders import (
@@ -63,7 +63,13 @@ from gradientmail_hf.data import (
     why_batches_fixed,
     why_order_fixed,
 )
-from gradientmail_hf.fast_forward import FastForward, fast_forward_trainer, resume_trainer, shift_epoch_arguments
+from gradientmail_hf.fast_forward import (
+    FastForward,
+    fast_forward_trainer,
+    resume_trainer,
+    shift_epoch_arguments,
+    shift_old_loop,
+)
 from gradientmail_hf.remote_checkpoint import TrainerCheckpoint
 from gradientmail_hf.split_work import TrainerJob, check_splittable
 from gradientmail_hf.trainer_access import Method, check_trainer, find_caller, insert_callback, wrap_method
@@ -201,7 +207,7 @@ class GradientMailCallback(TrainerCallback):
     def attach(self, trainer: Trainer) -> None:
         """Take part in the trainings of ``trainer``. The callback calls this itself; calling it again has no effect.
 
-        Raises :class:`ConfigurationError` for DeepSpeed, for Megatron-LM, and if the trainer has another such callback.
+        Raises :class:`ConfigurationError` for Megatron-LM, and if the trainer has another such callback.
         """
         check_trainer(trainer)
         insert_callback(trainer, self)
@@ -213,6 +219,8 @@ class GradientMailCallback(TrainerCallback):
         wrap_method(trainer, "train", self._abort_on_exception)
         wrap_method(trainer, "_run_epoch", self._wrap_epoch)
         wrap_method(trainer, "training_step", self._wrap_training_step)
+        if not hasattr(trainer, "_run_epoch"):  # transformers 4
+            wrap_method(trainer, "training_step", self._abort_on_exception)
         wrap_method(trainer, "evaluate", self._wrap_evaluate)
         wrap_method(trainer, "_save_checkpoint", self._wrap_save)
 
@@ -307,6 +315,7 @@ class GradientMailCallback(TrainerCallback):
             return
         try:
             self._join(args, state, kwargs, caller.checkpoint)
+            shift_old_loop(caller.trainer, self._fast_forward)
             if state.global_step >= state.max_steps:
                 control.should_training_stop = True
                 self._leave()
@@ -449,14 +458,14 @@ class GradientMailCallback(TrainerCallback):
         assert self._trainer is not None
         self._adapter = adapter = TorchModel(model, buffers=self._buffers or "statistics", trained=trained)
         stock_optimizer = getattr(optimizer, "optimizer", optimizer)
-        if isinstance(stock_optimizer, Optimizer):
+        if isinstance(stock_optimizer, Optimizer) and reports_steps(stock_optimizer):
             adapter.track_optimizer(stock_optimizer)
             self._step_hook = stock_optimizer.register_step_post_hook(self._note_overflow)
         processes = _make_processes(self._trainer, adapter)
         if self.remote_checkpoint_every is not None:
-            if processes.size > 1:
+            if processes.size > 1 or adapter.uses_deepspeed:
                 raise ConfigurationError(
-                    "remote_checkpoint_every doesn't support nodes with several processes.",
+                    "remote_checkpoint_every doesn't support nodes with several processes, or DeepSpeed.",
                     "Save checkpoints on disk instead.",
                 )
             self._remote_checkpoint = TrainerCheckpoint(
@@ -662,7 +671,7 @@ class GradientMailCallback(TrainerCallback):
         place = self._fast_forward.position if self._fast_forward is not None else None
         if place is None or args.ignore_data_skip:
             return {}
-        samples = place.batches * args.per_device_train_batch_size * args.world_size
+        samples = place.batches * args.train_batch_size * args.world_size
         return {"pass": place.epoch, "position": samples}
 
     # -- metrics -------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ The trainer also continues at the run's position within the epoch. Then epochs e
 """
 
 import inspect
+import sys
 import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer
 
 from gradientmail_hf.data import batches_done_in_epoch, steps_per_epoch, unwrap_loader
+from gradientmail_hf.trainer_access import find_scheduler, set_loop_variables
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +51,7 @@ def fast_forward_trainer(trainer: Trainer, loader: object, step: int) -> FastFor
         return None
     state.global_step = step
     _start_averages_at(trainer, step)
-    scheduler = trainer.lr_scheduler
+    scheduler = find_scheduler(trainer)
     if scheduler is not None and "metrics" not in inspect.signature(scheduler.step).parameters:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # PyTorch expects an optimizer step before each of these
@@ -90,6 +92,17 @@ def shift_epoch_arguments(
         checkpoint = arguments.get("resume_from_checkpoint") or str(Path(output_dir or ".", "no-checkpoint"))
         shifted |= {"resume_from_checkpoint": checkpoint, "steps_trained_in_current_epoch": position.batches}
     return shifted
+
+
+def shift_old_loop(trainer: Trainer, skipped: FastForward | None) -> None:
+    """Let the loop of transformers 4, which has no ``_run_epoch``, start at the position in ``skipped``."""
+    if skipped is None or hasattr(trainer, "_run_epoch"):
+        return
+    if trainer.state.global_step >= trainer.state.max_steps:
+        set_loop_variables(trainer, epochs_trained=sys.maxsize)
+    elif (position := skipped.position) is not None:
+        batches = 0 if trainer.args.ignore_data_skip else position.batches
+        set_loop_variables(trainer, epochs_trained=position.epoch, steps_trained_in_current_epoch=batches)
 
 
 def find_epoch_position(loader: object, step: int, accumulated: int) -> EpochPosition | None:

@@ -22,7 +22,7 @@ from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.shared_job import SharedJob, on_leader_of
 from gradientmail_hf.data import steps_per_epoch
-from gradientmail_hf.trainer_access import Method
+from gradientmail_hf.trainer_access import Method, find_scheduler
 
 
 def check_splittable(trainer: Trainer) -> None:
@@ -48,7 +48,7 @@ class TrainerJob:
 
     def __init__(self, trainer: Trainer, loader: Iterable[object]) -> None:
         self._trainer, self._loader = trainer, loader
-        state, scheduler = trainer.state, trainer.lr_scheduler
+        state, scheduler = trainer.state, find_scheduler(trainer)
         epoch_steps = steps_per_epoch(loader, trainer.args.gradient_accumulation_steps)
         self._job = Job(state.max_steps, epoch_steps or 0, count_dataset(loader))
         # Schedules that depend on metrics are stepped after evaluations.

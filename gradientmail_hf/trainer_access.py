@@ -5,6 +5,7 @@ there is no event for an exception. So the callback finds the trainer among the 
 methods of this one object.
 """
 
+import ctypes
 import functools
 import sys
 from collections.abc import Callable
@@ -12,15 +13,16 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Final, TypeAlias
 
+from torch.optim.lr_scheduler import LRScheduler
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import DefaultFlowCallback
 
+from gradientmail_core.adapters.torch_names import is_a
 from gradientmail_core.errors import ConfigurationError
 
 Method: TypeAlias = Callable[..., object]
 
 _UNSUPPORTED: Final = {
-    "DEEPSPEED": "DeepSpeed partitions the parameters and trains copies of its own, which would undo a merge",
     "MEGATRON_LM": "Megatron-LM divides the model into parts with other names and shapes",
 }
 
@@ -54,10 +56,30 @@ def _callbacks_of(trainer: Trainer) -> list[TrainerCallback]:
 def check_trainer(trainer: Trainer) -> None:
     """Raise :class:`ConfigurationError` if merged parameters can't be written into the trainer's model."""
     kind = getattr(trainer.accelerator.distributed_type, "name", "")
-    if getattr(trainer, "is_deepspeed_enabled", False):
-        kind = "DEEPSPEED"
     if kind in _UNSUPPORTED:
-        raise ConfigurationError(f"{_UNSUPPORTED[kind]}.", "Train with DDP (torchrun) or FSDP2 instead.")
+        raise ConfigurationError(f"{_UNSUPPORTED[kind]}.", "Train with DDP (torchrun), FSDP2 or DeepSpeed instead.")
+
+
+def find_scheduler(trainer: Trainer) -> LRScheduler | None:
+    """The trainer's scheduler, without Accelerate's wrapper for DeepSpeed, whose ``step()`` does nothing."""
+    scheduler: LRScheduler | None = trainer.lr_scheduler
+    return vars(scheduler)["scheduler"] if is_a(scheduler, "DeepSpeedSchedulerWrapper") else scheduler
+
+
+def set_loop_variables(trainer: Trainer, **values: int) -> None:
+    """Set local variables of the running training loop, as a debugger does. transformers 4 has no other way."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        variables = frame.f_locals
+        if variables.get("self") is trainer and variables.keys() >= values.keys():
+            variables.update(values)
+            if sys.version_info < (3, 13):  # f_locals is a copy there
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+            return
+        frame = frame.f_back
+    raise ConfigurationError(
+        "This trainer's loop can't continue in the middle of a run.", "Run: pip install --upgrade transformers"
+    )
 
 
 def insert_callback(trainer: Trainer, callback: TrainerCallback) -> None:

@@ -7,7 +7,8 @@
 
 The strategies here are for ``lightning.pytorch``. Those for ``pytorch_lightning`` are in
 ``gradientmail_lightning.pytorch_lightning``; if only that package is installed, they are here, too. Importing this
-package registers the names ``"gradientmail"``, ``"gradientmail_ddp"`` and ``"gradientmail_fsdp2"``.
+package registers the names ``"gradientmail"``, ``"gradientmail_ddp"``, ``"gradientmail_fsdp2"`` and
+``"gradientmail_deepspeed"``.
 """
 
 from importlib.util import find_spec
@@ -19,12 +20,14 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 if TYPE_CHECKING or find_spec("lightning") is not None:
     from gradientmail_lightning.lightning_pytorch import (
         GradientMailDDPStrategy,
+        GradientMailDeepSpeedStrategy,
         GradientMailModelParallelStrategy,
         GradientMailStrategy,
     )
 else:
     from gradientmail_lightning.pytorch_lightning import (
         GradientMailDDPStrategy,
+        GradientMailDeepSpeedStrategy,
         GradientMailModelParallelStrategy,
         GradientMailStrategy,
     )
@@ -32,6 +35,7 @@ else:
 __all__ = [
     "DiLoCo",
     "GradientMailDDPStrategy",
+    "GradientMailDeepSpeedStrategy",
     "GradientMailModelParallelStrategy",
     "GradientMailStrategy",
     "SharedQueueDataset",

@@ -5,8 +5,15 @@ module level so that a command line can name them and that they can be pickled.
 """
 
 from lightning.pytorch.callbacks import Callback
-from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy, SingleDeviceStrategy, StrategyRegistry
+from lightning.pytorch.strategies import (
+    DDPStrategy,
+    DeepSpeedStrategy,
+    ModelParallelStrategy,
+    SingleDeviceStrategy,
+    StrategyRegistry,
+)
 
+from gradientmail_lightning.deepspeed_steps import DeepSpeedMixin
 from gradientmail_lightning.hooks import SessionHooks
 from gradientmail_lightning.strategy import MultiProcessMixin, SingleProcessMixin
 
@@ -38,5 +45,17 @@ class GradientMailModelParallelStrategy(MultiProcessMixin, ModelParallelStrategy
     _hooks_class, _namespace, _supports_remote_checkpoint = Hooks, NAMESPACE, False
 
 
-for _strategy in (GradientMailStrategy, GradientMailDDPStrategy, GradientMailModelParallelStrategy):
+class GradientMailDeepSpeedStrategy(DeepSpeedMixin, DeepSpeedStrategy):
+    """Trains on several devices with DeepSpeed (ZeRO stages 1 to 3)."""
+
+    strategy_name = "gradientmail_deepspeed"
+    _hooks_class, _namespace, _supports_remote_checkpoint = Hooks, NAMESPACE, False
+
+
+for _strategy in (
+    GradientMailStrategy,
+    GradientMailDDPStrategy,
+    GradientMailModelParallelStrategy,
+    GradientMailDeepSpeedStrategy,
+):
     StrategyRegistry.register(_strategy.strategy_name, _strategy, description=_strategy.__doc__ or "", override=True)

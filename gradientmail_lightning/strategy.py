@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
-from gradientmail_core.adapters.optimizer_steps import is_skipped
+from gradientmail_core.adapters.optimizer_steps import is_skipped, reports_steps
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_loaders import BatchSizeFn, CommonOrder, count_samples, describe_fixed_order
@@ -246,7 +246,7 @@ class GradientMailMixin(RestoreMixin):
         super(GradientMailMixin, type(self)).optimizers.fset(self, optimizers)  # type: ignore[attr-defined]  # a property
         for hook in self._step_hooks:
             hook.remove()
-        hooked = [optimizer for optimizer in optimizers if hasattr(optimizer, "register_step_post_hook")]
+        hooked = [optimizer for optimizer in optimizers if reports_steps(optimizer)]
         self._step_hooks = [optimizer.register_step_post_hook(self._note_optimizer_step) for optimizer in hooked]
 
     def optimizer_step(
@@ -258,7 +258,7 @@ class GradientMailMixin(RestoreMixin):
     ) -> object:
         """The stock step."""
         result = super().optimizer_step(optimizer, closure, model, **kwargs)
-        if not hasattr(getattr(optimizer, "_optimizer", optimizer), "register_step_post_hook"):
+        if not reports_steps(getattr(optimizer, "_optimizer", optimizer)):
             self._optimizer_stepped = True  # can't tell whether it was skipped
         return result
 
@@ -457,7 +457,12 @@ class GradientMailMixin(RestoreMixin):
         last_files = {path: saved for path, saved in saved_files.items() if saved.step == trainer.global_step}
         before = adapter.fingerprint if adapter is not None and last_files else None
         self.leave_run()
-        if adapter is not None and last_files and adapter.fingerprint != before:
+        # Saving is a collective, and the statistics of BatchNorm may have changed on some processes only.
+        if (
+            adapter is not None
+            and last_files
+            and self.reduce_boolean_decision(adapter.fingerprint != before, all=False)
+        ):
             for path, saved in last_files.items():
                 trainer.save_checkpoint(path, weights_only=saved.weights_only)
 

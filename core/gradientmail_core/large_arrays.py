@@ -57,7 +57,11 @@ MIN_LARGE_BYTES = 2**22
 """Smaller arrays are in ordinary memory, because allocators reuse blocks of that size themselves."""
 
 MIN_FREE_BYTES = 2**31
-"""So much space is left on the disk for others, such as the trainer's checkpoints."""
+"""So much space is left on the disk for others, besides that for the trainer's checkpoints."""
+
+CHECKPOINT_BYTES = 2 * 14
+"""Space for checkpoints, for each trained parameter. One has weights in bf16 and fp32 and Adam's two moments, and
+trainers write a new one before they delete the last."""
 
 MIN_REPORTED_BYTES = 2**27
 """With smaller arrays, it doesn't matter that there is no disk for them."""
@@ -147,6 +151,15 @@ def _round_up_size(needed: int) -> int:
 # -- files -------------------------------------------------------------------------------------------------
 
 
+_checkpoint_bytes = 0
+
+
+def leave_room_for_checkpoints(parameters: int) -> None:
+    """Create no file that would leave too little space for the checkpoints of so many trained parameters."""
+    global _checkpoint_bytes
+    _checkpoint_bytes = CHECKPOINT_BYTES * parameters
+
+
 def _allocate(size: int) -> Memory:
     """Return new memory, if possible that of a file."""
     directory = find_disk_directory()
@@ -164,8 +177,11 @@ def _allocate(size: int) -> Memory:
 def _map_file(directory: str, size: int) -> Memory:
     if count_faults():
         raise OSError(errno.EIO, FAILED_DISK)
-    if shutil.disk_usage(directory).free < size + MIN_FREE_BYTES:
+    free = shutil.disk_usage(directory).free
+    if free < size + MIN_FREE_BYTES:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    if free < size + MIN_FREE_BYTES + _checkpoint_bytes:
+        raise OSError(errno.ENOSPC, f"its last {_checkpoint_bytes / 1e9:.1f} GB are left for the trainer's checkpoints")
     with tempfile.TemporaryFile(prefix="gradientmail-", dir=directory) as file:
         # Writing to a mapped page for which the disk has no space would kill the process.
         os.posix_fallocate(file.fileno(), 0, size)

@@ -3,6 +3,7 @@
 A claim is a locked file, so it ends with the process that holds it, even if that process is killed.
 """
 
+from contextlib import suppress
 from pathlib import Path
 
 from filelock import BaseFileLock, FileLock, Timeout
@@ -16,8 +17,15 @@ class Claim:
 
     def release(self) -> None:
         """Let other processes have it, and delete the file."""
-        Path(self._lock.lock_file).unlink(missing_ok=True)
-        self._lock.release()
+        path = Path(self._lock.lock_file)
+        try:
+            path.unlink(missing_ok=True)  # while it is locked, so that no other process has claimed it meanwhile
+        except PermissionError:  # Windows can't delete an open file, so there it fails if another process has it
+            self._lock.release()
+            with suppress(PermissionError):
+                path.unlink(missing_ok=True)
+        else:
+            self._lock.release()
 
 
 def claim_file(path: Path) -> Claim | None:

@@ -1,5 +1,6 @@
 """Notice each step of a PyTorch optimizer, without changing the training loop."""
 
+import sys
 from collections.abc import Callable
 from typing import Protocol, cast
 
@@ -15,11 +16,19 @@ class _ReportsSteps(Protocol):
 def call_after_steps(optimizer: object, callback: Callable[[], object]) -> None:
     """Call ``callback`` after each step in which ``optimizer`` changed the parameters.
 
-    It may also be an optimizer that Accelerate or Fabric has wrapped. Raises :class:`ConfigurationError` for objects
-    that can't report their steps.
+    It may also be an optimizer that Accelerate, Fabric or DeepSpeed has wrapped, or DeepSpeed's engine. Raises
+    :class:`ConfigurationError` for objects that can't report their steps.
     """
+    if "torch" in sys.modules:  # the core has to work without PyTorch
+        import torch
+
+        from gradientmail_core.adapters.torch_deepspeed import call_after_engine_steps
+
+        callback = torch.compiler.disable(callback)  # a compiled step would trace into the session
+        if call_after_engine_steps(optimizer, callback):
+            return
     wrapped = getattr(optimizer, "optimizer", optimizer)
-    if not hasattr(wrapped, "register_step_post_hook"):
+    if not reports_steps(wrapped):
         raise ConfigurationError(
             f"A {type(optimizer).__name__} doesn't report its steps.",
             "Join the run with session.join(), and call session.step() after each step.",
@@ -30,6 +39,11 @@ def call_after_steps(optimizer: object, callback: Callable[[], object]) -> None:
             callback()
 
     cast(_ReportsSteps, wrapped).register_step_post_hook(note_step)
+
+
+def reports_steps(optimizer: object) -> bool:
+    """Return whether ``optimizer`` takes hooks. Some subclasses don't, because they skip PyTorch's constructor."""
+    return hasattr(optimizer, "register_step_post_hook") and hasattr(optimizer, "_optimizer_step_post_hooks")
 
 
 def is_skipped(optimizer: object) -> bool:

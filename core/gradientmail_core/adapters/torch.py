@@ -9,14 +9,16 @@ differently. Of the names of a tied weight, the one in an ``nn.Embedding`` is us
 order. A Lightning module usually contains the model in one attribute; that attribute is removed from the names, so that
 another node can train the model without Lightning.
 
-With sharded parameters (``DTensor``), reading and writing are collective operations: all ranks must call them with the
-same layouts in the same order.
+With sharded parameters (``DTensor``, DeepSpeed), reading and writing are collective operations: all ranks must call
+them with the same layouts in the same order.
 """
 
 import gc
+import sys
 import weakref
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, TypeGuard, get_args
@@ -25,9 +27,10 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor, distribute_tensor
+from torch.distributed.tensor import DTensor
 
-from gradientmail_core.adapters import torch_optimizer
+from gradientmail_core.adapters import torch_deepspeed, torch_optimizer, torch_shards
+from gradientmail_core.adapters.torch_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
 from gradientmail_core.adapters.torch_fingerprint import fingerprint, wraps_tensors
 from gradientmail_core.adapters.torch_names import (
     TensorLocation,
@@ -38,7 +41,8 @@ from gradientmail_core.adapters.torch_names import (
     strip_attribute_prefix,
     unwrap,
 )
-from gradientmail_core.adapters.torch_staging import StagingBuffers, as_tensor
+from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of, without_repetition
+from gradientmail_core.adapters.torch_watch import WriteWatch
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.tensors.kernels import SPAN
@@ -87,7 +91,7 @@ class TorchModel:
       and may differ between nodes.
 
     Raises :class:`ConfigurationError` if there are no trainable parameters, or if some can't be merged: quantized,
-    complex or integer tensors, tensors on the ``meta`` device, and the shards of FSDP1 and DeepSpeed.
+    complex or integer tensors, tensors on the ``meta`` device, and the shards of FSDP1.
     """
 
     def __init__(
@@ -101,10 +105,12 @@ class TorchModel:
         if buffers not in get_args(BufferMode):
             raise ConfigurationError(f"buffers={buffers!r} is not supported.", "Use 'statistics', 'mean' or 'local'.")
         root = unwrap(module)
-        self.module = module
+        self.module, self.root = module, root
         self._strip = is_a(root, "LightningModule") if strip_attribute is None else strip_attribute
         self._optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
-        self._staging: dict[torch.device, StagingBuffers] = {}
+        self._copies = FragmentCopies()
+        self._watch = WriteWatch(self.parameter)
+        self._optimizer_copy: dict[str, SavedState] = {}
         _refuse_unusable_module(module)
         tensors, self._attribute = _collect_tensors(module, self._strip)
         trainable = [tensor for tensor in tensors if tensor.parameter.requires_grad or tensor.name in trained]
@@ -132,12 +138,12 @@ class TorchModel:
 
         The first call takes about a second for each 2 GB and CPU core.
         """
-        return fingerprint([(tensor.name, tensor.parameter.detach()) for tensor in self._frozen])
+        return fingerprint([(tensor.name, tensor.parameter) for tensor in self._frozen], self._load_offloaded)
 
     @property
     def fingerprint(self) -> str | None:
         """Fingerprint of the merged parameters. Takes as long as :attr:`frozen_fingerprint`."""
-        return fingerprint([(tensor.name, tensor.parameter.detach()) for tensor in self._trainable.values()])
+        return fingerprint([(tensor.name, tensor.parameter) for tensor in self._trainable.values()])
 
     @property
     def aliases(self) -> Mapping[str, tuple[str, ...]]:
@@ -156,7 +162,14 @@ class TorchModel:
     def is_sharded(self) -> bool:
         """True if reading and writing are collective operations."""
         _reshard(self.module)
+        if self.uses_deepspeed:
+            return torch.distributed.get_world_size() > 1
         return any(isinstance(tensor.parameter, DTensor) for tensor in self._trainable.values())
+
+    @property
+    def uses_deepspeed(self) -> bool:
+        """True if DeepSpeed has divided the parameters or their master weights."""
+        return any(torch_deepspeed.is_managed(tensor.parameter) for tensor in self._trainable.values())
 
     @property
     def parameter_names(self) -> frozenset[str]:
@@ -179,56 +192,96 @@ class TorchModel:
     def _read(self, layout: FragmentLayout, out: ModelArray) -> None:
         _reshard(self.module)
         for piece in layout.pieces:
-            source = _gather(self.parameter(piece.name))
-            target = out[piece.offset : piece.offset + piece.elements]
-            if source.device.type == "cuda":
-                self._staging_for(source.device).download(_rows(source, piece).reshape(-1), target)
-            else:
-                as_tensor(target).view(piece.shape).copy_(_rows(source, piece))
-        for staging in self._staging.values():
-            staging.wait_for_downloads()
+            source = _rows(gather(self.parameter(piece.name)), piece)
+            self._copies.download(source, out[piece.offset : piece.offset + piece.elements])
+        self._copies.wait_for_downloads()
+        self._watch.note_read(_parameter_names(layout))
 
     @torch.no_grad()
     def add(self, layout: FragmentLayout, change: ModelArray) -> None:
         """Add a flat array, in fp32 or of bf16 bit patterns, to the fragment's parameters."""
-        _reshard(self.module)
-        for piece in layout.pieces:
-            parameter = self.parameter(piece.name).detach()
-            part = change[piece.offset : piece.offset + piece.elements]
-            values = self._copy_to_device(part, parameter.device).view(piece.shape)
-            if isinstance(parameter, DTensor):
-                _scatter(parameter, piece, _rows(parameter.full_tensor(), piece) + values)
-            else:
-                _add(*_without_repetition(_rows(parameter, piece), values))
+        with self._writing(_parameter_names(layout)):
+            for piece in layout.pieces:
+                parameter = self.parameter(piece.name)
+                part = change[piece.offset : piece.offset + piece.elements]
+                values = self._copies.upload(part, parameter.device).view(piece.shape)
+                if is_divided(parameter):
+                    current = _rows(gather(parameter), piece)
+                    _scatter(parameter, piece, current + to_device(values, current.device))
+                else:
+                    _add(*without_repetition(_rows(parameter.detach(), piece), values))
 
     @torch.no_grad()
     def write(self, layout: FragmentLayout, values: FlatArray) -> None:
         """Overwrite the fragment's parameters with ``values``."""
-        _reshard(self.module)
-        for piece in layout.pieces:
-            flat = values[piece.offset : piece.offset + piece.elements]
-            self._write_piece(piece, self._copy_to_device(flat, self.parameter(piece.name).device))
+        with self._writing(_parameter_names(layout)):
+            for piece in layout.pieces:
+                flat = values[piece.offset : piece.offset + piece.elements]
+                self._write_piece(piece, self._copies.upload(flat, self.parameter(piece.name).device))
 
     @torch.no_grad()
     def write_tensor(self, layout: FragmentLayout, values: Tensor) -> None:
         """Overwrite the fragment's parameters with a flat fp32 tensor on any device."""
-        _reshard(self.module)
-        for piece in layout.pieces:
-            self._write_piece(piece, values[piece.offset : piece.offset + piece.elements])
+        with self._writing(_parameter_names(layout)):
+            for piece in layout.pieces:
+                self._write_piece(piece, values[piece.offset : piece.offset + piece.elements])
 
     @torch.no_grad()
-    def backup(self) -> Mapping[str, Tensor]:
+    def backup(self) -> Mapping[str, tuple[Tensor, ...]]:
         """Return a copy of the trainable parameters in host memory; if they are sharded, of this process's shards."""
         _reshard(self.module)
-        return {name: _local_shard(tensor.parameter).to("cpu", copy=True) for name, tensor in self._trainable.items()}
+        return {name: torch_shards.copy_local_parts(tensor.parameter) for name, tensor in self._trainable.items()}
 
     @torch.no_grad()
     def restore(self, saved: object) -> None:
         """Write back the result of :meth:`backup`."""
         assert isinstance(saved, dict)
+        with self._writing(sorted(self.parameter_names)):
+            for name, parts in saved.items():
+                torch_shards.restore_local_parts(self.parameter(name), parts)
+
+    @contextmanager
+    def _writing(self, names: Sequence[str]) -> Iterator[None]:
         _reshard(self.module)
-        for name, values in saved.items():
-            _overwrite(_local_shard(self.parameter(name)), values)
+        optimizers = self._own_optimizers() if "schedulefree" in sys.modules else []
+        with self._watch.writing(names), torch_optimizer.moving_iterates(optimizers, map(self.parameter, names)):
+            yield
+
+    def check_step(self) -> None:
+        """Call this after each optimizer step. Raises :class:`ConfigurationError` if the step can't be merged."""
+        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]  # torch leaves it unannotated
+            raise ConfigurationError(
+                "The step is being captured in a CUDA graph, and the session wouldn't hear of its replays.",
+                "Join with session.join() instead of attach(), and call session.step() after each replay.",
+            )
+        undone = self._watch.check_step()
+        if undone and not self._has_stock_optimizers:
+            raise ConfigurationError(
+                f"The optimizer has undone a merge: after its step, {undone[0]} is back at its earlier values. "
+                "It probably trains its own copy of the weights.",
+                "Use an optimizer that updates the model itself (no master weights, no offloading), or DeepSpeed ZeRO.",
+            )
+
+    def has_unreported_changes(self) -> bool:
+        """Return True if the parameters were changed although no step was reported since they were read or written."""
+        return self._watch.has_changed()
+
+    @cached_property
+    def _has_stock_optimizers(self) -> bool:
+        """Whether PyTorch's own optimizers train the model. They keep no copy, so a step back is a real step."""
+        optimizers = self._find_optimizers()
+        return bool(optimizers) and all(type(one).__module__.startswith("torch.optim.") for one in optimizers)
+
+    def _load_offloaded(self, name: str) -> Tensor:
+        """Return a frozen parameter on the ``meta`` device, whose values Accelerate loads for each forward pass."""
+        tensor = next(tensor for tensor in self._frozen if tensor.name == name)
+        for location in tensor.locations:
+            hook = getattr(location.owner, "_hf_hook", None)
+            for part in getattr(hook, "hooks", [hook]):
+                if getattr(part, "weights_map", None) is not None:
+                    values: Tensor = part.weights_map[location.attribute]
+                    return values
+        raise ConfigurationError(f"{name} is on the meta device.", "Materialize the model before you join the run.")
 
     def track_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Include an optimizer in :meth:`reset_optimizer`. Only a weak reference to it is kept."""
@@ -239,24 +292,50 @@ class TorchModel:
 
         This is needed after NaN or infinity, which would otherwise return from the optimizer's state at the next step.
         """
+        if self.uses_deepspeed:
+            torch_deepspeed.reset_optimizer(self.module)
+            return
         for optimizer in self._own_optimizers():
             _clear_state(optimizer)
 
     def optimizer_bytes(self) -> Mapping[str, int]:
-        """Return the size of the optimizer's state for each parameter. Empty before the first step, and for shards."""
-        if any(isinstance(tensor.parameter, DTensor) for tensor in self._trainable.values()):
+        """Return the size of the optimizer's state for each parameter. Empty before the first step, and for shards.
+
+        On a device such as MPS, it is also empty until :meth:`prepare_handover`.
+        """
+        if any(is_divided(tensor.parameter) for tensor in self._trainable.values()):
             return {}
+        if not self._is_thread_safe:
+            states = self._optimizer_copy.items()
+            return {name: sum(array.nbytes for array in state.arrays.values()) for name, state in states}
         return torch_optimizer.count_bytes(self._own_optimizers(), self._names_by_parameter())
+
+    def prepare_handover(self) -> None:
+        """Copy the optimizer's state to host memory if only this thread, the training thread, may use its device."""
+        if not self._is_thread_safe:
+            optimizers, names = self._own_optimizers(), self._names_by_parameter()
+            trained = torch_optimizer.count_bytes(optimizers, names)
+            self._optimizer_copy = {name: torch_optimizer.read_states(optimizers, names, [name]) for name in trained}
 
     def read_optimizer(self, names: Collection[str]) -> SavedState:
         """Return a copy of the optimizer's state for these parameters, in host memory. Any thread may call this."""
+        if not self._is_thread_safe:
+            states = [state for name, state in self._optimizer_copy.items() if name in names]
+            arrays = {key: array for state in states for key, array in state.arrays.items()}
+            return SavedState(arrays, {key: value for state in states for key, value in state.plain.items()})
         return torch_optimizer.read_states(self._own_optimizers(), self._names_by_parameter(), names)
+
+    @property
+    def _is_thread_safe(self) -> bool:
+        return all(is_thread_safe(tensor.parameter.device) for tensor in self._trainable.values())
 
     def write_optimizer(self, state: SavedState) -> bool:
         """Continue with what :meth:`read_optimizer` returned on another node; return False if there is no optimizer.
 
         Raises :class:`ConfigurationError` if it belongs to another optimizer.
         """
+        if self.uses_deepspeed:
+            raise ConfigurationError("DeepSpeed keeps its optimizer's state in another form.")
         optimizers = self._own_optimizers()
         torch_optimizer.write_states(optimizers, self._names_by_parameter(), state)
         return bool(optimizers)
@@ -282,22 +361,16 @@ class TorchModel:
         ]
 
     def _write_piece(self, piece: Piece, values: Tensor) -> None:
-        parameter = self.parameter(piece.name).detach()
-        incoming = values.to(parameter.device).view(piece.shape)
-        if isinstance(parameter, DTensor):
+        parameter = self.parameter(piece.name)
+        incoming = to_device(values, parameter.device).view(piece.shape)
+        if is_divided(parameter):
             _scatter(parameter, piece, incoming)
         else:
-            _overwrite(_rows(parameter, piece), incoming)
+            overwrite(*without_repetition(_rows(parameter.detach(), piece), incoming))
 
-    def _staging_for(self, device: torch.device) -> StagingBuffers:
-        if device not in self._staging:
-            self._staging[device] = StagingBuffers(device)
-        return self._staging[device]
 
-    def _copy_to_device(self, values: ModelArray, device: torch.device) -> Tensor:
-        if device.type == "cuda":
-            return self._staging_for(device).upload(values)
-        return as_tensor(values if values.flags.writeable else values.copy()).to(device)
+def _parameter_names(layout: FragmentLayout) -> list[str]:
+    return list(dict.fromkeys(piece.name for piece in layout.pieces if piece.role != "buffer"))
 
 
 def _collect_tensors(
@@ -352,13 +425,13 @@ def _name_tensor(group: Sequence[TensorLocation], attribute: str | None) -> Mode
 
 
 def _specs(module: nn.Module, tensors: Iterable[ModelTensor]) -> list[TensorSpec]:
-    vocabularies = {tuple(child.weight.shape) for child in module.modules() if isinstance(child, _EMBEDDINGS)}
-    return [TensorSpec(tensor.name, tuple(tensor.parameter.shape), _role(tensor, vocabularies)) for tensor in tensors]
+    vocabularies = {shape_of(child.weight) for child in module.modules() if isinstance(child, _EMBEDDINGS)}
+    return [TensorSpec(tensor.name, shape_of(tensor.parameter), _role(tensor, vocabularies)) for tensor in tensors]
 
 
 def _role(tensor: ModelTensor, vocabularies: set[tuple[int, ...]]) -> Role:
     # A head is a linear layer with the shape of an embedding that is not in a numbered block.
-    shape = tuple(tensor.parameter.shape)
+    shape = shape_of(tensor.parameter)
     if len(shape) <= 1:
         return "vector"
     if any(isinstance(location.owner, _EMBEDDINGS) for location in tensor.locations):
@@ -374,7 +447,7 @@ def _add(target: Tensor, values: Tensor) -> None:
         target.add_(values)
         return
     if target.dtype == values.dtype:
-        target.addcmul_(values, torch.ones((), dtype=target.dtype))  # the same as add_, but faster in bf16
+        target.addcmul_(values, torch.ones((), dtype=target.dtype, device=HOST))  # as add_, but faster in bf16
         return
     # PyTorch converts whole tensors first, which takes longer and needs memory.
     target, values = target.view(-1), values.view(-1)
@@ -393,40 +466,12 @@ def _reshard(module: nn.Module) -> None:
             child.reshard()  # type: ignore[operator]  # FSDPModule has this method
 
 
-def _gather(parameter: nn.Parameter) -> Tensor:
-    tensor = parameter.detach()
-    return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
-
-
-def _local_shard(parameter: nn.Parameter) -> Tensor:
-    tensor = parameter.detach()
-    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
-
-
-def _overwrite(target: Tensor, values: Tensor) -> None:
-    target, values = _without_repetition(target, values)
-    target.copy_(values)
-
-
-def _without_repetition(target: Tensor, values: Tensor) -> tuple[Tensor, Tensor]:
-    """Return the part of ``target`` that exists in memory, and its new values.
-
-    An expanded dimension (stride 0) has only one row in memory, which gets the first row's values.
-    """
-    for dimension, (stride, size) in enumerate(zip(target.stride(), target.shape, strict=True)):
-        if stride == 0 and size > 1:
-            target, values = target.narrow(dimension, 0, 1), values.narrow(dimension, 0, 1)
-    return target, values
-
-
-def _scatter(parameter: DTensor, piece: Piece, values: Tensor) -> None:
-    """Distribute the values of the first rank to the shards of all ranks."""
-    if piece.rows is None:
-        full = values.to(parameter.dtype)
-    else:
-        full = parameter.full_tensor().clone()
-        _rows(full, piece).copy_(values)
-    parameter.copy_(distribute_tensor(full, parameter.device_mesh, parameter.placements))
+def _scatter(parameter: Tensor, piece: Piece, values: Tensor) -> None:
+    """Write the values, which all ranks have, to the shards of all ranks."""
+    if piece.rows is not None:
+        values, rows = gather(parameter).clone(), values
+        overwrite(_rows(values, piece), rows)
+    torch_shards.scatter(parameter, values)
 
 
 def _is_optimizer(item: object) -> TypeGuard[torch.optim.Optimizer]:
@@ -453,13 +498,10 @@ def _refuse_unusable_module(module: nn.Module) -> None:
     if any(is_a(child, "FullyShardedDataParallel") for child in module.modules()):
         raise ConfigurationError(
             "The model is wrapped with FSDP1, whose flat parameters have neither names nor shapes.",
-            "Use FSDP2: torch.distributed.fsdp.fully_shard, or Lightning's ModelParallelStrategy.",
+            "Use FSDP2: fsdp_version: 2 in the configuration of Accelerate or the Trainer, "
+            "torch.distributed.fsdp.fully_shard, or Lightning's ModelParallelStrategy.",
         )
-    if any(hasattr(parameter, "ds_id") for parameter in module.parameters()):
-        raise ConfigurationError(
-            "The model is partitioned by DeepSpeed, which would overwrite merged parameters.",
-            "Train with DDP or FSDP2.",
-        )
+    torch_deepspeed.check_engine(module)
     if any(isinstance(parameter, nn.parameter.UninitializedParameter) for parameter in module.parameters()):
         raise ConfigurationError(
             "The model has lazy parameters without a shape.", "Pass one batch through it before you join the run."

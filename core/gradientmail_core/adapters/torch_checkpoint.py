@@ -13,6 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gradientmail_core.adapters.torch_copies import overwrite, to_host
+from gradientmail_core.adapters.torch_deepspeed import is_managed
+from gradientmail_core.adapters.torch_fingerprint import wraps_tensors
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import Array, SavedState
 
@@ -89,6 +92,8 @@ class ModuleState:
     """The state of a module without its frozen parameters."""
 
     def __init__(self, module: torch.nn.Module) -> None:
+        if any(map(is_managed, module.parameters())):
+            raise ConfigurationError("Remote checkpoints don't support DeepSpeed.", "Save checkpoints on disk instead.")
         self._module = module
 
     def state_dict(self) -> dict[str, object]:
@@ -132,6 +137,16 @@ class OptimizerState:
         """Load the state. Raises :class:`ConfigurationError` if it belongs to a different optimizer."""
         self.check_matches(state_dict)
         self._optimizer.load_state_dict(cast("dict[str, object]", state_dict["state"]))
+        quantize_state(self._optimizer)
+
+
+def quantize_state(optimizer: torch.optim.Optimizer) -> None:
+    """Give the moments of torchao's low-bit optimizers their small format again, after they were loaded as floats."""
+    make_buffer = getattr(optimizer, "_new_buffer", None)
+    for parameter, state in optimizer.state.items() if make_buffer is not None else ():
+        for name in state.keys() & {"exp_avg", "exp_avg_sq", "max_exp_avg_sq"}:
+            values, state[name] = state[name], make_buffer(parameter, name == "exp_avg")
+            overwrite(state[name], values)
 
 
 def trainable_state_names(module: torch.nn.Module) -> frozenset[str]:
@@ -161,6 +176,7 @@ def get_random_state() -> dict[str, object]:
         "numpy": numpy,
         "cpu": torch.get_rng_state(),
         "cuda": torch.cuda.get_rng_state_all() if torch.cuda.is_available() else [],
+        **({"mps": torch.mps.get_rng_state()} if torch.backends.mps.is_available() else {}),
     }
 
 
@@ -171,6 +187,9 @@ def set_random_state(state: object) -> None:
             torch.set_rng_state(cpu)
             if cuda and len(cuda) == torch.cuda.device_count():
                 torch.cuda.set_rng_state_all(cuda)
+    match state:
+        case {"mps": Tensor() as mps} if torch.backends.mps.is_available():
+            torch.mps.set_rng_state(mps)
     match state:
         case {"python": tuple() as python, "numpy": tuple() as numpy}:
             random.setstate(python)
@@ -184,13 +203,17 @@ def encode_value(value: object, path: str, arrays: dict[str, Array]) -> object:
     anything but numbers, text, tensors, lists, tuples and dictionaries.
     """
     match value:
+        case Tensor() if wraps_tensors(value):
+            if type(value).dequantize is Tensor.dequantize:
+                raise ConfigurationError(f"{path} is a {type(value).__name__}, which can't be saved.")
+            return encode_value(value.dequantize(), path, arrays)
         case Tensor():
             name = str(value.dtype).removeprefix("torch.")
             if name not in _DTYPES:
                 raise ConfigurationError(
                     f"{path} is a tensor of {value.dtype}, which can't be saved.", "Convert it to another dtype."
                 )
-            copy = value.detach().to("cpu", copy=True).contiguous()
+            copy = to_host(value, copy=True).contiguous()
             arrays[path] = copy.reshape(-1).view(torch.uint8).numpy()
             return {"tensor": path, "dtype": name, "shape": list(value.shape)}
         case np.ndarray() if str(value.dtype) in _DTYPES:

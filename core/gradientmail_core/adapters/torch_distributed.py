@@ -12,7 +12,7 @@ NCCL if they are on CUDA devices.
 import enum
 import json
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import asdict
 from datetime import timedelta
 from typing import Final, TypeVar, cast
@@ -22,9 +22,10 @@ import torch
 import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
 
 from gradientmail_core.adapters.torch import TorchModel
+from gradientmail_core.adapters.torch_copies import HOST, overwrite, to_device, to_host
+from gradientmail_core.adapters.torch_shards import is_divided
 from gradientmail_core.errors import SessionFailed
 from gradientmail_core.tensors.model import FlatArray, RestorableModel
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
@@ -36,6 +37,8 @@ _LEADER: Final = 0
 _HEADER: Final = struct.Struct("<3q")
 _MESSAGE_BYTES: Final = 512
 """The length of a command's first message. The result of a step fits into it, so a step needs no second one."""
+_SUM_ELEMENTS: Final = 1 << 24
+"""A sum in fp64 converts its elements first, so it gets only 128 MiB of them at once."""
 
 
 class _Command(enum.IntEnum):
@@ -63,11 +66,11 @@ class TorchProcesses:
         self.size = dist.get_world_size()
         self.is_leader = dist.get_rank() == _LEADER
         self._replicas = replicas or self.size
-        self._model = model
+        self._model = self.adapter = model
         self._commands = _CommandChannel()
         self._values = _ValueChannel(device, self._commands.group)
         self._layouts: list[FragmentLayout] = []
-        self._kept: list[Mapping[str, Tensor]] = []
+        self._kept: list[object] = []
         self.model: RestorableModel = _MirroredModel(model, self._commands, self._values)
 
     @classmethod
@@ -80,25 +83,26 @@ class TorchProcesses:
     def copy_leader(self) -> None:
         """Collective. Copy the leader's trainable parameters to the other ranks, bit for bit."""
         for tensor in self._model.schema.tensors:
-            parameter = self._model.parameter(tensor.name).detach()
-            if not isinstance(parameter, DTensor):
-                parameter.copy_(self._values.copy(parameter))
+            parameter = self._model.parameter(tensor.name)
+            if not is_divided(parameter):
+                overwrite(parameter.detach(), self._values.copy(parameter.detach()))
 
     @torch.no_grad()
     def has_equal_replicas(self) -> bool:
         """Collective. Whether the trainable parameters are equal on all ranks. Shards are not compared."""
-        parameters = [self._model.parameter(tensor.name).detach() for tensor in self._model.schema.tensors]
-        sums = [tensor.sum(dtype=torch.float64) for tensor in parameters if not isinstance(tensor, DTensor)]
+        parameters = [self._model.parameter(tensor.name) for tensor in self._model.schema.tensors]
+        parts = [part for one in parameters if not is_divided(one) for part in one.reshape(-1).split(_SUM_ELEMENTS)]
+        sums = [part.sum(dtype=torch.float64) for part in parts]
         if not sums:
             return True
-        lowest = torch.stack([value.cpu() for value in sums]).view(torch.int64)  # NaN differs from itself
+        lowest = torch.stack([to_host(value) for value in sums]).view(torch.int64)  # NaN differs from itself
         highest = lowest.clone()
         dist.all_reduce(lowest, dist.ReduceOp.MIN, group=self._commands.group)
         dist.all_reduce(highest, dist.ReduceOp.MAX, group=self._commands.group)
         return torch.equal(lowest, highest)
 
     def sum_samples(self, samples: int) -> int:
-        count = torch.tensor([samples], dtype=torch.int64)
+        count = torch.tensor([samples], dtype=torch.int64, device=HOST)
         dist.reduce(count, _LEADER, group=self._commands.group)
         return int(count.item()) * self._replicas // self.size
 
@@ -154,6 +158,7 @@ class _MirroredModel:
         self.schema = model.schema
         # Computed here, on all ranks: it is a collective where parameters are sharded.
         self.frozen_fingerprint = model.frozen_fingerprint
+        self.check_step, self.has_unreported_changes = model.check_step, model.has_unreported_changes
         self._model = model
         self._commands = commands
         self._values = values
@@ -222,11 +227,11 @@ class _CommandChannel:
             self._broadcast(torch.frombuffer(bytearray(message[_MESSAGE_BYTES:]), dtype=torch.uint8))
 
     def receive(self) -> tuple[_Command, int, str]:
-        message = self._broadcast(torch.empty(_MESSAGE_BYTES, dtype=torch.uint8)).numpy().tobytes()
+        message = self._broadcast(torch.empty(_MESSAGE_BYTES, dtype=torch.uint8, device=HOST)).numpy().tobytes()
         command, number, length = _HEADER.unpack_from(message)
         missing = _HEADER.size + length - _MESSAGE_BYTES
         if missing > 0:
-            message += self._broadcast(torch.empty(missing, dtype=torch.uint8)).numpy().tobytes()
+            message += self._broadcast(torch.empty(missing, dtype=torch.uint8, device=HOST)).numpy().tobytes()
         return _Command(command), number, message[_HEADER.size : _HEADER.size + length].decode()
 
     def _broadcast(self, tensor: Tensor) -> Tensor:
@@ -238,20 +243,21 @@ class _ValueChannel:
     """Parameters from the leader to the other ranks: over NCCL between CUDA devices, else over ``fallback``."""
 
     def __init__(self, device: torch.device, fallback: dist.ProcessGroup) -> None:
-        has_nccl = device.type == "cuda" and dist.get_backend() == "nccl"
+        has_nccl = device.type == "cuda" and "cuda:nccl" in dist.get_backend_config()
         self._group = dist.group.WORLD if has_nccl else fallback
-        self._device = device if has_nccl else torch.device("cpu")
+        self._device = device if has_nccl else HOST
 
     def send(self, values: FlatArray) -> Tensor:
         """``values`` as a tensor on this rank's device, after the other ranks have got them."""
-        return self._broadcast(torch.from_numpy(values if values.flags.writeable else values.copy()).to(self._device))
+        tensor = torch.from_numpy(values if values.flags.writeable else values.copy())
+        return self._broadcast(to_device(tensor, self._device))
 
     def receive(self, size: int) -> Tensor:
         return self._broadcast(torch.empty(size, dtype=torch.float32, device=self._device))
 
     def copy(self, values: Tensor) -> Tensor:
         """The leader's ``values`` on all ranks. Every rank passes a tensor of the same shape and type."""
-        copied = values.to(self._device, copy=True, memory_format=torch.contiguous_format)
+        copied = to_device(values, self._device).clone(memory_format=torch.contiguous_format)
         self._broadcast(copied.reshape(-1).view(torch.uint8))
         return copied
 

@@ -1,25 +1,46 @@
 """The fingerprint of a PyTorch model's frozen parameters."""
 
-from collections.abc import Iterator, Sequence
+import hashlib
+import os
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from gradientmail_core.adapters.fingerprint import Chunks, HashedTensor, combined_digest
+from gradientmail_core.adapters.fingerprint import Chunks, HashedTensor
+from gradientmail_core.adapters.torch_copies import to_host
+from gradientmail_core.adapters.torch_shards import gather
 
 _CHUNK_ELEMENTS: Final = 1 << 22
 
 
-def fingerprint(tensors: Sequence[tuple[str, Tensor]]) -> str | None:
-    """Return the fingerprint of these tensors and their names; None if there are none."""
-    gathered = [(name, _gather(tensor)) for name, tensor in sorted(tensors, key=lambda item: item[0])]
-    return combined_digest(
-        [HashedTensor(name, tuple(tensor.shape), partial(_iterate_values, tensor)) for name, tensor in gathered]
-    )
+def fingerprint(
+    tensors: Sequence[tuple[str, Tensor]], load_offloaded: Callable[[str], Tensor] | None = None
+) -> str | None:
+    """Return the fingerprint of these tensors and their names; None if there are none.
+
+    Only this thread uses the device, which holds one gathered tensor at a time. ``load_offloaded`` returns the values
+    of a tensor on the ``meta`` device.
+    """
+    threads = min(8, os.cpu_count() or 1)
+    digests: list[Future[bytes]] = []
+    with ThreadPoolExecutor(threads) as pool:
+        for name, tensor in sorted(tensors, key=lambda item: item[0]):
+            if len(digests) > threads:
+                digests[-threads - 1].result()  # so only a few copies exist at once
+            stored = load_offloaded(name) if tensor.is_meta and load_offloaded is not None else tensor
+            digests.append(pool.submit(_copy_to_host(name, stored).digest))
+    return hashlib.sha256(b"".join(digest.result() for digest in digests)).hexdigest() if digests else None
+
+
+def _copy_to_host(name: str, tensor: Tensor) -> HashedTensor:
+    whole = gather(tensor)
+    parts = [to_host(plain) for plain in _iterate_plain_tensors(whole)]
+    return HashedTensor(name, tuple(whole.shape), partial(_iterate_values, parts))
 
 
 def wraps_tensors(tensor: Tensor) -> bool:
@@ -27,14 +48,10 @@ def wraps_tensors(tensor: Tensor) -> bool:
     return bool(is_traceable_wrapper_subclass(tensor))
 
 
-def _iterate_values(tensor: Tensor) -> Chunks:
-    for plain in _iterate_plain_tensors(tensor):
+def _iterate_values(parts: Sequence[Tensor]) -> Chunks:
+    for plain in parts:
         for chunk in _iterate_chunks(plain):
             yield chunk.numpy()
-
-
-def _gather(tensor: Tensor) -> Tensor:
-    return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
 
 
 def _iterate_plain_tensors(tensor: Tensor) -> Iterator[Tensor]:
@@ -53,4 +70,4 @@ def _iterate_chunks(tensor: Tensor) -> Iterator[Tensor]:
     for start in range(0, flat.numel(), _CHUNK_ELEMENTS):
         chunk = flat[start : start + _CHUNK_ELEMENTS]
         chunk = chunk.to(torch.float32) if exact else chunk
-        yield (chunk if chunk.dtype in (torch.float32, torch.float64) else chunk.view(torch.uint8)).cpu().contiguous()
+        yield (chunk if chunk.dtype in (torch.float32, torch.float64) else chunk.view(torch.uint8)).contiguous()

@@ -24,6 +24,7 @@ _ALWAYS_TRANSPARENT: Final = frozenset(
 _TRANSPARENT_BELOW: Final[Mapping[str, str]] = {
     "DistributedDataParallel": "module",
     "DataParallel": "module",
+    "DeepSpeedEngine": "module",
     "AveragedModel": "module",
     "PeftModel": "base_model",
     "BaseTuner": "model",

@@ -3,15 +3,20 @@
 Settings such as the learning rate are not part of it: they come from the program.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Any, cast
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, cast
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from gradientmail_core.adapters.torch_checkpoint import decode_value, encode_value
+from gradientmail_core.adapters.torch_checkpoint import decode_value, encode_value, quantize_state
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import Array, SavedState
+
+_QUANTIZATION_KEYS: Final = ("qmap", "absmax")
+"""With these, bitsandbytes names the tables and scales of its 8-bit state."""
 
 
 def count_bytes(optimizers: Iterable[Optimizer], names: Mapping[Tensor, str]) -> dict[str, int]:
@@ -45,6 +50,29 @@ def write_states(optimizers: Sequence[Optimizer], names: Mapping[Tensor, str], s
     for optimizer, indexed in zip(optimizers, states, strict=True):
         if indexed:  # load_state_dict() moves each tensor to its parameter's device
             optimizer.load_state_dict({**optimizer.state_dict(), "state": indexed})
+            quantize_state(optimizer)
+
+
+@contextmanager
+def moving_iterates(optimizers: Iterable[Optimizer], parameters: Iterable[Tensor]) -> Iterator[None]:
+    """Move the second weights of schedule-free optimizers as far as ``parameters`` move inside this context.
+
+    Otherwise they would slowly pull the model back. Raises :class:`ConfigurationError` if they are too coarse for that.
+    """
+    states = [optimizer.state for optimizer in optimizers if "ScheduleFree" in type(optimizer).__name__]
+    pairs = [(one, state[one]["z"]) for one in parameters for state in states if "z" in state.get(one, ())]
+    if any(iterate.dtype in (torch.float16, torch.bfloat16) for _, iterate in pairs):
+        raise ConfigurationError(
+            "A schedule-free optimizer keeps a second copy of the weights, which can't follow merges in 16 bits.",
+            "Keep the trained parameters in float32, and compute with autocast.",
+        )
+    for parameter, iterate in pairs:
+        iterate.sub_(parameter.detach())
+    try:
+        yield
+    finally:
+        for parameter, iterate in pairs:
+            iterate.add_(parameter.detach())
 
 
 def _collect_states(optimizer: Optimizer, names: Mapping[Tensor, str], saved: SavedState) -> dict[int, object]:
@@ -59,7 +87,11 @@ def _collect_states(optimizer: Optimizer, names: Mapping[Tensor, str], saved: Sa
                 state = cast("dict[str, Any]", decode_value(encoded, saved.arrays))
                 if kind != (own_kind := type(optimizer).__name__):
                     raise ConfigurationError(f"It belongs to {kind}, and this node trains with {own_kind}.")
-                if not all(_fits(value, parameter) for value in state.values()):
+                if not all(
+                    _fits(value, parameter)
+                    for key, value in state.items()
+                    if not str(key).startswith(_QUANTIZATION_KEYS)
+                ):
                     raise ConfigurationError(f"It doesn't have the shape of {names[parameter]}.")
                 states[index] = state
     return states

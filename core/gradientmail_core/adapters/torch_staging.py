@@ -89,7 +89,7 @@ class _PinnedBuffer:
 
     def __init__(self, stream: torch.cuda.Stream, elements: int) -> None:
         self._stream = stream
-        self._buffer = torch.empty(elements, dtype=torch.float32, pin_memory=True)
+        self._buffer = torch.empty(elements, dtype=torch.float32, device="cpu", pin_memory=True)
         self._host: FlatArray = self._buffer.numpy()
         self._used = 0
         self._pending_downloads: list[tuple[ModelArray, ModelArray]] = []

@@ -11,6 +11,7 @@ from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, SessionFailed
 from gradientmail_core.session.arguments import parse_sample_count
 from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core.session.replacing import replace_earlier_sessions
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.tensors.model import Model
@@ -82,6 +83,7 @@ class DistributedSession(Session):
                 session.load_state_dict(self._saved_state)
             session.join()
 
+        replace_earlier_sessions(self, self._processes.adapter)
         self._run_on_leader(join_run)
         self._was_joined = True
         # Replicas that the program initialized differently would never become equal.

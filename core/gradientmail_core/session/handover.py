@@ -77,6 +77,7 @@ class SessionHandover:
     def begin(self, step: int, data_order: int | None) -> None:
         """Let another node continue from here, in the background."""
         if self._writer is not None:
+            getattr(self._optimizer, "prepare_handover", lambda: None)()
             self._loop.spawn(self._writer.begin(step, {"data_order": data_order}))
 
     async def finish(self, seconds: float) -> None:

@@ -74,6 +74,7 @@ from gradientmail_core.session.patterns import SessionPatterns, load_unit_number
 from gradientmail_core.session.preemption import WATCHER
 from gradientmail_core.session.protection import name_node, protect_mailbox
 from gradientmail_core.session.remote_checkpoint import Checkpointable, RemoteCheckpointer
+from gradientmail_core.session.replacing import note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.statistics import SessionStatistics
@@ -217,6 +218,7 @@ class Session:
         self.node, self._is_invited = name_node(check_node_id(node) if node is not None else default_node(), secret)
         """This node's name in the run."""
         self._model = adapt_model(model)
+        self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
         self._algorithm = algorithm = choose_algorithm(with_budget(algorithm or DiLoCo(), max_cost), self._model.schema)
         self._meter = MeteredMailbox(resolve_mailbox(mailbox))
         self._clock = SystemClock()
@@ -300,6 +302,8 @@ class Session:
         """
         if self._ended or self._learner is not None:
             raise SessionClosed("This session was already used.", "Make a new Session.")
+        replace_earlier_sessions(self, self._model)
+        large_arrays.leave_room_for_checkpoints(sum(math.prod(tensor.shape) for tensor in self._model.schema.tensors))
         started_at = time.monotonic()
         layouts = self._algorithm.partition.layouts(self._model.schema, self._algorithm.fragments)
         self._loop = loop = BackgroundLoop()
@@ -358,6 +362,7 @@ class Session:
         """
         samples = parse_sample_count(samples)
         call_after_steps(optimizer, lambda: self.step(samples) if self.is_joined else None)
+        note_optimizer(self, optimizer)
         return self.join()
 
     def close(self, *, within: float | None = None) -> None:
@@ -385,6 +390,7 @@ class Session:
         assert loop is not None and learner is not None, "the run was joined"
         is_preempted, started_at = False, time.monotonic()
         try:
+            keep_unreported = self._back_up_unreported_training() if within is None else None
             if within is None:
                 self._aggregate_for_others(learner)
             else:
@@ -417,10 +423,22 @@ class Session:
                 self._finish_handover(started_at + within - LEASE_RELEASE_SECONDS - time.monotonic())
             if not is_preempted:
                 self._update_model(learner.load_newest)
+            if keep_unreported is not None:
+                self._update_model(keep_unreported)
         except BaseException as error:
             self.abort(f"{type(error).__name__} while closing")
             raise
         self._shut_down()
+
+    def _back_up_unreported_training(self) -> Callable[[], None] | None:
+        """If the model was trained without reported steps, return a function that writes its parameters back."""
+        if not getattr(self._model, "has_unreported_changes", bool)():
+            return None
+        logger.warning(
+            "The model has changed since the last step that the session heard of. It keeps its own parameters instead "
+            "of the merged ones. Call session.step() after each step that no optimizer hook reports, as in a CUDA graph."
+        )
+        return backup_parameters(self._model, self._engine.layouts)
 
     def abort(self, reason: str = "aborted") -> None:
         """Leave the run at once and publish nothing more. The model keeps this node's own parameters.
@@ -504,6 +522,12 @@ class Session:
             raise SessionClosed("step() outside a joined session.", "Use it between join() and close().")
         if self._pause_depth:
             raise SessionClosed("step() while the session is paused.", "Train outside pause() and global_model().")
+        try:
+            self._check_step()
+        except ConfigurationError as error:
+            self._is_aligning = True  # so nothing is published, even after SIGTERM
+            self.abort(error.cause)
+            raise
         if self._job is not None:
             self._job.count_step()
         self._is_aligning = True

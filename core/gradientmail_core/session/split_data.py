@@ -101,9 +101,10 @@ class SplitData(Generic[T]):
     def _begin(self) -> None:
         self._prepare()
         if "torch" in sys.modules:
+            from gradientmail_core.adapters.torch_deepspeed import find_schedules
             from gradientmail_core.adapters.torch_schedules import ScriptSchedules, find_schedulers
 
-            self._schedules = ScriptSchedules(find_schedulers())
+            self._schedules = ScriptSchedules([*find_schedulers(), *find_schedules()])
 
     def _finish_step(self) -> None:
         for _ in self._unfinished or ():

@@ -1,0 +1,49 @@
+"""Ends the sessions that a new one replaces, as when a notebook cell runs twice.
+
+Two sessions on one model would both count its steps and write their merges into it.
+"""
+
+import gc
+import logging
+import weakref
+from typing import Protocol
+
+from gradientmail_core.errors import GradientMailError
+
+logger = logging.getLogger("gradientmail")
+
+
+class _Closable(Protocol):
+    """A session."""
+
+    @property
+    def is_joined(self) -> bool: ...
+
+    def close(self) -> None: ...
+
+
+_modules: "weakref.WeakKeyDictionary[_Closable, weakref.ref[object]]" = weakref.WeakKeyDictionary()
+_optimizers: "weakref.WeakKeyDictionary[_Closable, weakref.ref[object]]" = weakref.WeakKeyDictionary()
+
+
+def note_optimizer(session: _Closable, optimizer: object) -> None:
+    """Note that ``session`` gets its steps from ``optimizer``, so that it is useless without it."""
+    _optimizers[session] = weakref.ref(getattr(optimizer, "optimizer", optimizer))
+
+
+def replace_earlier_sessions(session: _Closable, adapter: object) -> None:
+    """Close the open sessions of the same model, and those whose optimizer no longer exists."""
+    module = getattr(adapter, "root", getattr(adapter, "module", None))
+    if module is None:
+        return
+    earlier = [(other, model()) for other, model in list(_modules.items()) if other.is_joined]
+    if any(other in _optimizers for other, _ in earlier):
+        gc.collect()  # an optimizer and its scheduler refer to each other
+    for other, model in earlier:
+        if model is module or (other in _optimizers and _optimizers[other]() is None):
+            logger.warning("Closing an earlier session that was still open, because a new one replaces it.")
+            try:
+                other.close()
+            except GradientMailError as error:
+                logger.warning("The earlier session has failed: %s", error.cause)
+    _modules[session] = weakref.ref(module)
