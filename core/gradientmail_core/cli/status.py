@@ -22,7 +22,7 @@ from gradientmail_core.inspect.history import HistoryReader
 from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.inspect.status import NodeStatus, RoundStatus, RunStatus, format_age, read_status
 from gradientmail_core.session.connection import Connection, run_connected
-from gradientmail_core.session.migration.tape_view import view_tape_run
+from gradientmail_core.session.migration.tape_view import read_any_layout, view_tape_run
 
 REFRESH_SECONDS = 5.0
 SHOWN_SETTINGS = ("sync_every", "fragments", "quorum_size", "delta_codec", "commit_codec", "master_dtype")
@@ -57,7 +57,9 @@ def show_status(
         return
 
     async def read(connection: Connection) -> tuple[RunStatus, int]:
-        status = await read_status(await view_tape_run(connection.host), connection.now(), lease_timeout)
+        _, status = await read_any_layout(
+            connection.host, lambda host: read_status(host, connection.now(), lease_timeout)
+        )
         if status is None:
             raise _no_run_error(connection)
         return status, connection.usage.requests

@@ -348,9 +348,7 @@ class Claim:
 def _check_format(fields: Fields) -> None:
     version = fields.count("format")
     if version not in FORMATS:
-        raise InvalidField(
-            f"it has format {version}, but this version of the library reads formats up to {max(FORMATS)}"
-        )
+        raise InvalidField(f"it has format {version}, but this version reads formats up to {max(FORMATS)}")
 
 
 def _encode_with_job_steps(record: RoundRecord | SnapshotRecord) -> bytes:

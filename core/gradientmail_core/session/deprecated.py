@@ -200,6 +200,7 @@ def install() -> None:
             _add_attributes(kind, {old: new for old, new in arguments.items() if not hasattr(kind, old)})
     for name, attributes in ATTRIBUTES.items():
         _add_attributes(_find(name), attributes)
+    _add_attributes(_find(f"{CORE}.session.distributed_session.DistributedSession"), ATTRIBUTES[f"{CORE}.Session"])
     setattr(DiLoCo, "solo", classmethod(_solo))  # noqa: B010
     _accept_old_states(_find(f"{CORE}.Session"))
 

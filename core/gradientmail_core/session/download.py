@@ -24,7 +24,7 @@ from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.algorithms import download_parameters
 from gradientmail_core.session.background import BackgroundLoop
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
-from gradientmail_core.session.migration.tape_view import view_tape_run
+from gradientmail_core.session.migration.tape_view import read_any_layout
 from gradientmail_core.session.protection import name_node, protect_mailbox
 from gradientmail_core.session.stages import open_newest_stage
 from gradientmail_core.tensors.schema import RUNNING_STATISTICS, BufferMode, Schema, schema_difference
@@ -114,8 +114,8 @@ def _open_run(
     """Find the newest stage of the run at ``mailbox``, and provide what is needed to read it."""
     store = resolve_mailbox(mailbox, must_exist=True)
     with open_read_only(store, "reader", secret=secret) as (loop, host):
-        host = loop.run(view_tape_run(loop.run(open_newest_stage(host, store, secret))))
-        found = loop.run(find_run(host))
+        host = loop.run(open_newest_stage(host, store, secret))
+        host, found = loop.run(read_any_layout(host, find_run))
         if found is None:
             raise RunMismatch(f"There is no run at {store.url}.", "Check the URL, or start a node first.")
         yield loop, host, found

@@ -197,7 +197,7 @@ def test_creation_claim_may_name_any_run() -> None:
 @pytest.mark.parametrize("kind", PARSERS)
 def test_other_formats_are_rejected(kind: str) -> None:
     result = PARSERS[kind](changed(encoded(EXAMPLES[kind]), ("format",), 99))
-    assert result == Rejected(f"it has format 99, but this version of the library reads formats up to {max(FORMATS)}")
+    assert result == Rejected(f"it has format 99, but this version reads formats up to {max(FORMATS)}")
 
 
 def test_record_of_another_round_is_rejected() -> None:

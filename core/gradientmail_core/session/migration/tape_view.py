@@ -1,9 +1,9 @@
 """A mailbox that shows a run of commit c57d8d8 as if it had format 1. It only reads."""
 
 import json
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeVar
 
 from gradientmail_core.algorithms.gossip import parse_gossip
 from gradientmail_core.diloco.latest_commit import LatestCommit
@@ -24,6 +24,8 @@ from gradientmail_core.session.migration.translation import translate_manifest, 
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import FragmentLayout
 
+T = TypeVar("T")
+
 OLD_FOLDERS: Final = {
     COMMITS: "tape/",
     HEARTBEATS: "live/leases/",
@@ -43,6 +45,17 @@ async def view_tape_run(host: Host) -> Host:
     settings = json.loads(body).get("algorithm")
     averages_momentum = isinstance(settings, dict) and settings.get("average_momentum") is True
     return replace(host, mailbox=TapeView(host, averages_momentum))
+
+
+async def read_any_layout(host: Host, read: Callable[[Host], Awaitable[T]]) -> tuple[Host, T]:
+    """Return the host through which ``read`` can read the run, and its result. Today's runs cost no further request."""
+    try:
+        return host, await read(host)
+    except RunMismatch:
+        view = await view_tape_run(host)
+        if view is host:
+            raise
+    return view, await read(view)
 
 
 async def find_tape_step(host: Host, run: str, commits: Sequence[LatestCommit]) -> int | None:
