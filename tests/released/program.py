@@ -4,6 +4,8 @@ It is written as a user of a released commit would have written it, and has to r
 cases, and never change one.
 """
 
+# mypy: ignore-errors
+
 import inspect
 import json
 import sys

@@ -37,7 +37,7 @@ def check_format(manifest: bytes, url: str) -> None:
     if is_tape_manifest(manifest):
         raise RunMismatch(
             f"The run at {url} has the layout of an earlier version, with its commits under tape/.",
-            f"Stop its nodes, and convert it once with: gradientmail migrate {shlex.quote(url)}",
+            f"Stop its nodes. Then convert it, with your script's whole URL: gradientmail migrate {shlex.quote(url)}",
         )
 
 

@@ -70,8 +70,7 @@ class ConvertedMailbox:
         await self._outer.close()
 
     async def _choose(self) -> Mailbox:
-        if self._chosen is None:
-            is_converted = await has_converted_run(self._outer)
-            found = NestedMailbox(self._outer, CONVERTED_FOLDER) if is_converted else self._outer
-            self._chosen = self._chosen or found  # another request may have chosen meanwhile
+        is_converted = self._chosen is None and await has_converted_run(self._outer)
+        if self._chosen is None:  # another request may have chosen meanwhile
+            self._chosen = NestedMailbox(self._outer, CONVERTED_FOLDER) if is_converted else self._outer
         return self._chosen

@@ -134,7 +134,7 @@ def _key_of(row: object) -> object:
 
 def _rename(old: object, /, **names: str) -> Json:
     """Return a copy of a JSON object with other ``names``; an empty one for other values."""
-    return {names.get(name, name): value for name, value in old.items()} if isinstance(old, dict) else {}
+    return {names.get(name, str(name)): value for name, value in old.items()} if isinstance(old, dict) else {}
 
 
 def _map(translate: Callable[[object], Json], items: object) -> list[Json]:
