@@ -23,5 +23,7 @@ def list_examples(commit):
 )
 def test_released_example_runs(commit, name, tmp_path):
     check_out(commit, tmp_path / "commit")
-    run([str(tmp_path / "commit" / "examples" / name)], tmp_path, ranks=2 if name in SEVERAL_PROCESSES else None)
+    example = tmp_path / "commit" / "examples" / name
+    nodes = 2 if "min_nodes=2" in example.read_text(encoding="utf-8") else 1
+    run([str(example)], tmp_path, nodes, ranks=2 if name in SEVERAL_PROCESSES else None)
     assert any(commit["participants"] for commit in read_commits(tmp_path))
