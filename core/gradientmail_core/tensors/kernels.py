@@ -3,9 +3,9 @@
 Arrays are processed in blocks that fit into a CPU core's cache, on several threads. numpy releases the interpreter lock
 during each operation, so the threads run in parallel.
 
-The results are the same bytes on every CPU and with any number of threads, so that two nodes that merge the same
-snapshots get the same parameters. Block borders are therefore fixed, sums are computed in fp64 and added in the order
-of the blocks, and neither BLAS nor transcendental functions are used, because these differ between CPUs.
+The functions here give the same bytes on every CPU and with any number of threads. Block borders are therefore fixed,
+sums are computed in fp64 and added in the order of the blocks, and neither BLAS nor transcendental functions are used,
+because these differ between CPUs.
 
 The environment variable ``GRADIENTMAIL_THREADS`` sets the number of threads. The default is the number of CPUs
 available to the process, but at most eight, because a few threads already use all memory bandwidth.
