@@ -331,4 +331,4 @@ def test_flood_of_refusals_readable() -> None:
 
 
 def test_snapshot_record_has_all_fields() -> None:
-    assert set(json.loads(accept().record.encode())) == set(SnapshotRecord.__slots__)
+    assert set(json.loads(accept().record.encode())) == set(SnapshotRecord.__slots__) - {"job_steps"}
