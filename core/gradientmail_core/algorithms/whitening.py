@@ -143,7 +143,7 @@ def _compute_inverse_root(gram: Stack) -> Stack:
         factor = _scale_and_shift(rest, -0.5 * stretch * math.sqrt(stretch), 1.5 * math.sqrt(stretch))
         root = factor if stretch == _STRETCHES[0] else factor @ root
         if stretch != _STRETCHES[-1]:
-            rest = factor @ rest @ factor
+            rest = np.matmul(factor @ rest, factor, out=rest)
     return root
 
 
