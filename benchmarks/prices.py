@@ -18,7 +18,7 @@ def plan(size: str, store: str) -> dict[str, object]:
     with tempfile.TemporaryDirectory() as folder:
         file = f"{folder}/plan.json"
         options = ["--nodes", "2", "--bandwidth", "1Gbit", "--step-seconds", "2", "--store", store, "--json", file]
-        run_command(["plan", "--parameters", size, *options])
+        run_command(["plan", "--parameters", size, "--steps", "40000", *options])
         result: dict[str, object] = json.loads(Path(file).read_text(encoding="utf-8"))
     return result
 

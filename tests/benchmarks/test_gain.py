@@ -1,7 +1,7 @@
 """The gain of merging."""
 
 from dataclasses import replace
-from statistics import mean, quantiles
+from statistics import mean
 
 import pytest
 
@@ -19,7 +19,6 @@ from benchmarks.gain.studies import (
     read_losses,
 )
 from benchmarks.gain.training import train_all
-from gradientmail_core.sim.planning import MEASURED_WORTH
 
 LOSS = average_seeds(read_losses())
 
@@ -42,12 +41,6 @@ def test_second_node_helps_as_the_log_says() -> None:
 def test_results_support_the_default() -> None:
     gains = [compute_gain(LOSS, training) for training in (*COMBINATIONS, *REAL)]
     assert mean(gains) >= 0.6 and min(gains) >= 0.3
-
-
-@pytest.mark.parametrize("nodes", NODES)
-def test_plans_promise_what_was_measured(nodes: int) -> None:
-    worth = [compute_worth(LOSS, replace(training, nodes=nodes)) for training in COMBINATIONS]
-    assert quantiles(worth, method="inclusive")[0] == pytest.approx(MEASURED_WORTH[nodes], abs=0.1)
 
 
 def test_more_nodes_reach_a_lower_loss() -> None:

@@ -17,19 +17,19 @@ from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.cli.parameters import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
 from gradientmail_core.cli.quantities import format_bytes, format_count
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.diloco.budget import SECONDS_PER_DAY
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.diagnosis import Check, run_checks
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
 from gradientmail_core.mailbox.store_checks import LATENCY, THROUGHPUT, check_latency, check_throughput
+from gradientmail_core.sim.forecast import LEAST_SPEED_UP, Forecast, forecast_job, make_steady_request
 from gradientmail_core.sim.planning import (
     CHOSEN,
     INTERVAL_TOLERANCE,
     LEAST_USEFUL_SHARE,
-    MAX_SIMULATED_NODES,
     Estimate,
     PlanRequest,
-    estimate_speedup,
     make_code,
     recommend,
     search_settings,
@@ -41,6 +41,10 @@ SMALLEST_MODEL: Final = 1000
 BAR_WIDTH: Final = 10
 CONNECTION_CHECKS: Final = (Check(LATENCY, check_latency), Check(THROUGHPUT, check_throughput))
 MEASURED_BYTES: Final = 8 * 2**20
+SHORTEST_COMPARED_SECONDS: Final = 3600.0
+"""Figures for each day say little about a shorter training."""
+FEW_MERGES: Final = 10
+TIME_UNITS: Final = (("days", SECONDS_PER_DAY), ("hours", 3600.0), ("minutes", 60.0))
 
 
 def _parse_parameters(text: str) -> int:
@@ -90,11 +94,11 @@ def plan_run(
     picture: Annotated[Path | None, Parameter(metavar="PNG")] = None,
     json_file: JsonFile = None,
 ) -> None:
-    """Tell whether more machines are worth it, and what they cost.
+    """Tell how much sooner more machines finish your training, and what they cost.
 
-    Simulates a run as the library would choose its settings, and searches for better ones. Takes up to a minute.
+    Simulates your training with split_work=True, from joining to the last merge. Takes up to a minute.
 
-    Example: `gradientmail plan --parameters 1.5B --bandwidth 1Gbit --step-seconds 2 --machine-price 2/hour`
+    Example: `gradientmail plan --parameters 1.5B --steps 5000 --bandwidth 1Gbit --step-seconds 2`
 
     Args:
         parameters: Trained parameters, such as 124M or 7B. For LoRA, count only those of the adapters.
@@ -104,8 +108,8 @@ def plan_run(
         nodes: Number of machines.
         bandwidth: Bandwidth of each machine to the store.
         latency: Latency of a request to the store.
-        step_seconds: Duration of an optimizer step.
-        steps: Optimizer steps of the whole training. The longer a run has trained, the less often it merges.
+        step_seconds: Duration of an optimizer step on one machine.
+        steps: Optimizer steps of the whole training, as on one machine. The machines share them.
         tokens: Tokens in each step of a machine.
         store: Whose prices count: s3, r2, gcs, azure, b2, or own for a directory or a server of yours.
         measure: Measure this machine's connection to a mailbox, such as s3://my-bucket/test, and use its prices.
@@ -137,16 +141,21 @@ def plan_run(
         request = asyncio.run(_measure_connection(request, measure))
     with console.status("") as progress:
         progress.update("simulating the run")
-        chosen = simulate_default(request)
+        own = make_steady_request(request)
+        chosen = simulate_default(own)
         progress.update("searching for better settings")
-        found = list(search_settings(request, chosen))
-    best = recommend(request, chosen, found)
+        found = list(search_settings(own, chosen))
+        best = recommend(request, chosen, found)
+        progress.update("simulating the start and the end")
+        forecast = forecast_job(request, best)
     estimates = [best, *(estimate for estimate in (chosen, *found) if estimate is not best)]
     console.print(describe_request(request))
-    console.print(make_table(estimates))
-    console.print("\n".join(describe_plan(request, estimates[0], machine_price)))
+    console.print("\n".join(describe_plan(forecast, best, machine_price)))
+    if forecast.seconds >= SHORTEST_COMPARED_SECONDS:
+        console.print("", make_table(estimates))
+    console.print("\n".join(advise(forecast, best)))
     if json_file is not None:
-        write_json(json_file, plan_to_json(request, estimates))
+        write_json(json_file, plan_to_json(forecast, estimates))
     if picture is not None:
         console.print(f"Wrote {draw_plan(estimates, picture)}.")
 
@@ -209,47 +218,81 @@ def make_table(estimates: Sequence[Estimate]) -> Table:
     return table
 
 
-def describe_plan(request: PlanRequest, chosen: Estimate, machine_price: float | None = None) -> list[str]:
-    """The answer: what the machines are worth, what they cost, and how to start.
+def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | None = None) -> list[str]:
+    """The answer: how long the training takes, what it is worth, and what it costs.
 
     ``machine_price`` is in dollars per day.
     """
-    worth = estimate_speedup(request, chosen)
+    request, merges = forecast.request, round(forecast.merges)
+    nodes = request.nodes
     lines = [
-        "",
-        f"{request.nodes} machines are worth about {worth:.1f} in {request.steps:,} steps: what takes one of them "
-        f"10 days takes about {10 / worth:.1f}. This comes from trainings of small models; yours may differ.",
-        f"Each machine costs ${chosen.dollars:.2f} a day for the store, besides its own price: "
-        f"${chosen.egress_dollars:.2f} for downloads and ${chosen.request_dollars:.2f} for requests.",
+        f"Your {request.steps:,} steps take {format_time(forecast.alone_seconds)} on one machine, and about "
+        f"{format_time(forecast.seconds)} on {nodes}. That includes {format_time(forecast.joining_seconds)} until all "
+        f"have joined, and {format_time(forecast.leaving_seconds)} for the last merge and for leaving.",
+        f"With {merges:,} merge{'' if merges == 1 else 's'}, expect about the loss that one machine has after "
+        f"{float(f'{forecast.equivalent_steps:.2g}'):,.0f} steps. So {nodes} machines are worth about "
+        f"{forecast.speed_up:.1f}. The loss is a rough estimate from fine-tunes of small pretrained models.",
+        f"Each machine costs ${forecast.store_dollars:,.2f} for the store, besides its own price: "
+        f"${forecast.egress_dollars:,.2f} for downloads and ${forecast.request_dollars:,.2f} for requests.",
     ]
     if machine_price is not None:
-        together = 10 / worth * request.nodes * (machine_price + chosen.dollars)
+        alone = machine_price * forecast.alone_seconds / SECONDS_PER_DAY
+        together = nodes * (machine_price * forecast.seconds / SECONDS_PER_DAY + forecast.store_dollars)
         lines.append(
-            f"At ${machine_price:,.2f} a day for a machine, 10 days on one cost ${10 * machine_price:,.0f}, and "
-            f"{10 / worth:.1f} days on {request.nodes} cost ${together:,.0f}, including the store."
-        )
-    if chosen.interval > INTERVAL_TOLERANCE * LONGEST_INTERVAL:
-        limit = "connection" if request.max_cost is None else "connection and budget"
-        lines.append(
-            f"Expect to save less time: with this {limit}, the model is merged only every {chosen.interval:,} steps, "
-            f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
+            f"At ${machine_price / 24:,.2f} an hour for a machine, the training costs ${alone:,.2f} on one, and "
+            f"${together:,.2f} on {nodes}, including the store."
         )
     if request.max_cost is not None and chosen.dollars > request.max_cost:
         lines.append(f"The run can't keep a budget of ${request.max_cost:g} a day.")
-    if chosen.egress_dollars > 1.0 and request.max_cost is None:
+    if nodes > (simulated := chosen.outcome.fleet.nodes):
+        lines.append(f"Simulated with {simulated} machines. With {nodes}, merges take longer, and each downloads more.")
+    return lines
+
+
+def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
+    """What to do: how to start, or to stay with one machine, and what would make more of them worth more."""
+    request, lines = forecast.request, [""]
+    if not forecast.is_worth_it:
+        others = "A second machine isn't" if request.nodes == 2 else f"{request.nodes} machines aren't"
+        return ["", f"{others} worth it: train on one. {_explain_little_worth(forecast, chosen)}"]
+    if forecast.merges < FEW_MERGES:
+        lines.append("Merges are few. A faster connection or fewer trained parameters, as with LoRA, allow more.")
+    elif chosen.interval > INTERVAL_TOLERANCE * LONGEST_INTERVAL:
+        limit = "connection" if request.max_cost is None else "connection and budget"
+        lines.append(
+            f"Expect a higher loss: with this {limit}, the model is merged only every {chosen.interval:,} steps, "
+            f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
+        )
+    if forecast.egress_dollars > 1.0 and request.max_cost is None:
         lines.append("Downloads from Cloudflare R2 are free. A budget such as max_cost='10/day' limits the price.")
     if chosen.useful_share < LEAST_USEFUL_SHARE and request.mtbf is None:
         lines.append("The connection is too slow to merge all of the training. Train fewer parameters, as with LoRA.")
-    if request.nodes > MAX_SIMULATED_NODES:
-        lines.append(f"Simulated with {MAX_SIMULATED_NODES} machines. With more, each downloads a little more.")
-    lines += ["", f"Use: {make_code(request, chosen)}"]
+    lines.append(f"Use: {make_code(request, chosen)}")
     if chosen.name == CHOSEN:
         lines.append("The run chooses its settings, and adapts when the machines or the connection change.")
     return lines
 
 
-def plan_to_json(request: PlanRequest, estimates: Sequence[Estimate]) -> dict[str, object]:
+def _explain_little_worth(forecast: Forecast, chosen: Estimate) -> str:
+    remedy = "That changes with a longer training, a faster connection, or fewer trained parameters, as with LoRA."
+    if forecast.request.mtbf is not None and chosen.useful_share < LEAST_USEFUL_SHARE:
+        return f"Crashes cost {1 - chosen.useful_share:.0%} of the machines' time."
+    if forecast.alone_seconds / forecast.seconds < LEAST_SPEED_UP:
+        return f"Joining and leaving take the time that sharing the steps saves. {remedy}"
+    if forecast.request.max_cost is not None:
+        remedy = f"{remedy} So may a larger budget."
+    return f"The machines would merge too rarely to learn much from each other. {remedy}"
+
+
+def format_time(seconds: float) -> str:
+    """A rounded duration such as ``3.3 minutes``."""
+    unit, length = next(((unit, length) for unit, length in TIME_UNITS if seconds >= 2 * length), ("s", 1.0))
+    return f"{seconds / length:,.{0 if seconds >= 10 * length else 1}f} {unit}"
+
+
+def plan_to_json(forecast: Forecast, estimates: Sequence[Estimate]) -> dict[str, object]:
     """The plan as plain types. The first estimate is the recommended one."""
+    request = forecast.request
     return {
         "parameters": request.parameters,
         "nodes": request.nodes,
@@ -257,7 +300,16 @@ def plan_to_json(request: PlanRequest, estimates: Sequence[Estimate]) -> dict[st
         "latency": request.latency,
         "step_seconds": request.step_seconds,
         "store": request.prices.store,
-        "worth": estimate_speedup(request, estimates[0]),
+        "steps": request.steps,
+        "alone_seconds": forecast.alone_seconds,
+        "seconds": forecast.seconds,
+        "joining_seconds": forecast.joining_seconds,
+        "leaving_seconds": forecast.leaving_seconds,
+        "merges": forecast.merges,
+        "equivalent_steps": forecast.equivalent_steps,
+        "worth": forecast.speed_up,
+        "is_worth_it": forecast.is_worth_it,
+        "store_dollars_per_node": forecast.store_dollars,
         "recommended": {"code": make_code(request, estimates[0]), **_estimate_to_json(estimates[0])},
         "compared": [_estimate_to_json(estimate) for estimate in estimates],
     }

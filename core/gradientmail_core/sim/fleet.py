@@ -285,7 +285,7 @@ class FleetRun(SimulatedCluster):
         fleet = self._fleet
         self.process_count += 1
         seed = fleet.seed * 1_000_003 + self.process_count
-        clock = VirtualClock(self.loop, offset=number * CLOCK_OFFSET_SECONDS)
+        clock = self._make_clock(number)
         store = SimulatedStore(self.shared, clock, seed, fleet.network, self._simulated_bytes)
         self.set_connection(number, store)
         # Deadlines grow with the size of a body, which is tiny here. Real transfers meet theirs from 32 Mbit/s on.
@@ -308,9 +308,14 @@ class FleetRun(SimulatedCluster):
             records_events=False,
             uploader=PayloadUploader(fleet.network.bandwidth if fleet.parameters else None),
         )
-        self.nodes[number] = node
+        self.nodes[number] = node = self._start(node)
         self._launched.append(node)
-        node.launch()
+
+    def _make_clock(self, number: int) -> VirtualClock:
+        return VirtualClock(self.loop, offset=number * CLOCK_OFFSET_SECONDS)
+
+    def _start(self, node: SimulatedNode) -> SimulatedNode:
+        return node.launch()
 
     def _draw_step_seconds(self) -> float:
         return self._fleet.step_seconds * (1.0 + self._fleet.jitter * self._random.uniform(-1.0, 1.0))

@@ -1,14 +1,13 @@
 """Plans a run: simulates what the run would choose, and searches for fixed settings that do better.
 
-Times and traffic come from the library's own nodes on simulated time. The expected speed-up comes from trainings of
-small models (``benchmarks/gain``).
+Times and traffic come from the library's own nodes on simulated time.
 """
 
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from itertools import pairwise, product
+from itertools import product
 from typing import Any
 
 from gradientmail_core.algorithms.diloco import DiLoCo
@@ -43,14 +42,6 @@ EXAMPLE_URLS: Mapping[Prices, str] = {
     AZURE: "az://my-container/run-1",
     OWN_STORE: "/shared/run-1",
 }
-
-MEASURED_WORTH: Mapping[int, float] = {1: 1.0, 2: 1.9, 4: 2.8, 8: 3.4}
-"""How many times the steps one machine would need for the same loss, by number of machines.
-
-Three quarters of the trainings in ``benchmarks/gain`` reach at least this.
-"""
-USELESS_MERGES, ENOUGH_MERGES = 2, 30
-"""With so many merges in a whole training, a second node was worth nothing there, and about twice the steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,26 +232,9 @@ def recommend(request: PlanRequest, chosen: Estimate, found: Sequence[Estimate])
     return affordable[0] if affordable and is_wasteful else chosen
 
 
-def estimate_worth(nodes: int) -> float:
-    """Return how many machines' time so many nodes are worth, as measured, or estimated from what was measured."""
-    known = sorted(MEASURED_WORTH)
-    if nodes in MEASURED_WORTH:
-        return MEASURED_WORTH[nodes]
-    low, high = next(((low, high) for low, high in pairwise(known) if low < nodes < high), (known[-2], known[-1]))
-    exponent = math.log(MEASURED_WORTH[high] / MEASURED_WORTH[low]) / math.log(high / low)
-    return float(MEASURED_WORTH[low] * (nodes / low) ** exponent)
-
-
-def estimate_speedup(request: PlanRequest, chosen: Estimate) -> float:
-    """Return how many times as fast as one machine the planned run reaches a loss."""
-    merges = max(request.steps / max(chosen.interval, 1), USELESS_MERGES)
-    share = min(math.log(merges / USELESS_MERGES, ENOUGH_MERGES / USELESS_MERGES), 1.0)
-    return max((1.0 + (estimate_worth(request.nodes) - 1.0) * share) * chosen.useful_share, 0.01)
-
-
 def make_code(request: PlanRequest, recommended: Estimate) -> str:
     """Return the line of code that starts this run with Lightning."""
     url = request.url or EXAMPLE_URLS[request.prices]
     algorithm = f", algorithm=DiLoCo({recommended.name})" if recommended.name != CHOSEN else ""
     budget = f', max_cost="{request.max_cost:g}/day"' if request.max_cost is not None else ""
-    return f"GradientMailStrategy(mailbox={json.dumps(url, ensure_ascii=False)}{algorithm}{budget})"
+    return f"GradientMailStrategy(mailbox={json.dumps(url, ensure_ascii=False)}, split_work=True{algorithm}{budget})"

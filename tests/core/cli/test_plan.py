@@ -22,14 +22,36 @@ def test_plan_answers_what_machines_are_worth_and_cost(tmp_path: Path, capsys: p
     files = ["--picture", str(picture), "--json", str(file)]
     assert run_command(["plan", *FAST, "--parameters", "10M", "--machine-price", "2/hour", *files]) == 0
     output = capsys.readouterr().out
-    price = re.search(r"10 days on one cost \$480, and 5\.\d days on 2 cost \$(\d+)", output)
-    assert price is not None and 480 < int(price[1]) < 600
+    assert "Your 20,000 steps take 33 minutes on one machine, and about 17 minutes on 2." in output
+    price = re.search(r"the training costs \$1\.11 on one, and \$([\d.]+) on 2", output)
+    assert price is not None and 1.11 < float(price[1]) < 2
     assert "2 machines are worth about 1.9" in output and "Each machine costs $" in output
-    assert 'GradientMailStrategy(mailbox="s3://my-bucket/run-1")' in output
+    assert 'GradientMailStrategy(mailbox="s3://my-bucket/run-1", split_work=True)' in output
     assert picture.read_bytes()[:4] == b"\x89PNG"
     plan = json.loads(file.read_text())
     assert plan["recommended"]["useful_share"] > 0.95 and plan["recommended"]["egress_dollars_per_node_day"] > 0
     assert len(plan["compared"]) > 2
+    assert plan["alone_seconds"] == 2000 and 1000 < plan["seconds"] < 1050 and plan["is_worth_it"]
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ("--parameters 1B --steps 200", "Joining and leaving take the time"),
+        ("--parameters 100M --steps 2000 --step-seconds 0.5", "merge too rarely"),
+    ],
+)
+def test_plan_advises_against_a_second_machine(options: str, reason: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command(["plan", *options.split()]) == 0
+    output = capsys.readouterr().out
+    assert "A second machine isn't worth it" in output and reason in output
+    assert "day" not in output and "Use:" not in output
+
+
+def test_long_training_shows_the_price_of_a_day(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command(["plan", "--parameters", "40M", "--steps", "500000", "--step-seconds", "2"]) == 0
+    output = capsys.readouterr().out
+    assert "take 12 days on one machine, and about 5.8 days on 2" in output and "Per machine and day" in output
 
 
 def test_size_comes_from_a_name_or_a_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -14,8 +14,6 @@ from gradientmail_core.sim.fleet import run_fleet
 from gradientmail_core.sim.node import SimulatedNode
 from gradientmail_core.sim.planning import (
     PlanRequest,
-    estimate_speedup,
-    estimate_worth,
     make_code,
     make_fleet,
     make_steady_fleet,
@@ -100,17 +98,6 @@ def test_crashes_reduce_useful_time() -> None:
         simulate(request, "default", DiLoCo(sync_every=20)) for request in (SMALL, replace(SMALL, mtbf=20.0, down=10.0))
     )
     assert failing.useful_share < steady.useful_share - 0.1
-
-
-def test_few_merges_are_worth_little() -> None:
-    chosen = simulate(SMALL, "default", DiLoCo(sync_every=20))
-    one, some, many = (estimate_speedup(replace(SMALL, steps=steps), chosen) for steps in (20, 200, 2000))
-    assert one <= 1.0 < some < many <= estimate_worth(SMALL.nodes)
-
-
-def test_worth_grows_more_slowly_than_the_number_of_machines() -> None:
-    worth = [estimate_worth(nodes) for nodes in (1, 2, 3, 4, 8)]
-    assert worth == sorted(worth) and worth[0] == 1 and worth[-1] < 8 * 0.6
 
 
 def test_run_with_a_large_model_starts_over_a_slow_connection() -> None:

@@ -1,0 +1,137 @@
+"""Predicts what more machines buy for one training with ``split_work``: its time, its quality and its price.
+
+The time comes from the library's own nodes on simulated time. The quality is an estimate from the number of merges.
+"""
+
+import math
+from dataclasses import dataclass, replace
+from typing import Final
+
+import numpy as np
+
+from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.diloco.budget import SECONDS_PER_DAY
+from gradientmail_core.sim.job_timing import time_job
+from gradientmail_core.sim.planning import BYTES_MERGED, MAX_SIMULATED_FRAGMENTS, Estimate, PlanRequest, make_fleet
+
+GAIN_BY_MERGES: Final = {0: 0.0, 1: 0.2, 4: 0.4, 10: 0.85, 20: 0.9}
+"""How much of a second machine's steps counts, by the merges in a whole training.
+
+Two nodes that fine-tuned MiniLM and DistilGPT2 had gains of -0.1 and 0.5 with one merge, 0.3 with three or four, and
+0.6 to 1.0 with eight or ten. More merges promise no more than synchronous training gained, which was up to 0.9.
+"""
+GAIN_PER_DOUBLING: Final = 0.7
+"""An assumption: each doubling of the machines gains this part of what the one before gained."""
+LEAST_SPEED_UP: Final = 1.2
+"""Less is within the error of the estimate, and not worth the price of another machine."""
+
+MAX_NODES, MAX_NODE_FRAGMENTS = 16, 64
+"""Most simulated nodes, and most of them times the fragments. With more, a plan would take minutes."""
+MAX_NODES_WITH_BUDGET: Final = 4
+"""A budget can put hours between two merges, in which each simulated node sends its heartbeats."""
+LEAST_STEPS, LEAST_CYCLES = 600, 12
+"""The simulation lasts for so many steps of all nodes, and so many transfers of the model. By then, all have merged."""
+MAX_STRIDES: Final = 1000
+"""Of all nodes together. With more steps, several are simulated at once."""
+MAX_CYCLE_SECONDS: Final = 30.0
+"""Longer transfers, and the steps with them, are simulated faster: nodes poll while they wait, which takes long."""
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """A training that takes ``seconds`` from the start of all machines until the last one has left.
+
+    The last machine trains after ``joining_seconds``, and the last step is ``leaving_seconds`` before the end. The
+    machine that trains most makes ``most_steps``. ``merges`` counts those of the whole model with several machines.
+    Dollars are for one machine.
+    """
+
+    request: PlanRequest
+    seconds: float
+    joining_seconds: float
+    leaving_seconds: float
+    most_steps: float
+    merges: float
+    egress_dollars: float
+    request_dollars: float
+
+    @property
+    def alone_seconds(self) -> float:
+        """The time of the same training on one machine, without the library."""
+        return self.request.steps * self.request.step_seconds
+
+    @property
+    def equivalent_steps(self) -> float:
+        """The steps in which one machine probably reaches the same loss."""
+        return self.most_steps * estimate_worth(self.request.steps / self.most_steps, self.merges)
+
+    @property
+    def speed_up(self) -> float:
+        """One machine's time for the same loss, divided by ``seconds``."""
+        return self.equivalent_steps * self.request.step_seconds / self.seconds
+
+    @property
+    def is_worth_it(self) -> bool:
+        return self.speed_up >= LEAST_SPEED_UP
+
+    @property
+    def store_dollars(self) -> float:
+        return self.egress_dollars + self.request_dollars
+
+
+def estimate_worth(machines: float, merges: float) -> float:
+    """Return how many times its own steps one of so many ``machines`` would need alone, for the loss of all."""
+    gain = float(np.interp(merges, list(GAIN_BY_MERGES), list(GAIN_BY_MERGES.values())))
+    whole, rest = divmod(math.log2(max(machines, 1.0)), 1.0)
+    doublings = (1 - GAIN_PER_DOUBLING**whole) / (1 - GAIN_PER_DOUBLING) + rest * GAIN_PER_DOUBLING**whole
+    return float(2 ** (gain * doublings))
+
+
+def make_steady_request(request: PlanRequest) -> PlanRequest:
+    """Return the request with the nodes that are simulated, and with the steps of one: these decide its merges."""
+    fragments = min(DiLoCo().for_size(request.parameters).fragments, MAX_SIMULATED_FRAGMENTS)
+    nodes = min(
+        request.nodes, MAX_NODES if request.max_cost is None else MAX_NODES_WITH_BUDGET, MAX_NODE_FRAGMENTS // fragments
+    )
+    return replace(request, nodes=nodes, steps=max(request.steps // request.nodes, 1))
+
+
+def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
+    """Simulate the start and the end of a training. In between, a long one continues as in its ``steady`` state."""
+    nodes = steady.outcome.fleet.nodes
+    cycle_seconds = BYTES_MERGED * request.parameters / request.bandwidth
+    own_steps = min(
+        request.steps / request.nodes, max(LEAST_STEPS / nodes, LEAST_CYCLES * cycle_seconds / request.step_seconds)
+    )
+    stride, speed = math.ceil(own_steps * nodes / MAX_STRIDES), max(cycle_seconds / MAX_CYCLE_SECONDS, 1.0)
+    fleet = make_fleet(
+        replace(steady.settings, fragments=min(steady.settings.fragments, MAX_SIMULATED_FRAGMENTS)),
+        nodes=nodes,
+        parameters=round(request.parameters / speed),
+        bandwidth=request.bandwidth,
+        latency=request.latency / speed,
+        step_seconds=request.step_seconds / speed,
+        seconds=math.inf,
+        tokens=request.tokens,
+    )
+    strides = max(round(own_steps * nodes / stride), 1)
+    timing = time_job(replace(fleet, stride=stride, prices=request.prices, jitter=0.02), strides)
+    simulated_steps = strides * stride / nodes
+    later_steps = max(request.steps / request.nodes - simulated_steps, 0.0)
+    # The simulation of the start and the end has no crashes.
+    exposed_steps = later_steps + (simulated_steps if request.mtbf is not None else 0.0)
+    lost_steps = exposed_steps * (1 / min(max(steady.useful_share, 0.01), 1.0) - 1)
+    later_seconds = (later_steps + lost_steps) * request.step_seconds
+    seconds = timing.seconds * speed + later_seconds
+    traffic, prices, later_days = timing.traffic, request.prices, later_seconds / SECONDS_PER_DAY
+    return Forecast(
+        request=request,
+        seconds=seconds,
+        joining_seconds=timing.joining_seconds * speed,
+        leaving_seconds=timing.leaving_seconds * speed,
+        most_steps=min(timing.most_steps + later_steps, request.steps),
+        merges=timing.merges + later_steps / max(steady.interval, 1),
+        egress_dollars=prices.cost(0, 0, traffic.bytes_down) * speed / nodes + steady.egress_dollars * later_days,
+        request_dollars=prices.cost(traffic.puts + traffic.lists, traffic.gets, 0) / nodes
+        + steady.request_dollars * (seconds - timing.seconds) / SECONDS_PER_DAY,
+    )

@@ -1,0 +1,48 @@
+"""What more machines buy for one training."""
+
+from dataclasses import replace
+
+import pytest
+
+from gradientmail_core.sim import forecast
+from gradientmail_core.sim.forecast import estimate_worth, forecast_job, make_steady_request
+from gradientmail_core.sim.planning import PlanRequest, simulate_default
+
+ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000)
+
+
+def predict(request):
+    return forecast_job(request, simulate_default(make_steady_request(request)))
+
+
+def test_more_machines_finish_sooner():
+    two, four = predict(ADAPTERS), predict(replace(ADAPTERS, nodes=4))
+    assert 3000 < two.seconds < 3100 and 1500 < four.seconds < 1650
+    assert 1.6 < two.speed_up < 2 < four.speed_up < 4
+
+
+def test_shortcuts_agree_with_a_simulation_of_all_steps(monkeypatch):
+    request = replace(ADAPTERS, parameters=250_000_000, steps=5000)
+    short = predict(request)
+    monkeypatch.setattr(forecast, "LEAST_STEPS", 10**6)
+    monkeypatch.setattr(forecast, "MAX_STRIDES", 10**6)
+    monkeypatch.setattr(forecast, "MAX_CYCLE_SECONDS", 10**6)
+    whole = predict(request)
+    assert short.seconds == pytest.approx(whole.seconds, rel=0.02)
+    assert (short.merges, short.store_dollars) == pytest.approx((whole.merges, whole.store_dollars), rel=0.3)
+
+
+@pytest.mark.parametrize("steps", [1, 200])
+def test_short_training_of_a_large_model_is_slower_than_alone(steps):
+    short = predict(replace(ADAPTERS, parameters=10**9, steps=steps))
+    assert short.seconds > short.alone_seconds and short.speed_up < 1 and not short.is_worth_it
+
+
+def test_crashes_take_time():
+    assert predict(replace(ADAPTERS, mtbf=300.0)).seconds > 1.1 * predict(ADAPTERS).seconds
+
+
+def test_worth_grows_with_merges_and_machines_but_never_exceeds_these():
+    assert 1 == estimate_worth(2, 0) < estimate_worth(2, 3) < estimate_worth(2, 30) < 2
+    worth = [estimate_worth(machines, 100) for machines in (1, 1.5, 2, 3, 4, 8)]
+    assert worth == sorted(set(worth)) and worth[0] == 1 and worth[-1] < 8 * 0.6

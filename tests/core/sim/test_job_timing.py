@@ -1,0 +1,41 @@
+"""A simulated job takes the time of its steps, its transfers and its merges."""
+
+import asyncio
+
+import pytest
+
+from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.sim import job_timing
+from gradientmail_core.sim.job_timing import PASS_SECONDS, ComputingClock, time_job
+from gradientmail_core.sim.planning import make_fleet
+from gradientmail_core.sim.virtual_time import run_virtually
+
+
+def time_steps(bandwidth, parameters=20_000_000):
+    options = {"nodes": 2, "latency": 0.03, "step_seconds": 1.0, "seconds": 0.0}
+    return time_job(make_fleet(DiLoCo(), parameters=parameters, bandwidth=bandwidth, **options), 200)
+
+
+def test_fast_connection_halves_the_time():
+    timing = time_steps(1e10)
+    assert 100 < timing.seconds < 106 and timing.most_steps == pytest.approx(100, abs=2) and timing.merges >= 3
+
+
+def test_slow_connection_adds_joining_and_leaving():
+    timing = time_steps(5e6)
+    assert timing.leaving_seconds > 20e6 / 5e6, "at least a byte for each parameter must travel"
+    assert timing.seconds > 100 + timing.joining_seconds / 2 + timing.leaving_seconds - 2
+
+
+def test_slow_merges_are_fewer(monkeypatch):
+    usual = time_steps(1e10)
+    monkeypatch.setattr(job_timing, "OUTER_STEP_SECONDS", 0.0)
+    assert time_steps(1e10).merges > usual.merges
+
+
+def test_computations_wait_for_each_other():
+    async def compute_twice(loop):
+        clock = ComputingClock(loop, 1 / PASS_SECONDS)
+        return await asyncio.gather(clock.compute(int), clock.compute(str)), clock.now()
+
+    assert run_virtually(compute_twice) == ([0, ""], pytest.approx(2.0))
