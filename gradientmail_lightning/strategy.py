@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
-from gradientmail_core.adapters.optimizer_steps import is_skipped
+from gradientmail_core.adapters.optimizer_steps import is_skipped, reports_steps
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_loaders import BatchSizeFn, CommonOrder, count_samples, describe_fixed_order
@@ -35,6 +35,7 @@ from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session
 from gradientmail_core.session.algorithms import with_budget
+from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.environment import (
     ENV_PREFIX,
     SettingValue,
@@ -53,6 +54,7 @@ from gradientmail_core.session.stages import STARTING_OVER, FinishedTraining, St
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
+from gradientmail_core.user_text import read_variable
 from gradientmail_lightning.common_order import follow_common_order
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.fast_forward import count_steps, fast_forward_trainer, skip_batches
@@ -124,6 +126,7 @@ class GradientMailMixin(RestoreMixin):
     _namespace: ClassVar[str]
     _supports_remote_checkpoint: ClassVar[bool] = True
 
+    @accept_old_arguments("gradientmail_lightning.GradientMailStrategy")
     def __init__(
         self,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
@@ -164,11 +167,11 @@ class GradientMailMixin(RestoreMixin):
         self.mailbox = mailbox_from_env(os.environ) if not mailbox else (url or cast(Mailbox, mailbox))
         settings = algorithm_from_settings(algorithm) if isinstance(algorithm, dict) else algorithm
         self.algorithm = with_budget(settings or algorithm_from_env(os.environ), max_cost)
-        fixed_name = node or os.environ.get(ENV_PREFIX + "NODE")
+        fixed_name = node or read_variable(ENV_PREFIX + "NODE")
         self.node = fixed_name or new_node_name()
         self._has_fixed_name = fixed_name is not None
         self.min_nodes = min_nodes
-        self.syncer = syncer or os.environ.get(ENV_PREFIX + "SYNCER")
+        self.syncer = syncer or read_variable(ENV_PREFIX + "SYNCER")
         self.role = resolve_role(role, os.environ)
         self.split_work = resolve_split_work(split_work, os.environ)
         if self.split_work:
@@ -246,7 +249,7 @@ class GradientMailMixin(RestoreMixin):
         super(GradientMailMixin, type(self)).optimizers.fset(self, optimizers)  # type: ignore[attr-defined]  # a property
         for hook in self._step_hooks:
             hook.remove()
-        hooked = [optimizer for optimizer in optimizers if hasattr(optimizer, "register_step_post_hook")]
+        hooked = [optimizer for optimizer in optimizers if reports_steps(optimizer)]
         self._step_hooks = [optimizer.register_step_post_hook(self._note_optimizer_step) for optimizer in hooked]
 
     def optimizer_step(
@@ -258,7 +261,7 @@ class GradientMailMixin(RestoreMixin):
     ) -> object:
         """The stock step."""
         result = super().optimizer_step(optimizer, closure, model, **kwargs)
-        if not hasattr(getattr(optimizer, "_optimizer", optimizer), "register_step_post_hook"):
+        if not reports_steps(getattr(optimizer, "_optimizer", optimizer)):
             self._optimizer_stepped = True  # can't tell whether it was skipped
         return result
 
@@ -457,7 +460,12 @@ class GradientMailMixin(RestoreMixin):
         last_files = {path: saved for path, saved in saved_files.items() if saved.step == trainer.global_step}
         before = adapter.fingerprint if adapter is not None and last_files else None
         self.leave_run()
-        if adapter is not None and last_files and adapter.fingerprint != before:
+        # Saving is a collective, and the statistics of BatchNorm may have changed on some processes only.
+        if (
+            adapter is not None
+            and last_files
+            and self.reduce_boolean_decision(adapter.fingerprint != before, all=False)
+        ):
             for path, saved in last_files.items():
                 trainer.save_checkpoint(path, weights_only=saved.weights_only)
 

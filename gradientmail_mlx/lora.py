@@ -16,6 +16,7 @@ from typing import Final
 from mlx_lm import lora as stock
 
 from gradientmail_core.errors import GradientMailError
+from gradientmail_core.session.deprecated import rename_flags
 from gradientmail_core.session.environment import (
     ENV_PREFIX,
     algorithm_from_env,
@@ -24,6 +25,7 @@ from gradientmail_core.session.environment import (
     resolve_role,
     resolve_split_work,
 )
+from gradientmail_core.user_text import read_variable
 from gradientmail_mlx.training import train
 
 FAILED, INTERRUPTED = 1, 130
@@ -48,6 +50,7 @@ _OPTIONS: Final[Mapping[str, str]] = {
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run mlx-lm's command with ``arguments`` (default: those of the process); returns the exit code."""
     parser = _build_parser()
+    arguments = rename_flags(parser.prog, sys.argv[1:] if arguments is None else arguments)
     options, stock_arguments = parser.parse_known_args(arguments)
     if options.help:
         print(parser.format_help(), "\nOptions of mlx_lm.lora:\n", stock.build_parser().format_help(), sep="\n")
@@ -104,10 +107,12 @@ def _make_train(options: argparse.Namespace, stock_arguments: Sequence[str]) -> 
         mailbox=mailbox_from_env(environment),
         split_work=resolve_split_work(options.split_work, environment),
         algorithm=algorithm_from_env(environment),
-        node=environment.get(ENV_PREFIX + "NODE"),
-        syncer=environment.get(ENV_PREFIX + "SYNCER"),
+        node=read_variable(ENV_PREFIX + "NODE", environment),
+        syncer=read_variable(ENV_PREFIX + "SYNCER", environment),
         role=resolve_role(None, environment),
-        remote_checkpoint_every=resolve_checkpoint_interval(None, environment.get(ENV_PREFIX + "NODE"), environment),
+        remote_checkpoint_every=resolve_checkpoint_interval(
+            None, read_variable(ENV_PREFIX + "NODE", environment), environment
+        ),
         min_nodes=options.min_nodes,
         max_batch_size=options.max_batch_size,
     )

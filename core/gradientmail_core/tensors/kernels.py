@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.user_text import read_variable
 
 S = TypeVar("S", bound=np.generic)
 
@@ -35,13 +36,14 @@ That is faster than blocks although it exceeds a core's cache: the CPU can prefe
 often for the interpreter lock.
 """
 
+CACHE_LINE = 64  # scratch arrays start at one, because vector instructions that span two are slower
 MAX_THREADS = 8
 INLINE_BLOCKS, INLINE_SPANS = 16, 4  # up to a million elements, waking other threads takes longer than the work
 
 
 def thread_count() -> int:
     """Return the number of threads that share the work of a call, including the caller's."""
-    setting = os.environ.get("GRADIENTMAIL_THREADS", "")
+    setting = read_variable("GRADIENTMAIL_THREADS") or ""
     if setting.isdigit() and int(setting) > 0:
         return int(setting)
     available = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else (os.cpu_count() or 1)
@@ -161,7 +163,8 @@ def scratch(name: str, count: int, dtype: type[S]) -> NDArray[S]:
     needed = count * np.dtype(dtype).itemsize
     buffer = _thread.buffers.get(name)
     if buffer is None or buffer.nbytes < needed:
-        buffer = _thread.buffers[name] = np.empty(needed, np.uint8)
+        memory = np.empty(needed + CACHE_LINE, np.uint8)
+        buffer = _thread.buffers[name] = memory[-memory.ctypes.data % CACHE_LINE :]
     return buffer[:needed].view(dtype)
 
 
