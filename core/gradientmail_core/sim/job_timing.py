@@ -23,6 +23,8 @@ PASS_SECONDS: Final = 2e-9
 """For each parameter, to encode, decode, average or hash it: about the 2 GB/s of ``encode_int4``."""
 ALIGN_SECONDS: Final = 5e-9
 """For each parameter, what a merge takes from the training thread: 81 ms for 16 Mi in ``benchmarks/peers``."""
+REST_SHARE: Final = 0.1
+"""A node without a step looks for news after this part of a stride or a transfer. Looking more often takes minutes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +88,8 @@ class _JobRun(FleetRun):
         return ComputingClock(self.loop, self._fleet.parameters / self._fragments)
 
     def _start(self, node: SimulatedNode) -> SimulatedNode:
+        transfer_seconds = self._fleet.parameters / self._fleet.network.bandwidth
+        node.rest_seconds = max(node.rest_seconds, REST_SHARE * max(node.stride * node.step_seconds, transfer_seconds))
         values = {name: getattr(node, name) for name in SimulatedNode.__slots__}
         return _TimedNode(**values | {"job": Job(self._strides)}).launch()
 

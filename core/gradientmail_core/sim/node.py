@@ -140,6 +140,7 @@ class SimulatedNode:
     handover: Handover | None = None
     records_events: bool = True
     job: Job | None = None
+    rest_seconds: float = WAIT_POLL_SECONDS
     on_job_step: Callable[[TrainedStep], None] = lambda step: None
     stall_seconds: float = 0.0
     started_at: float | None = None
@@ -304,8 +305,8 @@ class SimulatedNode:
                 share.rest()
                 if share.is_complete:
                     return
-                await self.clock.sleep(WAIT_POLL_SECONDS)
-                self.stall_seconds += WAIT_POLL_SECONDS
+                await self.clock.sleep(self.rest_seconds)
+                self.stall_seconds += self.rest_seconds
                 continue
             share.begin_step(step)
             upcoming, started_at = await share.take(), self.clock.now()
