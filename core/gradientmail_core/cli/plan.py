@@ -23,7 +23,7 @@ from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.diagnosis import Check, run_checks
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
 from gradientmail_core.mailbox.store_checks import LATENCY, THROUGHPUT, check_latency, check_throughput
-from gradientmail_core.sim.forecast import LEAST_SPEED_UP, MAX_JOB_NODES, Forecast, divide_steps, forecast_job
+from gradientmail_core.sim.forecast import LEAST_SPEED_UP, Forecast, forecast_job, make_steady_request
 from gradientmail_core.sim.planning import (
     CHOSEN,
     INTERVAL_TOLERANCE,
@@ -141,7 +141,7 @@ def plan_run(
         request = asyncio.run(_measure_connection(request, measure))
     with console.status("") as progress:
         progress.update("simulating the run")
-        own = divide_steps(request)
+        own = make_steady_request(request)
         chosen = simulate_default(own)
         progress.update("searching for better settings")
         found = list(search_settings(own, chosen))
@@ -244,8 +244,8 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
         )
     if request.max_cost is not None and chosen.dollars > request.max_cost:
         lines.append(f"The run can't keep a budget of ${request.max_cost:g} a day.")
-    if nodes > MAX_JOB_NODES:
-        lines.append(f"Simulated with fewer machines. With {nodes}, merges take longer, and each downloads more.")
+    if nodes > (simulated := chosen.outcome.fleet.nodes):
+        lines.append(f"Simulated with {simulated} machines. With {nodes}, merges take longer, and each downloads more.")
     return lines
 
 

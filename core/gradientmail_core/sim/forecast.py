@@ -9,6 +9,7 @@ from typing import Final
 
 import numpy as np
 
+from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.budget import SECONDS_PER_DAY
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.planning import BYTES_MERGED, MAX_SIMULATED_FRAGMENTS, Estimate, PlanRequest, make_fleet
@@ -24,9 +25,12 @@ GAIN_PER_DOUBLING: Final = 0.7
 LEAST_SPEED_UP: Final = 1.2
 """Less is within the error of the estimate, and not worth the price of another machine."""
 
-MAX_JOB_NODES: Final = 16
-LEAST_STEPS, LEAST_CYCLES = 300, 12
-"""Each node is simulated for so many steps, and so many transfers of the model. By then, all have joined and merged."""
+MAX_NODES, MAX_NODE_FRAGMENTS = 16, 64
+"""Most simulated nodes, and most of them times the fragments. With more, a plan would take minutes."""
+MAX_NODES_WITH_BUDGET: Final = 4
+"""A budget can put hours between two merges, in which each simulated node sends its heartbeats."""
+LEAST_STEPS, LEAST_CYCLES = 600, 12
+"""The simulation lasts for so many steps of all nodes, and so many transfers of the model. By then, all have merged."""
 MAX_STRIDES: Final = 1000
 """Of all nodes together. With more steps, several are simulated at once."""
 MAX_CYCLE_SECONDS: Final = 30.0
@@ -83,17 +87,21 @@ def estimate_worth(machines: float, merges: float) -> float:
     return float(2 ** (gain * doublings))
 
 
-def divide_steps(request: PlanRequest) -> PlanRequest:
-    """Return the request with the steps of one machine, which decide how often a run merges."""
-    return replace(request, steps=max(request.steps // request.nodes, 1))
+def make_steady_request(request: PlanRequest) -> PlanRequest:
+    """Return the request with the nodes that are simulated, and with the steps of one: these decide its merges."""
+    fragments = min(DiLoCo().for_size(request.parameters).fragments, MAX_SIMULATED_FRAGMENTS)
+    nodes = min(
+        request.nodes, MAX_NODES if request.max_cost is None else MAX_NODES_WITH_BUDGET, MAX_NODE_FRAGMENTS // fragments
+    )
+    return replace(request, nodes=nodes, steps=max(request.steps // request.nodes, 1))
 
 
 def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
     """Simulate the start and the end of a training. In between, a long one continues as in its ``steady`` state."""
-    nodes = min(request.nodes, MAX_JOB_NODES)
+    nodes = steady.outcome.fleet.nodes
     cycle_seconds = BYTES_MERGED * request.parameters / request.bandwidth
     own_steps = min(
-        request.steps / request.nodes, max(LEAST_STEPS, LEAST_CYCLES * cycle_seconds / request.step_seconds)
+        request.steps / request.nodes, max(LEAST_STEPS / nodes, LEAST_CYCLES * cycle_seconds / request.step_seconds)
     )
     stride, speed = math.ceil(own_steps * nodes / MAX_STRIDES), max(cycle_seconds / MAX_CYCLE_SECONDS, 1.0)
     fleet = make_fleet(
