@@ -21,6 +21,7 @@ from gradientmail_core.algorithms.schedule import (
     choose_due_step,
     choose_interval,
     first_due_after,
+    shorten_for_job,
 )
 from gradientmail_core.algorithms.settings import (
     MAX_SHOWN_CHARACTERS,
@@ -50,6 +51,9 @@ AUTOMATIC: Final = "auto"
 MAX_FRAGMENT_ELEMENTS = 64 * 2**20
 MAX_AUTOMATIC_FRAGMENTS = 100
 LARGE_MODEL_PARAMETERS = 4 * 10**6
+JOB_FRAGMENTS = 4
+"""The least number for a large model in a shared job. A fragment's merge then arrives in a quarter of the time, uploads
+and downloads overlap, and up to four nodes share the merging. More would multiply the requests for little."""
 FULL_EVERY = 10
 LONGEST_AFFORDABLE_INTERVAL = 20_000
 DEFAULT_OUTER = Isotropic()
@@ -343,14 +347,14 @@ class DiLoCo(RemembersArguments):
         rounded = self.master_dtype != "F32" or not get_codec(self.commit_codec or "F32").lossless
         return rounded and self.residual_dtype is not None
 
-    def for_model(self, schema: Schema) -> Self:
+    def for_model(self, schema: Schema, *, splits_work: bool = False) -> Self:
         """Return the settings for a model: those that depend on its size are no longer automatic."""
-        settings = self.for_size(schema.elements)
+        settings = self.for_size(schema.elements, splits_work=splits_work)
         rows = sum(tensor.shape[0] if tensor.shape else 1 for tensor in schema.tensors if tensor.elements)
         # Rows are never divided, so a model of a few huge ones has fewer fragments.
         return settings if self.fragments else settings._choose(fragments=min(settings.fragments, max(rows, 1)))
 
-    def for_size(self, parameters: int) -> Self:
+    def for_size(self, parameters: int, *, splits_work: bool = False) -> Self:
         """Return the settings for a model with so many trained parameters."""
         is_large = parameters >= LARGE_MODEL_PARAMETERS
         short_dtype: ResidualDtype = "BF16" if is_large else "F32"
@@ -364,7 +368,7 @@ class DiLoCo(RemembersArguments):
         residual_dtype = None if is_commit_fine else short_dtype
         # Isotropic only takes a direction from its state, which would otherwise be two thirds of each commit.
         momentum_dtype: MomentumDtype = "INT4" if is_large and isinstance(self.outer, Isotropic) else short_dtype
-        fragments = max(-(-parameters // MAX_FRAGMENT_ELEMENTS), 1)
+        fragments = max(-(-parameters // MAX_FRAGMENT_ELEMENTS), JOB_FRAGMENTS if is_large and splits_work else 1)
         return self._choose(
             fragments=self.fragments or min(fragments, self.sync_every or MAX_AUTOMATIC_FRAGMENTS),
             overlap_steps=self.overlap_limit if is_large or self.fragments > 1 else self.overlap_steps,
@@ -391,10 +395,13 @@ class DiLoCo(RemembersArguments):
             return LONGEST_AFFORDABLE_INTERVAL + LONGEST_AFFORDABLE_INTERVAL // 2
         return self.sync_every or LONGEST_INTERVAL + LONGEST_INTERVAL // 2
 
-    def choose_due_step(self, step: int, fragment: int, estimates: Estimates, least_seconds: float = 0.0) -> int:
+    def choose_due_step(
+        self, step: int, fragment: int, estimates: Estimates, least_seconds: float = 0.0, job_end: int | None = None
+    ) -> int:
         """Return at which step to merge a fragment next, after a merge at ``step``, given the run's usual times.
 
-        ``least_seconds`` is how rarely the run has to merge because of its budget.
+        ``least_seconds`` is how rarely the run has to merge because of its budget. ``job_end`` is the step at which a
+        shared job probably ends.
         """
         least = 0
         if least_seconds > 0 and estimates.step_seconds > 0:
@@ -406,6 +413,9 @@ class DiLoCo(RemembersArguments):
         interval = choose_interval(
             step, self.first_interval, estimates.step_seconds, cycle_seconds, estimates.lag_steps
         )
+        if job_end is not None and estimates.step_seconds > 0:
+            busy_steps = cycle_seconds / estimates.step_seconds
+            interval = shorten_for_job(interval, job_end, self.first_interval, busy_steps, estimates.lag_steps)
         return choose_due_step(step, fragment, self.fragments, max(interval, least))
 
     # -- presets: the values of published methods ----------------------------------------------------------

@@ -13,6 +13,9 @@ SHORTEST_INTERVAL = 5
 LAG_FACTOR = 2
 LONGEST_INTERVAL = 500
 """Published studies found little loss up to this number of steps."""
+ENOUGH_MERGES = 32
+"""A shared job makes so many merges if it can. A full fine-tune of 100 steps gained six times as much from 20 merges
+as from four. The number also bounds what the additional ones cost."""
 
 
 def offset_in_cycle(fragment: int, fragments: int, sync_every: int) -> int:
@@ -60,6 +63,16 @@ def choose_interval(
         least_seconds = cycle_seconds * min(max(10.0 * cycle_seconds, 2.0), 20.0)
         interval = max(interval, math.ceil(least_seconds / step_seconds))
     return min(interval, max(LONGEST_INTERVAL, shortest))
+
+
+def shorten_for_job(interval: int, last_step: int, shortest: int, busy_steps: float, lag_steps: float) -> int:
+    """Return the ``interval``, or a shorter one if a job that ends at ``last_step`` would have too few merges.
+
+    A job is over too soon to spare the connection. Only what can't be helped limits it: the ``busy_steps`` that the
+    commits of all fragments take, and the ``lag_steps`` until one arrives.
+    """
+    possible = max(shortest, math.ceil(busy_steps), math.ceil(LAG_FACTOR * lag_steps))
+    return min(interval, max(possible, last_step // ENOUGH_MERGES))
 
 
 def choose_due_step(step: int, fragment: int, fragments: int, interval: int) -> int:

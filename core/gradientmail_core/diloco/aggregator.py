@@ -77,6 +77,7 @@ FINAL_FETCH_FACTOR = 3
 COMMIT_RECHECK_SECONDS = 1.0
 MIN_LISTING_SECONDS = 0.1
 MAX_LISTING_SECONDS = 1.0
+MERGING_SHARE = 0.2  # of a job's time at most; a machine that trains on its CPU loses about as much
 NEVER = float("inf")
 
 
@@ -137,6 +138,7 @@ class Aggregator:
             return RoundOutcome(replacing, clock.now())
         collected = without_outliers(state.round.collected, latest.version + 1, latest.estimates, parameter_norm)
         result = await self._merge(collected)
+        merge_seconds = clock.now() - started_at
         if isinstance(result, CommittedRound):
             return RoundOutcome(result, clock.now())
         if result is None:  # then the record names the payloads of the version before
@@ -160,7 +162,8 @@ class Aggregator:
             aggregator=self._choose_next_aggregator(),
             skipped_version=state.skipped_version,
             live_learners=self._run_view.nodes.live_learners(),
-            least_seconds=self._find_least_interval(collected),
+            least_seconds=max(self._find_least_interval(collected), self._find_least_job_interval(merge_seconds)),
+            last_step=self._run_view.last_step,
         )
         stored = await store_participants(self._host.mailbox, record)
         commit = await commit_round(self._host.mailbox, clock, stored)
@@ -261,6 +264,12 @@ class Aggregator:
         if self._run.settings.sync_every or not is_alone:
             return affordable
         return max(affordable, lone_interval(self._host.clock.now() - self._state.joined_at))
+
+    def _find_least_job_interval(self, merge_seconds: float) -> float:
+        """Return how many seconds must pass until a job's next merge, so that merging leaves the CPU to training."""
+        if not self._run.splits_work or self._run.settings.sync_every:
+            return 0.0
+        return merge_seconds * self._state.latest.fragment_count / MERGING_SHARE
 
     def _find_newest_step(self, collected: CollectedSnapshots) -> int:
         """Return the furthest step of the run's clock: on this node, in the records, or on a participant."""

@@ -258,12 +258,13 @@ def make_round_record(
     skipped_version: int | None = None,
     live_learners: Collection[str] = (),
     least_seconds: float = 0.0,
+    last_step: int | None = None,
 ) -> RoundRecord:
     """Return the record that commits the round after ``latest``.
 
     ``newest_step`` is the furthest step on the run's clock that was trained, and ``expected_step`` the furthest one
     that participants have probably reached by now. ``aggregator`` is the node that aggregates the next round, which is
-    due in ``least_seconds`` at the earliest.
+    due in ``least_seconds`` at the earliest. ``last_step`` is the step at which training ends, if this node knows it.
     """
     newest_step = min(newest_step, latest.schedule.latest_step())
     # Merged a little early, the round still counts as the one that was due. Nodes that leave may end it long before.
@@ -294,6 +295,7 @@ def make_round_record(
             latest.fragment,
             estimates,
             least_seconds,
+            last_step if run.splits_work else None,
         ),
         newest_step=newest_step,
         reached_step=reached_step,

@@ -115,7 +115,7 @@ class Node(NodeBase[Learner]):
     ) -> list[LoadedCommit]:
         """Join the run as :class:`NodeBase` describes; return the latest commit of each fragment."""
         if self._settings is not None:
-            self._settings = self._settings.for_model(schema)
+            self._settings = self._settings.for_model(schema, splits_work=self._host.splits_work)
         heartbeats = asyncio.ensure_future(self._heartbeats.keep_sending())
         try:
             if found is None:

@@ -221,7 +221,8 @@ class Session:
         """This node's name in the run."""
         self._model = adapt_model(model)
         self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
-        self._algorithm = algorithm = choose_algorithm(with_budget(algorithm or DiLoCo(), max_cost), self._model.schema)
+        algorithm = with_budget(algorithm or DiLoCo(), max_cost)
+        self._algorithm = algorithm = choose_algorithm(algorithm, self._model.schema, splits_work=split_work)
         self._meter = MeteredMailbox(resolve_mailbox(mailbox))
         self._clock = SystemClock()
         self._statistics = SessionStatistics(self.node)

@@ -89,7 +89,7 @@ def estimate_worth(machines: float, merges: float) -> float:
 
 def make_steady_request(request: PlanRequest) -> PlanRequest:
     """Return the request with the nodes that are simulated, and with the steps of one: these decide its merges."""
-    fragments = min(DiLoCo().for_size(request.parameters).fragments, MAX_SIMULATED_FRAGMENTS)
+    fragments = min(DiLoCo().for_size(request.parameters, splits_work=True).fragments, MAX_SIMULATED_FRAGMENTS)
     nodes = min(
         request.nodes, MAX_NODES if request.max_cost is None else MAX_NODES_WITH_BUDGET, MAX_NODE_FRAGMENTS // fragments
     )

@@ -17,8 +17,8 @@ from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_vi
 
 T = TypeVar("T")
 
-OUTER_STEP_SECONDS: Final = 60e-9
-"""For each parameter. One core took 55 to 70 ns on pretrained models."""
+OUTER_STEP_SECONDS: Final = 10e-9
+"""For each parameter, to merge and take the outer step on one core: see ``benchmarks/round_arithmetic.py``."""
 PASS_SECONDS: Final = 2e-9
 """For each parameter, to encode, decode, average or hash it: about the 2 GB/s of ``encode_int4``."""
 ALIGN_SECONDS: Final = 5e-9

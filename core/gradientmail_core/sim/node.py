@@ -218,7 +218,7 @@ class SimulatedNode:
             splits_work=self.job is not None,
             signer=self.mailbox if isinstance(self.mailbox, ProtectedMailbox) else None,
         )
-        self.settings = self.settings.for_model(self.model.schema)
+        self.settings = self.settings.for_model(self.model.schema, splits_work=host.splits_work)
         self.engine = engine = Node(host, self.settings, min_nodes=self.min_nodes, role=self.role, syncer=self.syncer)
         try:
             await self._train(engine, await self._join(engine))

@@ -150,7 +150,7 @@ def make_fleet(
 
 def simulate(request: PlanRequest, name: str, settings: DiLoCo, fragments: int = MAX_SIMULATED_FRAGMENTS) -> Estimate:
     """Simulate the steady state of a run with ``settings``, with at most so many of its ``fragments``."""
-    settings = settings.for_size(request.parameters)
+    settings = settings.for_size(request.parameters, splits_work=True)
     return Estimate(name, settings, run_fleet(make_steady_fleet(request, settings, fragments)), request.prices)
 
 
