@@ -128,7 +128,7 @@ def _count_saved_weights(files: list[Path], config: Config) -> int:
             name: entry for file in files for name, entry in _read_header(file).items() if name != "__metadata__"
         }
         return sum(
-            math.prod(entry["shape"])  # type: ignore[arg-type]  # raises for anything but numbers
+            math.prod(entry["shape"])  # type: ignore[call-overload]  # raises for anything but numbers
             for name, entry in tensors.items()
             if str(entry["dtype"]).startswith(("F", "BF"))
             and not name.endswith(_STATISTICS)

@@ -18,7 +18,7 @@ class RememberingSystem:
     A missing name is remembered until the machine opens its folder, or creates the name itself.
     """
 
-    def __init__(self):
+    def __init__(self) -> None:
         self.misses: set[Path] = set()
 
     def __getattr__(self, name):

@@ -196,7 +196,7 @@ async def _receive_into(stream: Untyped, view: memoryview) -> None:
 
     The library's own ``read`` copies every byte twice, which on one thread takes longer than the transfer.
     """
-    response = getattr(stream, "raw_stream", stream)  # before aiobotocore 3.8, it is aiohttp's response itself
+    response: Untyped = getattr(stream, "raw_stream", stream)  # before aiobotocore 3.8, it is aiohttp's own
     content, connection, position = response.content, response.connection, 0
     if hasattr(content, "set_read_chunk_size"):  # since aiohttp 3.14
         content.set_read_chunk_size(RECEIVE_BUFFER_BYTES)
