@@ -17,4 +17,4 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with: {python-version: "3.11"}
-      - run: make lowest
+      - run: make lowest ARGS=--lowest-torch

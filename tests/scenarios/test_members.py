@@ -42,14 +42,14 @@ class Run:
         self.reports: list[str] = []
         self.owner = self.open(SECRET, encrypt=encrypt)
 
-    def open(self, secret: str, **options: bool) -> ProtectedMailbox:
+    def open(self, secret: str, encrypt: bool = False) -> ProtectedMailbox:
         return ProtectedMailbox(
             self.store,
             secret,
             SystemClock(),
             lambda event: self.reports.append(str(event)),
             contents=RUN_CONTENTS,
-            **options,
+            encrypt=encrypt,
         )
 
     async def invite(self, member: str) -> ProtectedMailbox:
