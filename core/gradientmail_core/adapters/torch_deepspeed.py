@@ -137,7 +137,7 @@ def check_engine(module: nn.Module) -> None:
     for engine in _find_engines_of(module):
         if any(is_a(engine.optimizer, name) for name in _HIDDEN_MASTERS):
             raise ConfigurationError(
-                "In fp16 or bf16 without ZeRO, DeepSpeed trains a hidden copy of the weights, which would undo a merge.",
+                "In 16 bits without ZeRO, DeepSpeed trains a hidden copy of the weights, which would undo a merge.",
                 'Set "zero_optimization": {"stage": 1} in its configuration.',
             )
         if is_a(engine, "PipelineEngine") or engine.has_moe_layers or getattr(engine, "mp_world_size", 1) > 1:

@@ -17,6 +17,7 @@ COMMANDS: Final = {
     "init": "init:prepare_training",
     "status": "status:show_status",
     "doctor": "doctor:check_store",
+    "selftest": "selftest:check_machine",
     "export": "export:export_model",
     "plan": "plan:plan_run",
     "gc": "gc:collect_garbage",

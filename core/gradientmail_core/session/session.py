@@ -438,7 +438,7 @@ class Session:
             return None
         logger.warning(
             "The model has changed since the last step that the session heard of. It keeps its own parameters instead "
-            "of the merged ones. Call session.step() after each step that no optimizer hook reports, as in a CUDA graph."
+            "of the merged ones. Call session.step() after steps that no optimizer hook reports, as in a CUDA graph."
         )
         return backup_parameters(self._model, self._engine.layouts)
 
