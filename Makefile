@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-gain simulate soak lowest docs venv-demo venv-dev pins clean
+.PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-gain simulate soak soak-zero lowest docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
 RUN := .venv/bin/python
@@ -53,7 +53,12 @@ docs: venv-docs  ## Build the documentation in build/site.
 	PYTHONPATH=core:. NO_MKDOCS_2_WARNING=1 $(RUN) -m mkdocs build --quiet
 	@echo "Open build/site/index.html"
 
-soak: venv-dev  ## Run the slow tests ten times.
+soak-zero: venv-dev  ## Run the tests with DeepSpeed and 8-bit optimizers.
+	@# These packages change what the trainers import, so they stay out of .venv.
+	DS_BUILD_OPS=0 DS_ACCELERATOR=cpu $(RUN) -m pip install -q --upgrade --no-deps --no-build-isolation --target build/zero -r requirements/zero.txt
+	PYTHONPATH=build/zero $(RUN) -m pytest -q -m soak tests/zero
+
+soak: soak-zero  ## Run the tests with DeepSpeed once, and the other slow tests ten times.
 	for round in {1..10}; do echo "soak round $$round of 10"; $(RUN) -m pytest -q -m 'slow or soak' $(ARGS); done
 
 lowest: venv-dev  ## Train through S3 with the lowest allowed versions of all dependencies. Options: ARGS=--lowest-torch.

@@ -28,6 +28,11 @@ MUTABLE_DATACLASSES = {
 
 # Modules without a test file of their own, and where they are tested.
 TESTED_ELSEWHERE = {
+    f"{CORE}/adapters/mlx_trials.py": "tests/core/cli/test_selftest_checks.py runs the checks with it",
+    f"{CORE}/adapters/torch_deepspeed.py": "tests/zero trains with the real DeepSpeed",
+    f"{CORE}/adapters/torch_trials.py": "tests/core/cli/test_selftest_checks.py runs the checks with it",
+    f"{CORE}/adapters/trials.py": "protocols; tests/core/cli/test_selftest_checks.py checks their implementations",
+    "gradientmail_lightning/deepspeed_steps.py": "tests/zero trains with the real DeepSpeed",
     f"{CORE}/engine/learner_interface.py": "protocols; the tests of both learners check their implementations",
     f"{CORE}/errors.py": "declarations only; the tests of each module check the errors that it raises",
     f"{CORE}/mailbox/base.py": "a protocol; tests/core/mailbox/test_contract.py checks every mailbox",

@@ -163,6 +163,7 @@ def test_memory_of_training_thread_is_not_in_files(disk: Path) -> None:
 
 FULL_DISKS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "little space": lambda patch: patch.setattr(large_arrays, "MIN_FREE_BYTES", 2**62),
+    "space for checkpoints only": lambda patch: patch.setattr(large_arrays, "_checkpoint_bytes", 2**62),
     "no space": lambda patch: patch.setattr(os, "posix_fallocate", raise_disk_full),
     "directory deleted": lambda patch: patch.setattr(large_arrays, "find_disk_directory", lambda: "/nowhere"),
 }

@@ -6,7 +6,7 @@ from transformers import TrainerCallback
 from transformers.trainer_callback import DefaultFlowCallback
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_hf.trainer_access import check_trainer, find_caller, insert_callback, wrap_method
+from gradientmail_hf.trainer_access import check_trainer, find_caller, insert_callback, set_loop_variables, wrap_method
 from tests.hf.nodes import RecordingCallback, make_trainer
 
 
@@ -84,22 +84,24 @@ def test_method_is_wrapped_on_one_trainer_only(tmp_path):
     assert not hasattr(trainer, "no_such_method")
 
 
-@pytest.mark.parametrize("kind", ["DEEPSPEED", "MEGATRON_LM"])
-def test_partitioned_models_are_refused(tmp_path, kind, monkeypatch):
+def test_megatron_is_refused(tmp_path, monkeypatch):
     trainer = make_trainer(tmp_path, [])
     check_trainer(trainer)
-    monkeypatch.setattr(trainer.accelerator.state, "distributed_type", DistributedType[kind])
-    with pytest.raises(
-        ConfigurationError, match=r"(DeepSpeed partitions|Megatron-LM divides).*DDP \(torchrun\) or FSDP2"
-    ):
+    monkeypatch.setattr(trainer.accelerator.state, "distributed_type", DistributedType.MEGATRON_LM)
+    with pytest.raises(ConfigurationError, match=r"Megatron-LM divides.*DDP \(torchrun\), FSDP2 or DeepSpeed"):
         RecordingCallback().attach(trainer)
 
 
-def test_deepspeed_without_its_distributed_type_is_refused(tmp_path):
-    trainer = make_trainer(tmp_path, [])
-    trainer.is_deepspeed_enabled = True
-    with pytest.raises(ConfigurationError, match="DeepSpeed"):
-        RecordingCallback().attach(trainer)
+def test_loop_of_transformers_4_starts_where_it_is_told():
+    class OldTrainer:
+        def train(self):
+            epochs_trained = 0
+            set_loop_variables(self, epochs_trained=2)
+            return list(range(epochs_trained, 4))
+
+    assert OldTrainer().train() == [2, 3]
+    with pytest.raises(ConfigurationError, match="upgrade transformers"):
+        set_loop_variables(OldTrainer(), epochs_trained=2)
 
 
 def test_callback_needs_a_trainer():

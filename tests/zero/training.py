@@ -107,10 +107,15 @@ def check_global_model(session, model):
 
 
 def train_accelerate(model, data, settings, options):
-    from accelerate import Accelerator, DeepSpeedPlugin
+    from accelerate import Accelerator, DeepSpeedPlugin, InitProcessGroupKwargs
 
     plugin = DeepSpeedPlugin(hf_ds_config=configure(settings)) if settings["stage"] else None
-    accelerator = Accelerator(cpu=plugin is None, deepspeed_plugin=plugin, gradient_accumulation_steps=ACCUMULATE)
+    accelerator = Accelerator(
+        cpu=plugin is None,
+        deepspeed_plugin=plugin,
+        gradient_accumulation_steps=ACCUMULATE,
+        kwargs_handlers=[InitProcessGroupKwargs(backend="gloo")],
+    )
     engine, optimizer, loader = accelerator.prepare(model, make_optimizer(model), DataLoader(data, BATCH))
     assert isinstance(engine, deepspeed.DeepSpeedEngine if plugin else nn.parallel.DistributedDataParallel)
     session = Session(engine, **options).attach(optimizer)

@@ -134,6 +134,8 @@ def prepare_training(
     console.print(
         f"gradientmail status {quote_for_shell(mailbox)} --watch", markup=False, highlight=False, soft_wrap=True
     )
+    _print_heading("Before you pay for a long run, test each kind of machine")
+    console.print("gradientmail selftest")
     return code
 
 

@@ -43,7 +43,10 @@ async def _run_syncer(url: str, node: str, lease_timeout: float) -> None:
     stopping = asyncio.Event()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, stopping.set)
+        try:
+            loop.add_signal_handler(number, stopping.set)
+        except NotImplementedError:  # Windows
+            signal.signal(number, lambda *_: loop.call_soon_threadsafe(stopping.set))
     mailbox = open_mailbox(url, must_exist=True)
     try:
         await run_syncer(mailbox, node=node, stopping=stopping, timeouts=Timeouts(lease_timeout))

@@ -23,7 +23,7 @@ import secrets
 import stat
 import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
@@ -56,6 +56,8 @@ CLOSE_SECONDS = 5.0
 _THREADS = 4
 _TEMPORARY_NAME = re.compile(r"\.[0-9a-f]{16}\.tmp\Z")
 _MAX_ATTEMPTS = 100  # to write into a folder that other processes keep deleting as empty
+_OPEN_FILE_PAUSES = (0.002, 0.01, 0.05, 0.25)  # Windows refuses to change a file while another process reads it
+_FILE_IN_USE = (32, 33)  # errors of Windows
 _WRITE_CHUNK = 1 << 30  # read(2) and write(2) transfer at most 2 GiB
 _DENIED_ERRNOS = frozenset(
     {errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENAMETOOLONG}
@@ -85,7 +87,6 @@ class DirectoryMailbox:
         self._threads = DaemonThreadPool(_THREADS, "gradientmail-directory")
         self._flusher = DaemonThreadPool(1, "gradientmail-flush")
         self._is_local = is_on_local_file_system(self._root)
-        self._replace = _replace if self._is_local else _flush_and_replace
         self._closed = False
 
     def __repr__(self) -> str:
@@ -104,7 +105,7 @@ class DirectoryMailbox:
     async def put(self, key: str, body: Body) -> None:
         """See :meth:`Mailbox.put`."""
         path = self._resolve_path(key)
-        await self._run(lambda: self._write_file(path, body, self._replace))
+        await self._run(lambda: self._write_file(path, body, _replace, flush_first=not self._is_local))
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
         """See :meth:`Mailbox.create`. Raises :class:`MailboxUnsupported` if the file system has no exclusive create."""
@@ -179,7 +180,7 @@ class DirectoryMailbox:
         if self._has_symlink(path.parent):
             return None
         try:
-            return os.open(path, _READ_FLAGS)
+            return _retry_while_open(lambda: os.open(path, _READ_FLAGS))
         except OSError as error:
             if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO):
                 raise
@@ -202,23 +203,32 @@ class DirectoryMailbox:
         return any(self._root.joinpath(*folders[: n + 1]).is_symlink() for n in range(len(folders)))
 
     def _create(self, path: Path, body: Body) -> CreateOutcome:
-        if not os.path.lexists(path) and self._write_file(path, body, _flush_and_link):
+        if not os.path.lexists(path) and self._write_file(path, body, _link_exclusively, flush_first=True):
             return CreateOutcome.CREATED
         with suppress(FileNotFoundError):  # deleted in the meantime
             if not stat.S_ISREG(os.lstat(path).st_mode):
                 raise OSError(errno.EISDIR, "not a regular file", str(path))
         return CreateOutcome.TAKEN
 
-    def _write_file(self, path: Path, body: Body, publish: Callable[[int, Path, Path], bool]) -> bool:
-        """Write ``body`` to a temporary file, and give it its name with ``publish``. Another thread flushes both."""
+    def _write_file(self, path: Path, body: Body, publish: Callable[[Path, Path], bool], *, flush_first: bool) -> bool:
+        """Write ``body`` to a temporary file, and give it its name with ``publish``. Another thread flushes the rest.
+
+        The file is closed before, because Windows can't rename or delete an open file.
+        """
+        flush_first = flush_first or sys.platform == "win32"  # opening it again would block its next writer there
         temporary, file = self._create_temporary(path)
         try:
-            _write_all(file, body)
-            return publish(file, temporary, path)
+            try:
+                _write_all(file, body)
+                if flush_first:
+                    os.fsync(file)
+            finally:
+                os.close(file)
+            return publish(temporary, path)
         finally:
             with suppress(OSError):
                 os.unlink(temporary)
-            self._flusher.submit(_flush_and_close, file, path.parent)
+            self._flusher.submit(_flush_all, [path.parent] if flush_first else [path, path.parent])
 
     def _create_temporary(self, path: Path) -> tuple[Path, int]:
         """Create a temporary file beside ``path``. Tries again if another process deletes the empty folder."""
@@ -240,7 +250,7 @@ class DirectoryMailbox:
         for depth in range(len(folders)):
             try:
                 os.mkdir(self._root.joinpath(*folders[: depth + 1]))
-                _flush_directory(self._root.joinpath(*folders[:depth]))
+                _flush_all([self._root.joinpath(*folders[:depth])])
             except FileExistsError:
                 if not self._is_local:
                     self._forget_misses(self._root.joinpath(*folders[:depth]))
@@ -273,7 +283,7 @@ class DirectoryMailbox:
         if self._has_symlink(path.parent):
             return
         try:
-            os.unlink(path)
+            _retry_while_open(lambda: os.unlink(path))
         except (FileNotFoundError, NotADirectoryError):
             os.stat(self._root)
         with suppress(OSError):
@@ -358,28 +368,26 @@ def _read_into(source: io.RawIOBase, buffer: memoryview) -> int:
     return position
 
 
-def _replace(file: int, temporary: Path, path: Path) -> bool:
-    os.replace(temporary, path)
+def _retry_while_open(call: Callable[[], T]) -> T:
+    """Return ``call()``. On Windows, repeat it for a moment while another process has the file open."""
+    for pause in _OPEN_FILE_PAUSES if sys.platform == "win32" else ():
+        with suppress(PermissionError):
+            return call()
+        time.sleep(pause)
+    return call()
+
+
+def _replace(temporary: Path, path: Path) -> bool:
+    _retry_while_open(lambda: os.replace(temporary, path))
     return True
 
 
-def _flush_and_replace(file: int, temporary: Path, path: Path) -> bool:
-    os.fsync(file)
-    return _replace(file, temporary, path)
-
-
-def _flush_and_link(file: int, temporary: Path, path: Path) -> bool:
-    """Flush ``temporary`` to disk and link it to ``path`` if that name is free; returns whether it was."""
-    os.fsync(file)
-    return _link_exclusively(file, temporary, path)
-
-
-def _link_exclusively(file: int, temporary: Path, path: Path) -> bool:
+def _link_exclusively(temporary: Path, path: Path) -> bool:
     """Link ``temporary`` to ``path`` if that name is free; returns whether it was."""
     try:
-        os.link(temporary, path, follow_symlinks=False)
+        os.link(temporary, path)
     except OSError as error:
-        if os.fstat(file).st_nlink == 2:
+        if os.stat(temporary).st_nlink == 2:
             return True  # the link was created, and a file server's response was lost
         if error.errno in _NO_HARD_LINK_ERRNOS:
             return _rename_exclusively(temporary, path)
@@ -411,30 +419,21 @@ def _rename_exclusively(temporary: Path, path: Path) -> bool:
     )
 
 
-def _flush_and_close(file: int, directory: Path) -> None:
-    """Flush a written file and its name to disk. Errors are ignored, because others may have read the object."""
-    with suppress(OSError):
-        try:
-            os.fsync(file)
-        finally:
-            os.close(file)
-        _flush_directory(directory)
-
-
-def _flush_directory(directory: Path) -> None:
-    """Flush the names in ``directory`` to disk, if the system supports that and the folder still exists."""
-    with suppress(FileNotFoundError, PermissionError, NotADirectoryError):
-        file = os.open(directory, os.O_RDONLY)
-        try:
-            os.fsync(file)
-        finally:
-            os.close(file)
+def _flush_all(paths: Sequence[Path]) -> None:
+    """Flush files and folders to disk. Errors are ignored, because others may have read the object."""
+    for path in paths:
+        with suppress(OSError):  # it may be gone, and Windows can't open a folder
+            file = os.open(path, _READ_FLAGS & ~getattr(os, "O_NOFOLLOW", 0))
+            try:
+                os.fsync(file)
+            finally:
+                os.close(file)
 
 
 def _to_mailbox_error(error: OSError, root: Path) -> MailboxError:
     """The mailbox error for an error of the file system."""
     reason = f"{os.strerror(error.errno) if error.errno else error} ({error.filename or root})"
-    if error.errno in _DENIED_ERRNOS:
+    if error.errno in _DENIED_ERRNOS and getattr(error, "winerror", None) not in _FILE_IN_USE:
         return MailboxDenied(
             f"The directory {root} refuses access: {reason}.", "Check owner, permissions and mount options."
         )

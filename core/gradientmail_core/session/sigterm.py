@@ -66,6 +66,9 @@ def control_c_enabled() -> Iterator[None]:
 
 def send_sigterm() -> None:
     """Let the main thread handle a SIGTERM now, whatever it does."""
+    if not hasattr(signal, "pthread_kill"):  # Windows
+        signal.raise_signal(signal.SIGTERM)
+        return
     main_thread = threading.main_thread().ident
     assert main_thread is not None, "the main thread runs as long as Python does"
     signal.pthread_kill(main_thread, signal.SIGTERM)

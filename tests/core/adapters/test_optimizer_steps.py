@@ -47,3 +47,18 @@ def test_step_with_overflowed_gradients_is_not_reported():
 def test_other_optimizers_are_refused():
     with pytest.raises(ConfigurationError, match="A str doesn't report its steps"):
         call_after_steps("adam", print)
+
+
+def test_optimizer_that_skips_the_constructor_is_refused():
+    with pytest.raises(ConfigurationError, match=r"call session\.step"):
+        call_after_steps(object.__new__(torch.optim.SGD), print)
+
+
+def test_compiled_step_does_not_trace_the_callback():
+    _, optimizer = make_optimizer()
+    is_traced = []
+    call_after_steps(optimizer, lambda: is_traced.append(torch.compiler.is_compiling()))
+    step = torch.compile(lambda: optimizer.step(), backend="eager")
+    for _ in range(3):
+        step()
+    assert is_traced == [False] * 3

@@ -375,7 +375,7 @@ def test_fsdp1_is_rejected():
 
     wrapper = FullyShardedDataParallel()
     wrapper.inner = nn.Linear(2, 2)
-    with pytest.raises(ConfigurationError, match=r"FSDP1.*ModelParallelStrategy"):
+    with pytest.raises(ConfigurationError, match=r"FSDP1.*fsdp_version: 2.*ModelParallelStrategy"):
         TorchModel(wrapper)
 
 

@@ -1,0 +1,44 @@
+"""The 8-bit optimizers of bitsandbytes and torchao continue after a handover and a remote checkpoint."""
+
+import pytest
+import torch
+from torch import nn
+
+from gradientmail_core.adapters.torch import TorchModel
+from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
+
+pytestmark = pytest.mark.soak
+
+
+def make_training(kind):
+    torch.manual_seed(0)
+    model = nn.ParameterList([torch.randn(512, 8), torch.randn(4096)])
+    adapter, optimizer = TorchModel(model), kind(model.parameters(), lr=0.1)
+    adapter.track_optimizer(optimizer)
+    return model, optimizer, adapter
+
+
+def step(model, optimizer, sign):
+    for parameter in model:
+        parameter.grad = sign * torch.linspace(1, 2, parameter.numel()).view_as(parameter)
+    with torch.compiler.set_stance("force_eager"):
+        optimizer.step()
+
+
+@pytest.mark.parametrize("is_handover", [False, True])
+@pytest.mark.parametrize("package", ["bitsandbytes.optim", "torchao.optim"])
+def test_training_continues_with_the_same_state(package, is_handover):
+    kind = pytest.importorskip(package).AdamW8bit
+    (model, optimizer, adapter), (copy, new, successor) = make_training(kind), make_training(kind)
+    step(model, optimizer, 1)
+    if is_handover:
+        copy.load_state_dict(model.state_dict())
+        successor.write_optimizer(adapter.read_optimizer(adapter.parameter_names))
+    else:
+        TorchCheckpoint(copy, new).load(TorchCheckpoint(model, optimizer).save())
+    step(model, optimizer, -1)
+    step(copy, new, -1)
+    torch.testing.assert_close(copy.state_dict(), model.state_dict(), atol=2e-3, rtol=0)  # without the state: 0.1
+    assert {key: type(value) for key, value in new.state[copy[0]].items()} == {
+        key: type(value) for key, value in optimizer.state[model[0]].items()
+    }
