@@ -271,7 +271,7 @@ def check_ranks(device: str) -> str:
         port = server.getsockname()[1]
     torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={count}", "--no-python"]
     torchrun += ["--master-addr=127.0.0.1", f"--master-port={port}"]
-    commands = [[*torchrun, *WORKER, device, "--node"], [*WORKER, device, "--node"]]
+    commands = [[*torchrun, *WORKER, device, "node"], [*WORKER, device, "node"]]
     return f"{count} processes under torchrun and a second node {_run_processes(commands, results=count + 1)}"
 
 
@@ -372,8 +372,8 @@ def _describe_error(error: Exception) -> str:
 
 
 def main(device: str, *arguments: str) -> None:
-    """Run the checks with these names and print their results, or with ``--node``, a node."""
-    if arguments[0] == "--node":
+    """Run the checks with these names and print their results, or with ``node``, a node."""
+    if arguments[0] == "node":
         train_node(device, arguments[1], int(arguments[2]))
         return
     for name in arguments:

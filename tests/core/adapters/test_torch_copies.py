@@ -54,7 +54,7 @@ def test_stand_in_notices_breaches(monkeypatch, breach, use):
 def test_session_keeps_the_rules_and_the_values(tmp_path, monkeypatch, dtype):
     model, copy = strict_device.move(make_model(dtype), monkeypatch), make_model(dtype)
     optimizer = torch.optim.SGD(model.parameters(), 2**-4, momentum=0.5, foreach=False)
-    algorithm = DiLoCo(sync_every=2, fragments=3, overlap_steps=0)
+    algorithm = DiLoCo(sync_every=3, fragments=3, overlap_steps=0)
     with Session(model, mailbox=tmp_path, algorithm=algorithm, callbacks=[]) as session:
         assert np.array_equal(read_all(model), read_all(copy))
         for _ in range(4):

@@ -74,7 +74,8 @@ def test_traced_session_fails(monkeypatch):
 @pytest.mark.skipif("mlx" not in DEVICES, reason="needs MLX")
 def test_compiled_step_that_misses_merges_fails(monkeypatch):
     assert run_check("compile", "mlx")[0] == "ok"
-    monkeypatch.setattr("gradientmail_core.adapters.mlx.MlxModel.set_arrays", lambda *args: None)
+    mx = sys.modules["mlx.core"]
+    monkeypatch.setattr(mx, "compile", lambda step, inputs, outputs, stock=mx.compile: stock(step, outputs=outputs))
     assert_fails("compile", "doesn't use parameters", "mlx")
 
 
