@@ -88,6 +88,7 @@ nav:
   - How to:
       - split-work.md
       - stores.md
+      - devices.md
       - how-to/launch.md
       - how-to/spot-machines.md
       - how-to/batch-size.md
