@@ -42,6 +42,7 @@ DOCUMENTED: Final = (
     "gradientmail_core.adapters.torch_checkpoint.TorchCheckpoint",
     "gradientmail_core.protocol.saved_state.SavedState",
     "gradientmail_lightning.pytorch_lightning.GradientMailDDPStrategy",
+    "gradientmail_lightning.pytorch_lightning.GradientMailDeepSpeedStrategy",
     "gradientmail_lightning.pytorch_lightning.GradientMailModelParallelStrategy",
     "gradientmail_lightning.pytorch_lightning.GradientMailStrategy",
 )

@@ -221,7 +221,10 @@ def main(folder, node, settings):
     # With split_work, the last step has fewer batches.
     samples = 2 * BATCH * (ACCUMULATE * STEPS - settings["short"])
     data = make_data(samples, 0 if settings["split"] else ord(node))
-    algorithm = DiLoCo(sync_every=4, fragments=3, **({} if settings["split"] else {"overlap_steps": 0}))
+    # Rounds that wait for both nodes make the result independent of the load of the machine.
+    algorithm = DiLoCo(
+        sync_every=4, fragments=3, **({} if settings["split"] else {"overlap_steps": 0, "quorum_size": 2})
+    )
     options = {"mailbox": f"{folder}/run", "algorithm": algorithm, "node": node, "min_nodes": 2, "callbacks": []}
     train = globals()[f"train_{settings['loop']}"]
     steps, rate = train(model, data, settings, options | {"split_work": settings["split"]})

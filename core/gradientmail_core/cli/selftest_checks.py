@@ -317,7 +317,7 @@ def train_node(device: str, folder: str, seed: int) -> None:
     trials, rank = open_trials(device), os.environ.get("RANK")
     training = trials.make_training(seed, WIDTH, mode="plain" if rank is None else "ranks")
     events: list[Event] = []
-    algorithm = DiLoCo(sync_every=SYNC_EVERY, fragments=2, overlap_steps=0)
+    algorithm = DiLoCo(sync_every=SYNC_EVERY, fragments=2, overlap_steps=0, quorum_size=2)
     session = Session(
         training.model,
         mailbox=Path(folder, "run"),
