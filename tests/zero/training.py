@@ -130,10 +130,13 @@ def train_accelerate(model, data, settings, options):
 
 
 def train_hf(model, data, settings, options):
+    from accelerate import DistributedType, PartialState
     from transformers import Trainer, TrainingArguments
 
     from gradientmail_hf import GradientMailCallback
 
+    # With DeepSpeed and without a GPU, Accelerate chooses no backend, and every rank would read all the data.
+    PartialState._prepare_backend = lambda *args: ("gloo", DistributedType.MULTI_CPU)
     args = TrainingArguments(
         f"{options['mailbox']}-{options['node']}",
         num_train_epochs=1,
@@ -166,6 +169,8 @@ def train_lightning(model, data, settings, options):
 
     # Lightning's strategy accepts only GPUs, although DeepSpeed itself runs on the CPU.
     stock.CUDAAccelerator, stock._validate_device_index_selection = CPUAccelerator, lambda devices: None
+    initialize = deepspeed.initialize
+    deepspeed.initialize = lambda args, **options: initialize(**options)  # `args` has the index of the GPU
 
     class Module(lightning.LightningModule):
         def __init__(self):

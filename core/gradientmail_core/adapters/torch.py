@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final, TypeGuard, get_args
 
 import numpy as np
@@ -109,7 +109,6 @@ class TorchModel:
         self._strip = is_a(root, "LightningModule") if strip_attribute is None else strip_attribute
         self._optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
         self._copies = FragmentCopies()
-        self._watch = WriteWatch(self.parameter)
         self._optimizer_copy: dict[str, SavedState] = {}
         _refuse_unusable_module(module)
         tensors, self._attribute = _collect_tensors(module, self._strip)
@@ -124,6 +123,7 @@ class TorchModel:
         self._buffers = _collect_buffers(module, self._attribute, buffers)
         _refuse_equal_names([*trainable, *self._buffers])
         self._trainable: Mapping[str, ModelTensor] = {tensor.name: tensor for tensor in [*trainable, *self._buffers]}
+        self._watch = WriteWatch(partial(_find_parameter, self._trainable))  # no cycle that keeps the model alive
         self._frozen = tuple(tensor for tensor in tensors if tensor.name not in self._trainable)
         self._schema = Schema.of([*_specs(module, trainable), *_buffer_specs(self._buffers)], self._attribute)
 
@@ -367,6 +367,10 @@ class TorchModel:
             _scatter(parameter, piece, incoming)
         else:
             overwrite(*without_repetition(_rows(parameter.detach(), piece), incoming))
+
+
+def _find_parameter(tensors: Mapping[str, ModelTensor], name: str) -> Tensor:
+    return tensors[name].parameter
 
 
 def _parameter_names(layout: FragmentLayout) -> list[str]:

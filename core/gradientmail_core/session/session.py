@@ -392,7 +392,7 @@ class Session:
         assert loop is not None and learner is not None, "the run was joined"
         is_preempted, started_at = False, time.monotonic()
         try:
-            keep_unreported = self._back_up_unreported_training() if within is None else None
+            keep_unreported = self._save_unreported_training(learner) if within is None else None
             if within is None:
                 self._aggregate_for_others(learner)
             else:
@@ -432,13 +432,17 @@ class Session:
             raise
         self._shut_down()
 
-    def _back_up_unreported_training(self) -> Callable[[], None] | None:
-        """If the model was trained without reported steps, return a function that writes its parameters back."""
+    def _save_unreported_training(self, learner: LearnerInterface) -> Callable[[], None] | None:
+        """Publish changes that no step has reported. Without any step, return a function that writes them back."""
         if not getattr(self._model, "has_unreported_changes", bool)():
             return None
+        if learner.state.local_step:
+            if self._job is None:
+                self._update_model(lambda: learner.step(1))
+            return None
         logger.warning(
-            "The model has changed since the last step that the session heard of. It keeps its own parameters instead "
-            "of the merged ones. Call session.step() after steps that no optimizer hook reports, as in a CUDA graph."
+            "The model has changed, but the session heard of no step. It keeps its own parameters, and the run gets "
+            "nothing. Call session.step() after steps that no optimizer hook reports, as in a CUDA graph."
         )
         return backup_parameters(self._model, self._engine.layouts)
 

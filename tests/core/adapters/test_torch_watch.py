@@ -100,7 +100,9 @@ def test_close_keeps_training_that_no_hook_reported(tmp_path, caplog, reported):
     model.weight.data += 1
     session.close()
     assert (model.weight == 1).all()
-    assert "keeps its own parameters" in caplog.text
+    assert ("keeps its own parameters" in caplog.text) == (not reported)
+    load_latest(model, mailbox=tmp_path)
+    assert (model.weight == bool(reported)).all()
 
 
 def test_step_in_a_cuda_graph_is_refused(monkeypatch):
