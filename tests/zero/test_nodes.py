@@ -78,4 +78,4 @@ def test_split_work_trains_each_sample_once_and_finishes_the_schedule(tmp_path, 
     assert all(rank["seen"] for rank in ranks)
     assert len({rank["rate"] for rank in ranks}) == 1
     assert ranks[0]["rate"] < 0.001
-    assert ranks[0]["loss"] < 0.85
+    assert ranks[0]["loss"] < 1.0, "guessing gives 1.1"

@@ -59,6 +59,15 @@ from gradientmail_core.tensors.schema import (
 )
 
 _TRAINABLE_DTYPES: Final = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
+_WITHOUT_COPIES: Final = (
+    "torch.optim.",
+    "transformers.",
+    "bitsandbytes.",
+    "accelerate.",
+    "lightning",
+    "pytorch_lightning.",
+)
+"""Packages whose optimizers, and wrappers of optimizers, keep no copy of the weights."""
 _EMBEDDINGS: Final = (nn.Embedding, nn.EmbeddingBag)
 
 
@@ -268,9 +277,9 @@ class TorchModel:
 
     @cached_property
     def _has_stock_optimizers(self) -> bool:
-        """Whether PyTorch's own optimizers train the model. They keep no copy, so a step back is a real step."""
+        """Whether only optimizers without a copy of the weights train the model, so that a step back is a real step."""
         optimizers = self._find_optimizers()
-        return bool(optimizers) and all(type(one).__module__.startswith("torch.optim.") for one in optimizers)
+        return bool(optimizers) and all(type(one).__module__.startswith(_WITHOUT_COPIES) for one in optimizers)
 
     def _load_offloaded(self, name: str) -> Tensor:
         """Return a frozen parameter on the ``meta`` device, whose values Accelerate loads for each forward pass."""

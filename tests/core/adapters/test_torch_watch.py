@@ -2,6 +2,7 @@
 
 import sys
 
+import accelerate
 import numpy as np
 import pytest
 import torch
@@ -80,9 +81,12 @@ def test_repeating_a_dropped_step_is_no_undone_merge(steps_between):
     assert (model.weight == 4 * (steps_between - 1)).all()
 
 
-def test_optimizer_of_pytorch_may_step_back():
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_optimizer_of_pytorch_may_step_back(is_wrapped):
     model = make_model(0.0)
     adapter, optimizer = TorchModel(model), torch.optim.SGD(model.parameters(), 1.0)
+    if is_wrapped:
+        optimizer = accelerate.Accelerator(cpu=True).prepare(optimizer)
     adapter.write(whole(adapter), np.ones(64, np.float32))
     optimizer.step()
     adapter.check_step()
