@@ -200,7 +200,7 @@ def train_lightning(model, data, settings, options):
         enable_progress_bar=False,
     )
     trainer.fit(Module(), DataLoader(data, BATCH))
-    assert strategy.progress()["global_step"] <= STEPS, "batches that only accumulate are no steps"
+    assert strategy.progress().get("global_step", 0) <= STEPS, "batches that only accumulate are no steps"
     return trainer.global_step, trainer.optimizers[0].param_groups[0]["lr"]
 
 

@@ -259,7 +259,7 @@ def check_cost(device: str) -> str:
 
 def check_nodes(device: str) -> str:
     """Train two nodes, each in its own process, that share a directory."""
-    return f"two nodes {_run_processes([[*WORKER, device, '--node']] * 2, results=2)}"
+    return f"two nodes {_run_processes([[*WORKER, device, 'node']] * 2, results=2)}"
 
 
 def check_ranks(device: str) -> str:
@@ -286,7 +286,8 @@ def _run_processes(commands: Sequence[Sequence[str]], results: int) -> str:
         codes = _wait_for_nodes(nodes)
         ends = [json.loads(path.read_text("utf-8")) for path in Path(folder).glob("*.json")]
         if len(ends) < results:
-            problem = f"ended with the codes {codes}" if any(codes) else f"didn't finish in {NODE_SECONDS:.0f} s"
+            is_late = None in codes and not any(codes)
+            problem = f"didn't finish in {NODE_SECONDS:.0f} s" if is_late else f"ended with the codes {codes}"
             raise CheckFailed(f"The nodes {problem}:\n{log.read_text('utf-8', 'replace')[-3000:]}")
     first, last = mean(end["first"] for end in ends), mean(end["last"] for end in ends)
     if len({end["weights"] for end in ends}) > 1:
