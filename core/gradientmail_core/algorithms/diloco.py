@@ -369,7 +369,10 @@ class DiLoCo(RemembersArguments):
         # Isotropic only takes a direction from its state, which would otherwise be two thirds of each commit.
         momentum_dtype: MomentumDtype = "INT4" if is_large and isinstance(self.outer, Isotropic) else short_dtype
         fragments = max(-(-parameters // MAX_FRAGMENT_ELEMENTS), JOB_FRAGMENTS if is_large and splits_work else 1)
+        # All four fragments may wait for their results at once, if they take no more memory than two full ones.
+        is_divided = splits_work and is_large and parameters <= 2 * MAX_FRAGMENT_ELEMENTS
         return self._choose(
+            in_flight=JOB_FRAGMENTS if is_divided and "in_flight" not in self._named else self.in_flight,
             fragments=self.fragments or min(fragments, self.sync_every or MAX_AUTOMATIC_FRAGMENTS),
             overlap_steps=self.overlap_limit if is_large or self.fragments > 1 else self.overlap_steps,
             delta_codec=delta_codec,

@@ -148,7 +148,8 @@ class Aggregator:
             sections = await write_sections(self._host, self._run, latest, result, full=state.needs_full_version)
         if count_faults() != faults:
             return None
-        grace = compute_grace(state.settings, latest.estimates, median_step_seconds(collected, latest.estimates))
+        step_seconds = median_step_seconds(collected, latest.estimates)
+        grace = compute_grace(state.settings, latest.estimates, step_seconds, splits_work=self._run.splits_work)
         record = make_round_record(
             self._host,
             self._run,
@@ -383,6 +384,7 @@ class SnapshotCollector:
             self._state.settings,
             self._state.latest.estimates,
             is_first=self._state.latest.version == 0,
+            splits_work=self._run.splits_work,
         )
 
     async def _find_newcomers(self, now: float) -> bool:

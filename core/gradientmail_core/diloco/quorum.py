@@ -117,6 +117,7 @@ def compute_merge_time(
     estimates: Estimates,
     *,
     is_first: bool = False,
+    splits_work: bool = False,
 ) -> float:
     """Return when to merge if no more snapshots arrive: ``-inf`` for now, ``inf`` while there is no quorum.
 
@@ -136,20 +137,22 @@ def compute_merge_time(
     if settings.grace_seconds is None and is_waiting_free:
         # The aggregator's own snapshot is there at once. On a slow connection, it would always merge that one alone.
         least = max(least, allow_for_transfers(estimates, len(live_learners), settings.fragments))
-    grace = compute_grace(settings, estimates, median_step_seconds(collected, estimates))
+    grace = compute_grace(settings, estimates, median_step_seconds(collected, estimates), splits_work=splits_work)
     return collected.quorum_at + max(grace, least)
 
 
-def compute_grace(settings: DiLoCo, estimates: Estimates, step_seconds: float) -> float:
+def compute_grace(settings: DiLoCo, estimates: Estimates, step_seconds: float, *, splits_work: bool = False) -> float:
     """Return how many seconds to wait for more snapshots after the quorum: ``grace_seconds`` if it is set.
 
     Otherwise half of the time for which training can continue without this round's commit, but no longer than from one
     round to the next (Decoupled DiLoCo's adaptive grace, arXiv 2604.21428). If rounds follow each other faster than
     :data:`MIN_GRACE_SECONDS`, it is that long: on a busy machine, steps of milliseconds vary by far more.
+
+    In a shared job, the rounds of other fragments don't shorten it: steps that miss their merges are trained again.
     """
     if settings.grace_seconds is not None:
         return settings.grace_seconds
-    steps_between_rounds = settings.sync_every / settings.fragments
+    steps_between_rounds = settings.sync_every / (1 if splits_work else settings.fragments)
     steps_ahead = settings.in_flight * steps_between_rounds
     if settings.overlap_limit is not None:
         steps_ahead = min(steps_ahead, settings.overlap_limit)
