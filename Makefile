@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-gain simulate soak soak-zero lowest docs venv-demo venv-dev pins clean
+.PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
 RUN := .venv/bin/python
@@ -11,7 +11,7 @@ json = $(if $(JSON),--json '$(JSON)')
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' Makefile | sed -E 's/:[^#]*## /\t/' | expand -t 17
 
-demo: venv-demo  ## Train one model in several processes that share a directory. Options: JSON=FILE SEEDS=0,1,2 ARGS='--help'.
+demo: venv-demo  ## Fine-tune a pretrained model alone and on two nodes; takes five minutes. Options: JSON=FILE SEEDS=0,1,2 ARGS='--help'.
 	$(RUN) -m demo $(json) $(if $(SEEDS),--seeds '$(SEEDS)') $(ARGS)
 
 test: lint  ## Run linters, type checks and all tests except the slowest. Options: ARGS='-k name'.
@@ -37,8 +37,8 @@ bench-kernels: venv-dev  ## Measure the merge's arithmetic against a memory copy
 bench-step: venv-dev  ## Measure the time that a session adds to an optimizer step. Options: JSON=FILE.
 	$(RUN) benchmarks/session_step.py $(json)
 
-bench-gain: venv-dev  ## Measure how much a second machine is worth, and print the table.
-	$(RUN) -m benchmarks.gain
+bench-finetune: venv-dev  ## Measure the time to finish real fine-tunes; continues where it stopped. Options: DATA=FOLDER ARGS='--help'.
+	$(RUN) -m benchmarks.finetune $(if $(DATA),--data '$(DATA)') $(ARGS)
 
 bench-hf: venv-dev  ## Measure the time that the callback adds to a step of the Hugging Face Trainer. Options: JSON=FILE.
 	$(RUN) benchmarks/hf_overhead.py $(json) $(ARGS)
