@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import json
+import os
 import signal
 import sys
 import tempfile
@@ -16,11 +17,12 @@ from torch import Tensor
 
 from demo.corpus import Corpus, read_corpus
 from demo.experiments import ExperimentRunner, check_unused, join_url
-from demo.node import sample_held_out
+from demo.model import held_out_loss
 from demo.plot import draw
-from demo.report import Setup, as_json, as_table
+from demo.pretrained import ModelUnavailable, download
+from demo.report import Setup, as_json, as_table, describe_model
 from demo.results import Results
-from demo.settings import Settings, add_settings, settings_from
+from demo.settings import BUILT_IN, Settings, add_settings, settings_from
 from demo.terminal import Terminal
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 
@@ -48,16 +50,30 @@ def run(options: argparse.Namespace) -> None:
     """Run all experiments and write the results."""
     settings = settings_from(options)
     seeds = _validate_options(options)
-    settings.algorithm(options.nodes)  # raises for impossible settings before anything is started
+    settings.algorithm()  # raises for impossible settings before anything is started
     terminal = Terminal(sys.stdout)
     corpus = read_corpus()
+    if not _provide_model(settings, terminal):
+        settings = settings_from(options, BUILT_IN)
     with _provide_mailbox(options.mailbox) as mailbox:
-        setup = Setup(settings, options.nodes, _count_parameters(settings), mailbox)
+        setup = _make_setup(settings, options.nodes, mailbox)
         terminal.print_text(_describe_setup(setup, corpus))
         runner = ExperimentRunner(settings, options.nodes, options.out / "logs", terminal)
-        results = _run_experiments(runner, seeds, mailbox, sample_held_out(corpus, settings))
+        results = _run_experiments(runner, seeds, mailbox, options.churn)
     terminal.print_text("\n" + as_table(setup, results) + "\n")
     _write_results(setup, results, options, terminal)
+
+
+def _provide_model(settings: Settings, terminal: Terminal) -> bool:
+    """Download the model if necessary. Returns False, and says why, if it isn't available."""
+    if settings.is_pretrained:
+        terminal.print_text(f"Loading {settings.model}. It is downloaded only once.")
+        try:
+            download(settings.model)
+        except ModelUnavailable as error:
+            terminal.print_text(f"{error}\nThe demo trains its small built-in model from scratch instead.\n")
+            return False
+    return True
 
 
 def _exit_on_signal(number: int, frame: FrameType | None) -> NoReturn:
@@ -67,17 +83,19 @@ def _exit_on_signal(number: int, frame: FrameType | None) -> NoReturn:
 def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m demo",
-        description="Train a small language model on the source code of Python's standard library: first one node "
-        "alone, then nodes that are merged through a mailbox, then the same with a node that joins late and one that "
-        "is killed. Every node is a separate process.",
+        description="Fine-tune a pretrained language model with LoRA on the source code of Python's standard library: "
+        "first on one node alone, then on nodes that split the same job. Every node is a process with one thread.",
     )
-    parser.add_argument("--nodes", type=int, default=2, help="number of merged nodes (default: %(default)s)")
-    parser.add_argument("--seeds", default="0,1,2", help="comma-separated random seeds (default: %(default)s)")
+    parser.add_argument(
+        "--nodes", type=int, default=2, help="number of nodes that split the job (default: %(default)s)"
+    )
+    parser.add_argument("--seeds", default="0", help="comma-separated random seeds (default: %(default)s)")
     parser.add_argument("--mailbox", help="URL of an empty directory or bucket prefix (default: a temporary directory)")
     parser.add_argument(
         "--out", type=Path, default=Path("demo-out"), help="folder for the plot and the logs (default: %(default)s)"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the results to this file")
+    parser.add_argument("--churn", action="store_true", help="add a run in which a node joins late and one is killed")
     add_settings(parser)
     return parser
 
@@ -92,11 +110,6 @@ def _validate_options(options: argparse.Namespace) -> tuple[int, ...]:
         ) from None
     if options.mailbox is not None:
         asyncio.run(check_unused(options.mailbox))
-    if options.steps < options.evaluate_every or options.evaluate_every < 1:
-        raise ConfigurationError(
-            f"--evaluate-every {options.evaluate_every} never evaluates in --steps {options.steps}.",
-            "Use a value between 1 and the number of steps.",
-        )
     if not 2 <= options.nodes <= MAX_NODES:
         raise ConfigurationError(f"The demo can't merge {options.nodes} nodes.", f"Use --nodes from 2 to {MAX_NODES}.")
     try:
@@ -109,8 +122,10 @@ def _validate_options(options: argparse.Namespace) -> tuple[int, ...]:
     return seeds
 
 
-def _count_parameters(settings: Settings) -> int:
-    return sum(weight.numel() for weight in settings.model().parameters())
+def _make_setup(settings: Settings, nodes: int, mailbox: str) -> Setup:
+    model = settings.make_model().eval()
+    trained, total = (sum(map(Tensor.numel, weights)) for weights in (model.trained.values(), model.parameters()))
+    return Setup(settings, nodes, total, trained, held_out_loss(model, settings.sample_held_out()), mailbox)
 
 
 @contextmanager
@@ -124,37 +139,32 @@ def _provide_mailbox(url: str | None) -> Iterator[str]:
 
 
 def _describe_setup(setup: Setup, corpus: Corpus) -> str:
-    train, held_out = len(corpus.train) / 1e6, len(corpus.held_out) / 1e6
+    cores = os.cpu_count() or 1
+    crowded = f"\nWith {cores} cores for {setup.nodes} nodes, they slow each other down." if cores < setup.nodes else ""
     return (
-        f"A byte-level GPT with {setup.parameters:,} parameters learns the source code of Python's standard library:\n"
-        f"{train:.1f} MB of {corpus.files[0]} files for training, {held_out:.1f} MB of {corpus.files[1]} held out.\n"
-        f"Each node is a process that trains {setup.settings.steps} steps. Merged nodes share only {setup.mailbox}"
+        f"{describe_model(setup)} learns the source code of Python's standard library.\n"
+        f"{corpus.files[1]} files are held out. Before training, the loss on them is {setup.initial_loss:.3f}.\n"
+        f"The job has {setup.settings.steps} steps. Each node is a process with one thread.{crowded}"
     )
 
 
-def _run_experiments(
-    runner: ExperimentRunner, seeds: Sequence[int], mailbox: str, held_out: Sequence[Tensor]
-) -> Results:
+def _run_experiments(runner: ExperimentRunner, seeds: Sequence[int], mailbox: str, with_churn: bool) -> Results:
     terminal = runner.terminal
-    mailboxes = {name: join_url(mailbox, name) for name in (*(f"seed-{seed}" for seed in seeds), CHURN)}
-    for url in mailboxes.values():
-        asyncio.run(check_unused(url))
-    terminal.print_text("\nOne node alone")
-    alone = runner.run_alone(seeds)
-    merged = []
+    alone, merged, churn = [], [], None
     for seed in seeds:
-        terminal.print_text(f"\n{runner.nodes} nodes merged, seed {seed}")
-        merged.append(runner.run_merged(seed, mailboxes[f"seed-{seed}"], held_out))
-        terminal.log_event(f"committed model: held-out loss {merged[-1].loss:.3f}")
-    terminal.print_text(f"\n{runner.nodes} nodes merged, one more joins late, one is killed, seed {seeds[0]}")
-    churn = runner.run_churn(seeds[0], mailboxes[CHURN], held_out)
-    terminal.log_event(f"committed model: held-out loss {churn.loss:.3f}")
-    return Results(alone, tuple(merged), churn, terminal.seconds)
+        terminal.print_text(f"\nOne node alone, seed {seed}")
+        alone.append(runner.run_alone(seed))
+        terminal.print_text(f"\n{runner.nodes} nodes with split_work=True, seed {seed}. They share only {mailbox}")
+        merged.append(runner.run_merged(seed, join_url(mailbox, f"seed-{seed}")))
+    if with_churn:
+        terminal.print_text(f"\n{runner.nodes} nodes, one more joins late, one is killed, seed {seeds[0]}")
+        churn = runner.run_churn(seeds[0], join_url(mailbox, CHURN))
+    return Results(tuple(alone), tuple(merged), churn, terminal.seconds)
 
 
 def _write_results(setup: Setup, results: Results, options: argparse.Namespace, terminal: Terminal) -> None:
     plot = options.out / "demo.png"
-    draw(results, setup.nodes, plot)
+    draw(setup, results, plot)
     terminal.print_text(f"Plot: {plot.resolve()}")
     if options.json is not None:
         options.json.write_text(json.dumps(as_json(setup, results), indent=1) + "\n", encoding="utf-8")

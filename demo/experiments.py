@@ -1,17 +1,15 @@
-"""The demo's three experiments: one node alone, merged nodes, and merged nodes with a late join and a kill.
+"""The demo's experiments: one node alone, nodes that split the job, and the same with a late join and a kill.
 
-Every node is a separate process that trains the same number of steps from the same initial weights. Nodes of a run
-know the mailbox and nothing else about each other.
+Every node is a separate process that runs the same script from the same initial weights. Nodes of a run know the
+mailbox and nothing else about each other.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Literal, assert_never
 from urllib.parse import urlsplit, urlunsplit
-
-from torch import Tensor
 
 from demo.messages import Ended, Evaluated, Message, Notice, Started, Stepped
 from demo.model import held_out_loss
@@ -69,36 +67,22 @@ class ExperimentRunner:
     logs: Path
     terminal: Terminal
 
-    def run_alone(self, seeds: Sequence[int]) -> tuple[Outcome, ...]:
-        """Train one node per seed in plain Lightning.
+    def run_alone(self, seed: int) -> Outcome:
+        """Train one node in plain Lightning."""
+        with NodeProcesses(self.logs / f"alone-{seed}") as processes:
+            self._start_node(processes, EVALUATED_NODE, seed, None)
+            reports = self._follow_nodes(processes)
+        return self._make_outcome(reports, seed, None)
 
-        At most ``nodes`` of them run at a time, so that each gets as much of the machine as a merged node.
-        """
-        waiting = list(seeds)
-        with NodeProcesses(self.logs / "alone") as processes:
-
-            def start_next() -> None:
-                seed = waiting.pop(0)
-                self._start_node(processes, f"seed-{seed}", seed, None)
-
-            def react(reports: NodeReports, arrival: Arrival) -> None:
-                if arrival.message is None and waiting:
-                    start_next()
-
-            for _ in seeds[: self.nodes]:
-                start_next()
-            reports = self._follow_nodes(processes, react)
-        return tuple(self._make_outcome(reports, f"seed-{seed}", seed, None, []) for seed in seeds)
-
-    def run_merged(self, seed: int, mailbox: str, held_out: Sequence[Tensor]) -> Outcome:
+    def run_merged(self, seed: int, mailbox: str) -> Outcome:
         """Train ``nodes`` nodes that start together and share ``mailbox``."""
         with NodeProcesses(self.logs / f"merged-{seed}") as processes:
             for name in node_names(self.nodes):
                 self._start_node(processes, name, seed, mailbox)
             reports = self._follow_nodes(processes)
-        return self._make_outcome(reports, EVALUATED_NODE, seed, mailbox, held_out)
+        return self._make_outcome(reports, seed, mailbox)
 
-    def run_churn(self, seed: int, mailbox: str, held_out: Sequence[Tensor]) -> Outcome:
+    def run_churn(self, seed: int, mailbox: str) -> Outcome:
         """Like :meth:`run_merged`, but one more node joins during the run, and then one of the first is killed."""
         *names, late = node_names(self.nodes + 1)
         victim = names[-1]
@@ -113,7 +97,7 @@ class ExperimentRunner:
                 if progress >= JOIN_AT and not told_to_join:
                     told_to_join = True
                     processes.let_join(late)
-                if not events and late in reports.first_steps:
+                if not events and late in reports.first_steps and EVALUATED_NODE in reports.latest:
                     events.append(_make_churn_event("join", late, pids[late], reports.latest[EVALUATED_NODE]))
                 if len(events) == 1 and progress >= KILL_AT:
                     pid = processes.kill(victim)
@@ -126,13 +110,13 @@ class ExperimentRunner:
                 pids[name] = self._start_node(processes, name, seed, mailbox)
             pids[late] = self._start_node(processes, late, seed, mailbox, "--late")
             reports = self._follow_nodes(processes, react)
-        return replace(self._make_outcome(reports, EVALUATED_NODE, seed, mailbox, held_out), events=tuple(events))
+        return replace(self._make_outcome(reports, seed, mailbox), events=tuple(events))
 
     def _start_node(self, processes: NodeProcesses, name: str, seed: int, mailbox: str | None, *flags: str) -> int:
         arguments = [f"--seed={seed}", *self.settings.arguments(), *flags]
         if mailbox is not None:
             arguments += [f"--mailbox={mailbox}", f"--nodes={self.nodes}"]
-        if mailbox is None or name == EVALUATED_NODE:
+        if name == EVALUATED_NODE:
             arguments.append("--curve")
         pid = processes.start(name, arguments)
         self.terminal.log_event(f"started {name}, pid {pid}" + (", which will join later" if "--late" in flags else ""))
@@ -154,27 +138,26 @@ class ExperimentRunner:
     def _show_message(self, reports: NodeReports, node: str, message: Message) -> None:
         match message:
             case Stepped():
-                self.terminal.show_progress(reports.latest)
-            case Evaluated(step, _, loss):
-                self.terminal.log_event(f"{node}: step {step} of {self.settings.steps}, held-out loss {loss:.3f}")
+                self.terminal.show_progress(reports.latest, self.settings.steps)
+            case Evaluated(step, seconds, loss):
+                self.terminal.log_event(f"{node}: held-out loss {loss:.3f} at step {step}, after {seconds:.0f} s")
             case Notice(text):
-                self.terminal.log_event(text if text.startswith(node) else f"{node}: {text}")
-            case Started() | Ended():
+                self.terminal.log_event(text if text.startswith(f"{node} ") else f"{node}: {text}")
+            case Ended(steps, seconds):
+                self.terminal.log_event(f"{node}: finished after {seconds:.1f} s and {steps} steps of its own")
+            case Started():
                 pass
             case _:
                 assert_never(message)
 
-    def _make_outcome(
-        self, reports: NodeReports, node: str, seed: int, mailbox: str | None, held_out: Sequence[Tensor]
-    ) -> Outcome:
-        curve = reports.curves.get(node, ())
-        loss = curve[-1].loss if mailbox is None else committed_loss(self.settings, mailbox, held_out)
+    def _make_outcome(self, reports: NodeReports, seed: int, mailbox: str | None) -> Outcome:
+        curve = reports.curves[EVALUATED_NODE]
         return Outcome(
             seed=seed,
-            loss=loss,
-            seconds=reports.ended[node].seconds,
+            loss=curve[-1].loss if mailbox is None else committed_loss(self.settings, mailbox),
+            seconds=max(ended.seconds for ended in reports.ended.values()),
             curve=curve,
-            steps={name: ended.step - reports.first_steps[name] for name, ended in reports.ended.items()},
+            steps={name: ended.steps for name, ended in sorted(reports.ended.items())},
             commits=0 if mailbox is None else asyncio.run(count_commits(mailbox)),
             requests=sum(latest.requests for latest in reports.latest.values()),
             bytes=sum(latest.bytes for latest in reports.latest.values()),
@@ -186,11 +169,11 @@ def node_names(count: int) -> list[str]:
     return [chr(ord(EVALUATED_NODE) + number) for number in range(count)]
 
 
-def committed_loss(settings: Settings, mailbox: str, held_out: Sequence[Tensor]) -> float:
+def committed_loss(settings: Settings, mailbox: str) -> float:
     """Held-out loss of the latest committed model in ``mailbox``."""
-    model = settings.model()
+    model = settings.make_model()
     load_latest(model, mailbox=mailbox)
-    return held_out_loss(model, held_out)
+    return held_out_loss(model.eval(), settings.sample_held_out())
 
 
 async def count_commits(mailbox: str) -> int:

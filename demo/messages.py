@@ -35,7 +35,7 @@ class Stepped:
 
 @dataclass(frozen=True, slots=True)
 class Evaluated:
-    """Held-out ``loss`` of the node's model, in nats per byte."""
+    """Held-out ``loss`` of the node's model, in nats per token."""
 
     step: int
     seconds: float
@@ -51,9 +51,9 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The node finished training and left the run."""
+    """The node finished training and left the run. It made ``steps`` of the job's steps."""
 
-    step: int
+    steps: int
     seconds: float
 
 

@@ -1,6 +1,7 @@
-"""A small GPT that predicts the next byte of a text: pre-norm blocks, rotary positions, tied embedding.
+"""The built-in model, a small GPT that predicts the next byte: pre-norm blocks, rotary positions, tied embedding.
 
-The Lightning module adds a loss and an optimizer. It is the same for one node alone and for merged nodes.
+The Lightning module adds a loss and an optimizer to this or a pretrained network. It is the same for one node alone and
+for several.
 """
 
 import math
@@ -98,44 +99,52 @@ class ByteGPT(nn.Module):
 
 
 class LanguageModel(LightningModule):
-    """:class:`ByteGPT` trained with AdamW; the learning rate rises to ``lr`` in ``lr_warmup`` steps and stays there.
+    """Trains a ``network`` that returns the next token's logits, with AdamW.
 
-    A schedule that decays would give a node that joins late another learning rate than the others.
+    The learning rate rises to ``lr`` in ``lr_warmup`` steps, and then falls to 0 at the trainer's last step.
     """
 
-    def __init__(self, size: ModelSize, lr: float, lr_warmup: int) -> None:
+    def __init__(self, network: nn.Module, lr: float, lr_warmup: int) -> None:
         super().__init__()
-        self.gpt = ByteGPT(size)
+        self.network = network
         self.lr, self.lr_warmup = lr, lr_warmup
 
     def forward(self, text: Tensor) -> Tensor:
-        """Logits for the byte after each byte of ``text``."""
-        logits: Tensor = self.gpt(text)
+        """Logits for the token after each token of ``text``."""
+        logits: Tensor = self.network(text)
         return logits
 
     def training_step(self, window: Tensor, batch_idx: int) -> Tensor:
         """The loss on one batch of windows (batch, time + 1)."""
-        loss = next_byte_loss(self, window)
+        loss = next_token_loss(self, window)
         self.log("loss", loss)
         return loss
 
     def configure_optimizers(self) -> OptimizerLRScheduler:
-        """AdamW with a linear warm-up."""
-        optimizer = torch.optim.AdamW(self.parameters(), lr=self.lr, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
-        warmup = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: min(1.0, (step + 1) / self.lr_warmup))
-        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": warmup, "interval": "step"}}
+        """AdamW with a linear warm-up and decay."""
+        steps, warmup = self.trainer.max_steps, max(self.lr_warmup, 1)
+        optimizer = torch.optim.AdamW(self.trained.values(), lr=self.lr, weight_decay=0.0, fused=True)
+        schedule = torch.optim.lr_scheduler.LambdaLR(
+            optimizer, lambda step: min((step + 1) / warmup, max(steps - step, 0) / max(steps - warmup, 1))
+        )
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
+
+    @property
+    def trained(self) -> dict[str, nn.Parameter]:
+        """The parameters that aren't frozen, by name."""
+        return {name: weight for name, weight in self.named_parameters() if weight.requires_grad}
 
 
-def next_byte_loss(model: nn.Module, window: Tensor) -> Tensor:
-    """Mean cross-entropy in nats per byte, predicting every byte of ``window`` (batch, time + 1) but the first."""
+def next_token_loss(model: nn.Module, window: Tensor) -> Tensor:
+    """Mean cross-entropy in nats, predicting every token of ``window`` (batch, time + 1) but the first."""
     logits = model(window[:, :-1])
-    return F.cross_entropy(logits.reshape(-1, BYTES), window[:, 1:].reshape(-1))
+    return F.cross_entropy(logits.flatten(0, 1), window[:, 1:].reshape(-1))
 
 
 @torch.no_grad()
 def held_out_loss(model: nn.Module, windows: Sequence[Tensor]) -> float:
-    """Mean loss in nats per byte over batches of equal size."""
-    return float(torch.stack([next_byte_loss(model, window) for window in windows]).mean())
+    """Mean loss in nats per token over batches of equal size."""
+    return float(torch.stack([next_token_loss(model, window) for window in windows]).mean())
 
 
 def _init_weights(module: nn.Module) -> None:

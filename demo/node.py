@@ -20,15 +20,13 @@ from lightning.pytorch.strategies import Strategy
 from torch import Tensor
 from torch.utils.data import DataLoader
 
-from demo.corpus import Corpus, Windows, read_corpus, sample_windows
+from demo.corpus import Windows
 from demo.messages import Ended, Evaluated, Message, Notice, Started, Stepped, to_line
-from demo.model import held_out_loss
+from demo.model import LanguageModel, held_out_loss
 from demo.settings import LEASE_TIMEOUT_SECONDS, Settings, add_settings, settings_from
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.events import NodeAppeared, NodeGone
 from gradientmail_lightning import GradientMailStrategy
-
-REPORT_EVERY_STEPS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,12 +42,10 @@ class NodeOptions:
 
 
 def train(settings: Settings, options: NodeOptions) -> None:
-    """Train until step ``settings.steps`` of the run."""
+    """Train until the job's ``settings.steps`` steps are done, by this node or by others."""
     seed_everything(options.seed, verbose=False)
-    corpus = read_corpus()
-    reporter = ProgressReporter(settings, sample_held_out(corpus, settings) if options.curve else [])
-    if options.late:
-        sys.stdin.readline()
+    model, windows = settings.make_model(), Windows(settings.read_training_text(), settings.context + 1)
+    reporter = ProgressReporter(model, settings.evaluate_every if options.curve else None)
     trainer = Trainer(
         max_steps=settings.steps,
         strategy="auto" if options.mailbox is None else make_strategy(settings, options, options.mailbox),
@@ -57,60 +53,79 @@ def train(settings: Settings, options: NodeOptions) -> None:
         accelerator="cpu",
         devices=1,
         gradient_clip_val=1.0,
-        log_every_n_steps=REPORT_EVERY_STEPS,
+        log_every_n_steps=1,
         logger=False,
         enable_checkpointing=False,
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    windows = Windows(corpus.train, settings.context + 1)
-    trainer.fit(settings.model(), DataLoader(windows, settings.batch, shuffle=True, drop_last=True))
-    reporter.report_end()
+    if options.late:
+        sys.stdin.readline()
+    reporter.start_clock()
+    trainer.fit(model, DataLoader(windows, settings.batch, shuffle=True))
+    reporter.report_end(settings.steps)
+    if options.curve:
+        reporter.report_curve(settings.sample_held_out())
 
 
 def make_strategy(settings: Settings, options: NodeOptions, mailbox: str) -> Strategy:
     """The strategy that connects a trainer to the run in ``mailbox``."""
     return GradientMailStrategy(
         mailbox=mailbox,
-        algorithm=settings.algorithm(options.nodes),
+        split_work=True,
+        algorithm=settings.algorithm(),
         node=options.name,
         min_nodes=1 if options.late else options.nodes,
         lease_timeout=LEASE_TIMEOUT_SECONDS,
     )
 
 
-def sample_held_out(corpus: Corpus, settings: Settings) -> list[Tensor]:
-    """The held-out windows on which every loss of the demo is measured."""
-    return sample_windows(corpus.held_out, settings.context + 1, settings.evaluation_windows)
-
-
 class ProgressReporter(Callback):
-    """Prints messages about the node's progress."""
+    """Prints messages about the node's progress.
 
-    def __init__(self, settings: Settings, windows: Sequence[Tensor]) -> None:
-        self._settings, self._windows = settings, windows
-        self._step = 0
+    Every ``copy_every`` steps, it copies the trained parameters. They are evaluated after the clock has stopped.
+    """
+
+    def __init__(self, model: LanguageModel, copy_every: int | None) -> None:
+        self._model, self._copy_every = model, copy_every
+        self._copies: list[tuple[int, float, dict[str, Tensor]]] = []
+        self._step = self._own_steps = 0
         self._started = 0.0
 
-    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        """Start measuring time."""
-        self._step = trainer.global_step
+    def start_clock(self) -> None:
+        """Start measuring time, before the node joins."""
         self._started = time.monotonic()
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Report that the node has joined."""
+        self._step = trainer.global_step
         print_message(Started(self._step))
 
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: object, batch: object, batch_idx: int
     ) -> None:
-        """Report the step every few steps, and the held-out loss after every ``evaluate_every``."""
-        self._step = trainer.global_step
-        if self._step % REPORT_EVERY_STEPS == 0:
-            print_message(self._make_step_message(trainer.callback_metrics))
-        if self._windows and self._step % self._settings.evaluate_every == 0:
-            print_message(Evaluated(self._step, self._seconds(), held_out_loss(pl_module, self._windows)))
+        """Report the job's step, which also counts the steps of the other nodes."""
+        before, self._step = self._step, trainer.global_step
+        self._own_steps += 1
+        print_message(self._make_step_message(trainer.callback_metrics))
+        every = self._copy_every
+        if every and before // every < self._step // every and self._step < trainer.max_steps:
+            self._copy_parameters(self._step)
 
-    def report_end(self) -> None:
-        """Report that the node has left the run."""
-        print_message(Ended(self._step, self._seconds()))
+    def report_end(self, step: int) -> None:
+        """Report that the job has ended at ``step``, and that the node has left the run."""
+        self._copy_parameters(step)
+        print_message(Ended(self._own_steps, self._seconds()))
+
+    def report_curve(self, held_out: Sequence[Tensor]) -> None:
+        """Report the held-out loss of each copy."""
+        for step, seconds, parameters in self._copies:
+            self._model.load_state_dict(parameters, strict=False)
+            print_message(Evaluated(step, seconds, held_out_loss(self._model.eval(), held_out)))
+
+    def _copy_parameters(self, step: int) -> None:
+        parameters = {name: weight.detach().clone() for name, weight in self._model.trained.items()}
+        self._copies.append((step, self._seconds(), parameters))
 
     def _seconds(self) -> float:
         return time.monotonic() - self._started
@@ -146,7 +161,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--nodes", type=int, default=1, help="number of nodes that start together")
     parser.add_argument("--seed", type=int, default=0, help="(default: %(default)s)")
     parser.add_argument("--late", action="store_true", help="join once a line arrives on standard input")
-    parser.add_argument("--curve", action="store_true", help="measure the held-out loss during training")
+    parser.add_argument("--curve", action="store_true", help="report the held-out loss over time, after the training")
     add_settings(parser)
     options = parser.parse_args(argv)
     torch.set_num_threads(1)

@@ -1,6 +1,6 @@
-"""Draws the demo's loss curves against steps and against time, with the late join and the kill."""
+"""Draws the demo's result: the held-out loss over time, beside the time to finish."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -8,88 +8,67 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from demo.results import ChurnEvent, Outcome, Point, Results, mean_curve
+from demo.report import Setup, describe_model, summarize
+from demo.results import ChurnEvent, Outcome, Point, Results, mean
 
 # Colors by Okabe and Ito, which people with any color vision can tell apart.
-BLUE, ORANGE, GREEN, GREY = "#0072B2", "#D55E00", "#009E73", "#555555"
-WARMUP_SHARE = 0.15  # Part of the y axis cut off at the top: the first losses are so high that they flatten the rest.
+BLUE, ORANGE, GREY = "#0072B2", "#D55E00", "#555555"
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
-    """One curve: the mean of ``runs``."""
+class Experiment:
+    """The runs of one experiment, one for each seed."""
 
     name: str
     color: str
-    points: tuple[Point, ...]
     runs: tuple[Outcome, ...]
-    style: str = "-"
 
 
-def draw(results: Results, nodes: int, path: Path) -> None:
+def draw(setup: Setup, results: Results, path: Path) -> None:
     """Write the plot to ``path``, a PNG of 1800 by 840 pixels."""
-    churn = results.churn
-    lines = [
-        Line("one node alone", GREY, mean_curve(results.alone), results.alone),
-        Line(f"{nodes} nodes merged", BLUE, mean_curve(results.merged), results.merged),
-        Line("merged, with a late join and a kill", ORANGE, churn.curve, (churn,), "--"),
+    experiments = [
+        Experiment("one node alone", GREY, results.alone),
+        Experiment(f"{setup.nodes} nodes", BLUE, results.merged),
+        *([Experiment("join and kill", ORANGE, (results.churn,))] if results.churn else []),
     ]
     figure = Figure(figsize=(9.0, 4.2), dpi=200, layout="constrained")
-    left, right = figure.subplots(1, 2, sharey=True)
-    _draw_panel(left, lines, churn, lambda at: at.step, "optimizer steps of each node")
-    _draw_panel(right, lines, churn, lambda at: at.seconds, "seconds since the first step")
-    left.set_ylabel("held-out loss (nats per byte)")
-    left.set_ylim(
-        *_loss_limits(lines, [interpolate_loss(churn.curve, event, lambda at: at.step) for event in churn.events])
-    )
-    seeds = len(results.alone)
-    figure.suptitle("Held-out loss" + (f", mean of {seeds} seeds (thin: each seed)" if seeds > 1 else ""), fontsize=11)
-    handles, names = left.get_legend_handles_labels()
-    right.legend(handles, names, frameon=False, loc="upper right", fontsize=9)
+    left, right = figure.subplots(1, 2, width_ratios=(3, 2))
+    _draw_curves(left, experiments, Point(0, 0.0, setup.initial_loss))
+    _draw_times(right, experiments)
+    figure.suptitle(f"{describe_model(setup)}\n{summarize(setup, results)}", fontsize=11)
     figure.savefig(path)
 
 
-def _draw_panel(
-    axes: Axes, lines: Sequence[Line], churn: Outcome, x: Callable[[Point | ChurnEvent], float], label: str
-) -> None:
-    for line in lines:
-        if len(line.runs) > 1:
-            for run in line.runs:
-                axes.plot([x(p) for p in run.curve], [p.loss for p in run.curve], color=line.color, lw=0.6, alpha=0.35)
-        axes.plot(
-            [x(p) for p in line.points],
-            [p.loss for p in line.points],
-            line.style,
-            color=line.color,
-            lw=2.0,
-            label=line.name,
-        )
-    for event in churn.events:
-        _draw_churn_event(axes, event, x, churn.curve)
-    axes.set_xlabel(label)
+def interpolate_loss(curve: Sequence[Point], event: ChurnEvent) -> float:
+    """The loss at the time of an event, interpolated linearly between the curve's points."""
+    return float(np.interp(event.seconds, [point.seconds for point in curve], [point.loss for point in curve]))
+
+
+def _draw_curves(axes: Axes, experiments: Sequence[Experiment], start: Point) -> None:
+    for experiment in experiments:
+        for number, run in enumerate(experiment.runs):
+            curve, label = (start, *run.curve), None if number else experiment.name
+            seconds, losses = [point.seconds for point in curve], [point.loss for point in curve]
+            axes.plot(seconds, losses, "o-", color=experiment.color, markersize=4, label=label)
+            for event in run.events:
+                _draw_churn_event(axes, event, interpolate_loss(curve, event))
+    axes.set(xlabel="seconds", ylabel="held-out loss (nats per token)")
     axes.set_xlim(left=0)
     axes.grid(color="#dddddd", lw=0.6)
+    axes.legend(frameon=False)
     axes.spines[["top", "right"]].set_visible(False)
 
 
-def _draw_churn_event(
-    axes: Axes, event: ChurnEvent, x: Callable[[Point | ChurnEvent], float], curve: Sequence[Point]
-) -> None:
-    loss = interpolate_loss(curve, event, x)
+def _draw_churn_event(axes: Axes, event: ChurnEvent, loss: float) -> None:
     symbol, text = {"join": ("^", f"{event.node} joins"), "kill": ("X", f"{event.node} killed")}[event.what]
-    axes.plot([x(event)], [loss], symbol, color=ORANGE, markeredgecolor="black", markersize=9, zorder=5)
-    axes.annotate(text, (x(event), loss), (9, 7), textcoords="offset points", fontsize=9, color="black", zorder=6)
+    axes.plot([event.seconds], [loss], symbol, color=ORANGE, markeredgecolor="black", markersize=9, zorder=5)
+    axes.annotate(text, (event.seconds, loss), (9, 7), textcoords="offset points", fontsize=9, zorder=6)
 
 
-def interpolate_loss(curve: Sequence[Point], event: ChurnEvent, x: Callable[[Point | ChurnEvent], float]) -> float:
-    """The loss at the time of an event, interpolated linearly between the curve's points."""
-    return float(np.interp(x(event), [x(point) for point in curve], [point.loss for point in curve]))
-
-
-def _loss_limits(lines: Sequence[Line], event_losses: Sequence[float]) -> tuple[float, float]:
-    """Limits of the y axis that show all events."""
-    losses = [point.loss for line in lines for run in line.runs for point in run.curve]
-    last = max(run.curve[-1].loss for line in lines for run in line.runs)
-    low, high = min(losses), max(losses)
-    margin = 0.04 * (high - low)
-    return low - margin, max(high - WARMUP_SHARE * (high - last), *event_losses) + 2 * margin
+def _draw_times(axes: Axes, experiments: Sequence[Experiment]) -> None:
+    seconds = [mean(one.runs, lambda run: run.seconds) for one in experiments]
+    losses = [mean(one.runs, lambda run: run.loss) for one in experiments]
+    bars = axes.bar([one.name for one in experiments], seconds, 0.6, color=[one.color for one in experiments])
+    axes.bar_label(bars, [f"{time:.0f} s\nloss {loss:.3f}" for time, loss in zip(seconds, losses, strict=True)])
+    axes.set(ylabel="seconds to finish", ylim=(0, 1.2 * max(seconds)))
+    axes.spines[["top", "right"]].set_visible(False)

@@ -3,43 +3,52 @@
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 
-from demo.results import ChurnEvent, Outcome, Results, mean
+from demo.results import ChurnEvent, Outcome, Results, mean, ratio
 from demo.settings import Settings
 from gradientmail_core.algorithms.diloco import DEFAULT_OUTER
+from gradientmail_core.cli.quantities import format_count
 
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """What was run: ``nodes`` merged nodes, and a model with ``parameters`` parameters."""
+    """What was run: ``nodes`` nodes train ``trained_parameters`` of a model's ``parameters``."""
 
     settings: Settings
     nodes: int
     parameters: int
+    trained_parameters: int
+    initial_loss: float
     mailbox: str
 
 
 def as_json(setup: Setup, results: Results) -> dict[str, object]:
-    """The results as plain JSON values. ``single_loss`` and ``merged_loss`` are means over the seeds."""
+    """The results as plain JSON values. Losses, times and their ratios are those of the means over the seeds."""
+    events = results.churn.events if results.churn else ()
     return {
-        "single_loss": mean(results.alone, lambda outcome: outcome.loss),
-        "merged_loss": mean(results.merged, lambda outcome: outcome.loss),
+        "model": setup.settings.model,
+        "pretrained": setup.settings.is_pretrained,
+        **_compare(results.alone, results.merged),
+        "time_ratio": ratio(results, _seconds),
+        "loss_ratio": ratio(results, _loss),
         "per_seed": [
-            {"seed": alone.seed, "single_loss": alone.loss, "merged_loss": merged.loss}
+            {"seed": alone.seed, **_compare([alone], [merged])}
             for alone, merged in zip(results.alone, results.merged, strict=True)
         ],
-        "churn_loss": results.churn.loss,
+        "initial_loss": setup.initial_loss,
+        "churn_loss": results.churn.loss if results.churn else None,
         "nodes": setup.nodes,
         "parameters": setup.parameters,
+        "trained_parameters": setup.trained_parameters,
         "settings": asdict(setup.settings),
         "outer": DEFAULT_OUTER.settings(),
         "mailbox": setup.mailbox,
         "seconds": results.seconds,
-        "joins": [asdict(event) for event in results.churn.events if event.what == "join"],
-        "kills": [asdict(event) for event in results.churn.events if event.what == "kill"],
+        "joins": [asdict(event) for event in events if event.what == "join"],
+        "kills": [asdict(event) for event in events if event.what == "kill"],
         "runs": {
             "single": [asdict(outcome) for outcome in results.alone],
             "merged": [asdict(outcome) for outcome in results.merged],
-            "churn": asdict(results.churn),
+            "churn": asdict(results.churn) if results.churn else None,
         },
     }
 
@@ -47,37 +56,55 @@ def as_json(setup: Setup, results: Results) -> dict[str, object]:
 def as_table(setup: Setup, results: Results) -> str:
     """The results as a text table, at most 120 columns wide."""
     sections = (
-        _format_losses(setup, results),
-        _format_costs(setup, results),
-        [*_format_setup(setup), *map(_format_churn_event, results.churn.events)],
+        _format_means(setup, results),
+        _format_seeds(setup, results) if len(results.alone) > 1 else [],
+        [_format_churn_event(event) for event in results.churn.events] if results.churn else [],
+        [summarize(setup, results), "Times include joining and leaving, but not loading and evaluating the model."],
     )
-    return "\n\n".join("\n".join(lines) for lines in sections)
+    return "\n\n".join("\n".join(lines) for lines in sections if lines)
 
 
-def _format_losses(setup: Setup, results: Results) -> list[str]:
-    losses = [
-        (str(alone.seed), alone.loss, merged.loss) for alone, merged in zip(results.alone, results.merged, strict=True)
-    ]
-    if len(losses) > 1:
-        losses.append(("mean", mean(results.alone, _loss), mean(results.merged, _loss)))
-    rows = [(seed, f"{alone:.3f}", f"{merged:.3f}", f"{merged - alone:+.3f}") for seed, alone, merged in losses]
-    header = ("seed", "one node alone", f"{setup.nodes} nodes merged", "difference")
-    title = f"Held-out loss after {setup.settings.steps} steps of each node, in nats per byte"
-    return [title, "", *_align_columns([header, *rows])]
+def describe_model(setup: Setup) -> str:
+    """The model's name and size."""
+    trained = format_count(setup.trained_parameters)
+    if not setup.settings.is_pretrained:
+        return f"The built-in GPT ({trained} parameters)"
+    return f"{setup.settings.model} ({format_count(setup.parameters)} parameters, {trained} trained with LoRA)"
 
 
-def _format_costs(setup: Setup, results: Results) -> list[str]:
-    groups = (results.alone, results.merged, (results.churn,))
+def summarize(setup: Setup, results: Results) -> str:
+    """The result in one sentence."""
+    change = ratio(results, _loss) - 1
+    return (
+        f"{setup.nodes} nodes needed {ratio(results, _seconds):.2f} of the time, "
+        f"with a loss {100 * abs(change):.1f} % {'above' if change > 0 else 'below'} that of one node."
+    )
+
+
+def _compare(alone: Sequence[Outcome], merged: Sequence[Outcome]) -> dict[str, float]:
+    return {
+        "single_loss": mean(alone, _loss),
+        "merged_loss": mean(merged, _loss),
+        "single_seconds": mean(alone, _seconds),
+        "merged_seconds": mean(merged, _seconds),
+    }
+
+
+def _format_means(setup: Setup, results: Results) -> list[str]:
+    groups = {"one node alone": results.alone, f"{setup.nodes} nodes": results.merged}
+    if results.churn:
+        groups["join and kill"] = (results.churn,)
 
     def row(name: str, number_format: str, figure: Callable[[Outcome], float]) -> tuple[str, ...]:
-        means = (mean(group, figure) for group in groups)
+        means = (mean(group, figure) for group in groups.values())
         return (name, *(format(value, number_format) if value else "-" for value in means))
 
     return _align_columns(
         [
-            ("mean per run", "one node alone", f"{setup.nodes} nodes merged", "join and kill"),
+            (f"a job of {setup.settings.steps} steps", *groups),
+            row("seconds", ".1f", _seconds),
             row("held-out loss", ".3f", _loss),
-            row("seconds", ".1f", lambda outcome: outcome.seconds),
+            row("steps of the busiest node", ".0f", lambda outcome: max(outcome.steps.values())),
             row("commits", ".0f", lambda outcome: outcome.commits),
             row("requests", ",.0f", lambda outcome: outcome.requests),
             row("MB up and down", ".1f", lambda outcome: outcome.bytes / 1e6),
@@ -85,16 +112,14 @@ def _format_costs(setup: Setup, results: Results) -> list[str]:
     )
 
 
-def _format_setup(setup: Setup) -> list[str]:
-    settings = setup.settings
-    fragments = "the whole model" if settings.fragments == 1 else f"{settings.fragments} fragments in turn"
-    return [
-        f"  model    {setup.parameters:,} parameters: {settings.layers} layers of width {settings.width}",
-        f"  node     {settings.steps} steps of {settings.batch} x {settings.context} bytes, AdamW at {settings.lr:g}",
-        f"  merge    {fragments}, every {settings.sync_every} steps, waiting for all live nodes",
-        f"  outer    {type(DEFAULT_OUTER).__name__}, the default",
-        f"  mailbox  {setup.mailbox}",
+def _format_seeds(setup: Setup, results: Results) -> list[str]:
+    rows = [
+        (str(alone.seed), f"{alone.seconds:.1f}", f"{merged.seconds:.1f}", f"{alone.loss:.3f}", f"{merged.loss:.3f}")
+        for alone, merged in zip(results.alone, results.merged, strict=True)
     ]
+    return _align_columns(
+        [("seed", "seconds alone", f"{setup.nodes} nodes", "loss alone", f"{setup.nodes} nodes"), *rows]
+    )
 
 
 def _format_churn_event(event: ChurnEvent) -> str:
@@ -103,6 +128,10 @@ def _format_churn_event(event: ChurnEvent) -> str:
 
 def _loss(outcome: Outcome) -> float:
     return outcome.loss
+
+
+def _seconds(outcome: Outcome) -> float:
+    return outcome.seconds
 
 
 def _align_columns(rows: Sequence[Sequence[str]]) -> list[str]:

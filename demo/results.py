@@ -1,10 +1,10 @@
 """The demo's measurements as plain values.
 
-Losses are in nats per byte, on the held-out sample. Seconds are wall-clock time since an experiment's first node took
-its first step, measured by that node.
+Losses are in nats per token, on the held-out sample. Seconds are wall-clock time since a node called ``trainer.fit``.
+They include joining and leaving, but not loading the model or evaluating it.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Literal
@@ -35,8 +35,8 @@ class Outcome:
     """The result of one training run.
 
     ``loss`` belongs to the final model: the node's own if it trained alone, else the one committed in the mailbox.
-    ``curve`` is that of the first node, ``steps`` holds each node's. ``requests`` and ``bytes`` are totals over all
-    nodes, up to the last report of each.
+    ``seconds`` are those of the last node to finish. ``curve`` is that of the first node, ``steps`` holds each node's.
+    ``requests`` and ``bytes`` are totals over all nodes, up to the last report of each.
     """
 
     seed: int
@@ -56,7 +56,7 @@ class Results:
 
     alone: tuple[Outcome, ...]
     merged: tuple[Outcome, ...]
-    churn: Outcome
+    churn: Outcome | None
     seconds: float
 
 
@@ -65,10 +65,6 @@ def mean(outcomes: Iterable[Outcome], figure: Callable[[Outcome], float]) -> flo
     return fmean(figure(outcome) for outcome in outcomes)
 
 
-def mean_curve(outcomes: Sequence[Outcome]) -> tuple[Point, ...]:
-    """The mean of several curves, point by point, as long as the shortest of them."""
-    columns = zip(*(outcome.curve for outcome in outcomes), strict=False)
-    return tuple(
-        Point(points[0].step, fmean(point.seconds for point in points), fmean(point.loss for point in points))
-        for points in columns
-    )
+def ratio(results: Results, figure: Callable[[Outcome], float]) -> float:
+    """A figure of several nodes, divided by that of one node alone."""
+    return mean(results.merged, figure) / mean(results.alone, figure)

@@ -1,87 +1,116 @@
 """The demo's settings: model, optimizer and merging, with a command-line flag for each field."""
 
 import argparse
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 
-from demo.model import LanguageModel, ModelSize
+from torch import Tensor
+
+from demo.corpus import read_corpus, sample_windows
+from demo.model import ByteGPT, LanguageModel, ModelSize
+from demo.pretrained import PretrainedNetwork, tokenize
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.errors import ConfigurationError
 
 LEASE_TIMEOUT_SECONDS = 6.0
+BUILT_IN = "built-in"
+# More than the default job reads. Tokenizing all of the corpus would take each node several seconds.
+TOKENIZED_BYTES = 1 << 20
 
 HELP = {
-    "steps": "optimizer steps of each node",
+    "model": f"name or folder of a pretrained causal language model, or {BUILT_IN}",
+    "steps": "optimizer steps of the whole job",
     "batch": "windows per batch",
-    "context": "bytes per window",
-    "width": "width of the model, a multiple of 32",
-    "layers": "number of transformer blocks",
+    "context": "tokens per window",
+    "width": "width of the built-in model, a multiple of 32; selects that model",
+    "layers": "transformer blocks of the built-in model; selects that model",
     "lr": "learning rate of AdamW, the inner optimizer",
     "lr_warmup": "steps until the learning rate reaches --lr",
-    "sync_every": "steps between two merges of a fragment",
-    "fragments": "number of parts of the model that are merged in turn",
-    "evaluate_every": "steps between two evaluations",
+    "sync_every": "steps between two merges of a fragment; with 0, the run chooses",
+    "fragments": "number of parts of the model that are merged in turn; with 0, the run chooses",
+    "evaluate_every": "steps between two points of the loss curve",
     "evaluation_windows": "held-out windows per evaluation",
 }
+CHOSEN_BY_THE_RUN = ("sync_every", "fragments")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Settings:
     """Settings of every node, whether it trains alone or with others.
 
-    ``lr`` was tuned for one node alone.
+    ``lr`` was tuned for one node alone. Raises :class:`ConfigurationError` for negative or empty sizes.
     """
 
-    steps: int = 240
-    batch: int = 8
-    context: int = 64
+    model: str = "distilbert/distilgpt2"
+    steps: int = 280
+    batch: int = 1
+    context: int = 128
     width: int = 160
     layers: int = 4
-    lr: float = 1e-3
-    lr_warmup: int = 20
-    sync_every: int = 20
-    fragments: int = 1
-    evaluate_every: int = 40
-    evaluation_windows: int = 128
+    lr: float = 2e-3
+    lr_warmup: int = 28
+    sync_every: int = 0
+    fragments: int = 0
+    evaluate_every: int = 70
+    evaluation_windows: int = 32
+
+    def __post_init__(self) -> None:
+        for field in fields(self):
+            value, may_be_zero = getattr(self, field.name), field.name in (*CHOSEN_BY_THE_RUN, "lr_warmup")
+            if field.name != "model" and not (value > 0 or (value == 0 and may_be_zero)):
+                raise ConfigurationError(f"{_flag(field.name)} is {value}.", "Use a number above 0.")
 
     @property
-    def size(self) -> ModelSize:
-        """The model's size. Raises :class:`ConfigurationError` if it is impossible."""
-        return ModelSize(self.width, self.layers, self.context)
+    def is_pretrained(self) -> bool:
+        return self.model != BUILT_IN
 
-    def algorithm(self, nodes: int) -> DiLoCo:
-        """DiLoCo with a barrier: every round waits for all live nodes, and training waits for every round.
+    def algorithm(self) -> DiLoCo:
+        """The library's defaults, unless a flag changes them. Raises :class:`ConfigurationError` for bad ones."""
+        return DiLoCo(**{name: getattr(self, name) for name in CHOSEN_BY_THE_RUN if getattr(self, name)})
 
-        Raises :class:`ConfigurationError` for impossible settings.
-        """
-        return DiLoCo(
-            sync_every=self.sync_every,
-            fragments=self.fragments,
-            overlap_steps=0,
-            follow=False,
-            quorum_size=nodes + 1,  # one more node joins late
-        )
+    def make_model(self) -> LanguageModel:
+        """A new model. Weights that aren't pretrained come from torch's global random generator."""
+        if self.is_pretrained:
+            return LanguageModel(PretrainedNetwork(self.model), self.lr, self.lr_warmup)
+        return LanguageModel(ByteGPT(ModelSize(self.width, self.layers, self.context)), self.lr, self.lr_warmup)
 
-    def model(self) -> LanguageModel:
-        """A new model, initialized from torch's global random generator."""
-        return LanguageModel(self.size, self.lr, self.lr_warmup)
+    def read_training_text(self) -> Tensor:
+        """The tokens to train on."""
+        return self._tokenize(read_corpus().train)
+
+    def sample_held_out(self) -> list[Tensor]:
+        """The held-out windows on which every loss of the demo is measured."""
+        text = self._tokenize(read_corpus().held_out)
+        return sample_windows(text, self.context + 1, self.evaluation_windows, min(4, self.evaluation_windows))
 
     def arguments(self) -> list[str]:
         """Command-line flags for these settings; :func:`settings_from` reads them."""
-        return [f"{_flag(field.name)}={getattr(self, field.name)!r}" for field in fields(self)]
+        return [f"{_flag(field.name)}={getattr(self, field.name)}" for field in fields(self)]
+
+    def _tokenize(self, text: Tensor) -> Tensor:
+        return tokenize(self.model, text[:TOKENIZED_BYTES]) if self.is_pretrained else text
+
+
+BUILT_IN_SETTINGS = Settings(
+    model=BUILT_IN, steps=800, batch=8, context=64, lr_warmup=80, evaluate_every=100, evaluation_windows=128
+)
 
 
 def add_settings(parser: argparse.ArgumentParser) -> None:
     """Add a flag for each setting to ``parser``."""
     group = parser.add_argument_group("model and training")
     for field in fields(Settings):
-        kind = type(field.default)
-        group.add_argument(
-            _flag(field.name), type=kind, default=field.default, help=f"{HELP[field.name]} (default: %(default)s)"
-        )
+        built_in = getattr(BUILT_IN_SETTINGS, field.name)
+        other = "" if built_in in (field.default, BUILT_IN) else f"; built-in model: {built_in}"
+        text = f"{HELP[field.name]} (default: {field.default}{other})"
+        group.add_argument(_flag(field.name), type=type(field.default), help=text)
 
 
-def settings_from(options: argparse.Namespace) -> Settings:
-    """The settings in parsed command-line options."""
-    return Settings(**{field.name: getattr(options, field.name) for field in fields(Settings)})
+def settings_from(options: argparse.Namespace, model: str | None = None) -> Settings:
+    """The settings in parsed command-line options, with the defaults of their model or of ``model``."""
+    given = {field.name: value for field in fields(Settings) if (value := getattr(options, field.name)) is not None}
+    implied = BUILT_IN if given.keys() & {"width", "layers"} else Settings().model
+    given["model"] = model or given.get("model", implied)
+    return replace(BUILT_IN_SETTINGS if given["model"] == BUILT_IN else Settings(), **given)
 
 
 def _flag(name: str) -> str:

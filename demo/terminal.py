@@ -7,6 +7,7 @@ from typing import TextIO
 from demo.messages import Stepped
 
 CLEAR_LINE = "\r\x1b[2K"
+PROGRESS_LINE_SECONDS = 15.0  # between two lines in a file or a pipe
 
 
 class Terminal:
@@ -16,6 +17,7 @@ class Terminal:
         self._out = out
         self._is_terminal = out.isatty()
         self._started = time.monotonic()
+        self._last_progress_line = 0.0
 
     @property
     def seconds(self) -> float:
@@ -30,12 +32,16 @@ class Terminal:
         """Print one line with the time."""
         self._write(f"  {format_clock(self.seconds)}  {text}\n")
 
-    def show_progress(self, latest: Mapping[str, Stepped]) -> None:
-        """Replace the progress line with every node's step and loss. Does nothing in a file or a pipe."""
+    def show_progress(self, latest: Mapping[str, Stepped], steps: int) -> None:
+        """Show how many of the job's ``steps`` are done, and each node's loss. A file gets a line now and then."""
+        step, rounds = max(one.step for one in latest.values()), max(one.rounds for one in latest.values())
+        losses = ", ".join(f"{name} {stepped.loss:.2f}" for name, stepped in sorted(latest.items()))
+        text = f"step {step} of {steps}   training loss {losses}" + (f"   round {rounds}" if rounds else "")
         if self._is_terminal:
-            nodes = "   ".join(f"{name} {stepped.step} (loss {stepped.loss:.2f})" for name, stepped in latest.items())
-            rounds = max(stepped.rounds for stepped in latest.values())
-            self._write(f"  {format_clock(self.seconds)}  {nodes}" + (f"   round {rounds}" if rounds else ""))
+            self._write(f"  {format_clock(self.seconds)}  {text}")
+        elif self.seconds >= self._last_progress_line + PROGRESS_LINE_SECONDS:
+            self._last_progress_line = self.seconds
+            self.log_event(text)
 
     def _write(self, text: str) -> None:
         self._out.write((CLEAR_LINE if self._is_terminal else "") + text)

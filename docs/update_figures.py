@@ -1,8 +1,9 @@
 """Writes the measured results into the documents.
 
 A document marks the place with ``<!-- figures: NAME -->`` and ``<!-- end -->``. The text between them comes from
-``docs/results/NAME.json``, which a benchmark or ``make demo JSON=...`` wrote, or from the study
-``benchmarks/quality/logs/NAME.jsonl``. A test fails if a document is out of date.
+``docs/results/NAME.json``, which a benchmark or ``make demo JSON=...`` wrote, from the study
+``benchmarks/quality/logs/NAME.jsonl``, or from ``benchmarks/finetune/rows.jsonl``.
+A test fails if a document is out of date.
 
     python -m docs.update_figures            rewrite the documents
     python -m docs.update_figures --check    exit 1 if one is out of date
@@ -15,6 +16,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeAlias
 
+from benchmarks.finetune.rows import read_rows
+from benchmarks.finetune.tables import TABLES as FINETUNE_TABLES
 from gradientmail_core.cli.quantities import format_bytes, format_count
 
 Figures: TypeAlias = Mapping[str, object]
@@ -53,26 +56,17 @@ def get_object(figures: Figures, name: str) -> Figures:
 
 
 def render_demo(figures: Figures) -> str:
-    """A table of held-out losses, one node alone beside several merged, for each seed and on average."""
-    seeds = [*get_objects(figures, "per_seed"), {**figures, "seed": "mean"}]
+    """A table of time and held-out loss, one node alone beside several, for each seed."""
+    columns = ("single_seconds", 0), ("merged_seconds", 0), ("single_loss", 3), ("merged_loss", 3)
     rows = [
-        [str(row.get("seed")), format_number(row, "single_loss", 3), format_number(row, "merged_loss", 3)]
-        for row in seeds
+        [str(row["seed"]), *(format_number(row, name, digits) for name, digits in columns)]
+        for row in get_objects(figures, "per_seed")
     ]
-    losses = markdown_table(["seed", "one node alone", f"{figures['nodes']} nodes merged"], rows)
-    return f"{losses}\n{describe_demo_setup(figures)}"
-
-
-def describe_demo_setup(figures: Figures) -> str:
-    """Sentences that describe the demo."""
-    settings, outer = get_object(figures, "settings"), get_object(figures, "outer")
-    options = [f"{name} {value:g}" for name, value in outer.items() if isinstance(value, int | float) and value]
+    nodes, change = f"{figures['nodes']} nodes", float(str(figures["loss_ratio"])) - 1
     return (
-        f"Held-out loss in nats per byte (lower is better), after {settings['steps']} steps of each node.\n"
-        f"With a late join and a crash, it is {format_number(figures, 'churn_loss', 3)}. "
-        f"The model has {format_number(figures, 'parameters', 0)} parameters\n"
-        f"and is merged every {settings['sync_every']} steps with {outer['name']} ({', '.join(options)}). "
-        f"The demo took {format_number(figures, 'seconds', 0)} s.\n"
+        f"{markdown_table(['seed', 'seconds alone', nodes, 'held-out loss alone', nodes], rows)}\n"
+        f"{nodes} needed {format_number(figures, 'time_ratio', 2)} of the time, and the loss changed by "
+        f"{100 * change:+.1f} %. The demo took {format_number(figures, 'seconds', 0)} s.\n"
     )
 
 
@@ -391,10 +385,8 @@ STUDIES: dict[str, Callable[[Sequence[Figures]], str]] = {
 
 def render(name: str) -> str:
     """The text for the place called ``name``."""
-    if name.startswith("gain_"):
-        from benchmarks.gain.studies import TABLES, average_seeds, read_losses
-
-        return TABLES[name.removeprefix("gain_")](average_seeds(read_losses())) + "\n"
+    if name in FINETUNE_TABLES:
+        return FINETUNE_TABLES[name](read_rows())
     if name in STUDIES:
         log = STUDY_LOGS / f"{name}.jsonl"
         lines = log.read_text(encoding="utf-8").splitlines() if log.exists() else []

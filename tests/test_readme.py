@@ -10,12 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from demo.report import Setup, as_json
-from demo.results import Outcome, Results
-from demo.settings import Settings
+from demo.report import as_json
 from docs import site_hooks, update_figures
 from docs.example_pages import TUTORIALS
 from gradientmail_core.cli.main import build_app
+from tests.demo.outcomes import RESULTS, SETUP
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = [str(path.relative_to(ROOT)) for path in update_figures.list_documents()]
@@ -98,11 +97,7 @@ def test_placeholder_is_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
 
 def test_demo_table_is_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(update_figures, "RESULTS", tmp_path)
-    alone = Outcome(seed=3, loss=2.25, seconds=9.0, curve=(), steps={"a": 450})
-    merged = Outcome(seed=3, loss=2.125, seconds=9.0, curve=(), steps={"a": 450, "b": 450})
-    figures = as_json(Setup(Settings(), 2, 1_000_000, "memory://x"), Results((alone,), (merged,), merged, 60.0))
-    (tmp_path / "demo.json").write_text(json.dumps(figures))
+    (tmp_path / "demo.json").write_text(json.dumps(as_json(SETUP, RESULTS)))
     text = update_figures.render("demo")
-    assert "| 3 | 2.250 | 2.125 |" in text
-    assert "2 nodes merged" in text
-    assert "Isotropic (lr 1.25, momentum 0.85)" in text
+    assert "| 1 | 21 | 12 | 2.700 | 2.200 |" in text
+    assert "0.55 of the time" in text and "-19.2 %" in text

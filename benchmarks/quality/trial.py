@@ -18,7 +18,7 @@ from torch.optim import AdamW
 from torch.optim.lr_scheduler import LambdaLR
 
 from demo.corpus import Corpus, Windows, read_corpus, sample_windows
-from demo.model import ByteGPT, ModelSize, held_out_loss, next_byte_loss
+from demo.model import ByteGPT, ModelSize, held_out_loss, next_token_loss
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.algorithms.merge import Contribution, Merge, MergeResult, Rda, parse_merge
 from gradientmail_core.algorithms.outer_optimizers import Nesterov, OuterOptimizer, parse_outer_optimizer
@@ -137,7 +137,7 @@ class Node:
         """One optimizer step on the mean gradient of these batches."""
         self._optimizer.zero_grad()
         for batch in batches:
-            loss = next_byte_loss(self.module, batch) / len(batches)
+            loss = next_token_loss(self.module, batch) / len(batches)
             loss.backward()  # type: ignore[no-untyped-call]  # torch leaves it unannotated
         torch.nn.utils.clip_grad_norm_(self.module.parameters(), 1.0)
         self._optimizer.step()

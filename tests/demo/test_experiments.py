@@ -16,7 +16,7 @@ def test_reports_collect_messages() -> None:
         reports = add_message(reports, "a", message)
     assert reports.step("a") == 5 and reports.step("b") == 0
     assert reports.curves["a"] == (Point(6, 1.5, 1.9),)
-    assert reports.first_steps["a"] == 4 and reports.ended["a"].step == 8
+    assert reports.first_steps["a"] == 4 and reports.ended["a"].steps == 8
 
 
 def test_join_url_keeps_the_query() -> None:

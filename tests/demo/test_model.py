@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from demo.model import ByteGPT, LanguageModel, ModelSize, held_out_loss, next_byte_loss
+from demo.model import ByteGPT, LanguageModel, ModelSize, held_out_loss, next_token_loss
 from gradientmail_core.errors import ConfigurationError
 
 SIZE = ModelSize(width=32, layers=2, context=16)
@@ -14,7 +14,7 @@ SIZE = ModelSize(width=32, layers=2, context=16)
 def test_untrained_model_guesses() -> None:
     torch.manual_seed(0)
     window = torch.randint(0, 256, (4, 17))
-    assert next_byte_loss(ByteGPT(SIZE), window).item() == pytest.approx(math.log(256), abs=0.1)
+    assert next_token_loss(ByteGPT(SIZE), window).item() == pytest.approx(math.log(256), abs=0.1)
 
 
 def test_attention_is_causal() -> None:
@@ -28,12 +28,12 @@ def test_attention_is_causal() -> None:
 
 def test_learns_a_repeated_text() -> None:
     torch.manual_seed(0)
-    model = LanguageModel(SIZE, lr=1e-2, lr_warmup=1)
+    model = LanguageModel(ByteGPT(SIZE), lr=1e-2, lr_warmup=1)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     window = torch.arange(17).repeat(4, 1)
     for _ in range(60):
         optimizer.zero_grad()
-        next_byte_loss(model, window).backward()
+        next_token_loss(model, window).backward()
         optimizer.step()
     assert held_out_loss(model, [window]) < 1.0
 

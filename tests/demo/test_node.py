@@ -22,8 +22,8 @@ def test_node_reports_steps_and_losses() -> None:
     code, out, err = run_node("--curve")
     assert code == 0, err
     messages = [message for line in out.splitlines() if (message := from_line(line)) is not None]
-    assert isinstance(messages[0], Started) and isinstance(messages[-1], Ended)
-    assert [message.step for message in messages if isinstance(message, Stepped)] == [5, 10]
+    assert isinstance(messages[0], Started) and isinstance(messages[-3], Ended), "evaluating isn't timed"
+    assert [message.step for message in messages if isinstance(message, Stepped)] == list(range(1, 11))
     assert [message.step for message in messages if isinstance(message, Evaluated)] == [5, 10]
 
 

@@ -11,18 +11,27 @@ class Tty(io.StringIO):
         return True
 
 
-def test_file_gets_no_progress_line() -> None:
+def test_file_gets_no_line_for_each_step() -> None:
     out = io.StringIO()
     terminal = Terminal(out)
-    terminal.show_progress({"a": Stepped(5, 1.0, 2.0)})
+    terminal.show_progress({"a": Stepped(5, 1.0, 2.0)}, 10)
     terminal.log_event("b is gone")
     assert out.getvalue() == "  00:00  b is gone\n"
 
 
+def test_file_gets_progress_now_and_then(monkeypatch) -> None:
+    out = io.StringIO()
+    terminal = Terminal(out)
+    for seconds in range(40):
+        monkeypatch.setattr(Terminal, "seconds", seconds)
+        terminal.show_progress({"a": Stepped(seconds, 1.0, 2.0)}, 40)
+    assert [line.split()[2] for line in out.getvalue().splitlines()] == ["15", "30"]
+
+
 def test_terminal_updates_the_progress_line() -> None:
     out = Tty()
-    Terminal(out).show_progress({"a": Stepped(5, 1.0, 2.0, rounds=3)})
-    assert out.getvalue().startswith("\r\x1b[2K") and "a 5 (loss 2.00)   round 3" in out.getvalue()
+    Terminal(out).show_progress({"a": Stepped(5, 1.0, 2.0, rounds=3)}, 10)
+    assert out.getvalue().startswith("\r\x1b[2K") and "step 5 of 10   training loss a 2.00   round 3" in out.getvalue()
 
 
 def test_format_clock() -> None:

@@ -1,0 +1,73 @@
+"""A machine's slow network connection: a TCP proxy whose connections share one bandwidth in each direction."""
+
+import contextlib
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import urlsplit
+
+ROUND_TRIP_SECONDS: Final = 0.04  # to a bucket on the same continent
+# Connections take turns with chunks of this duration, so that a small request doesn't wait for a large upload.
+CHUNK_SECONDS: Final = 0.004
+MIN_CHUNK_BYTES: Final = 1024
+# On the loopback interface, a sender could put megabytes into buffers at once. These sizes are those of a real link.
+SEGMENT_BYTES: Final = 1460
+MIN_WINDOW_BYTES: Final = 1 << 15
+
+
+class Direction:
+    """The time that chunks take on one direction of a link, first come, first served."""
+
+    def __init__(self, bytes_per_second: float) -> None:
+        self._rate, self._free_at, self._lock = bytes_per_second, 0.0, threading.Lock()
+        self.chunk_bytes = max(MIN_CHUNK_BYTES, int(bytes_per_second * CHUNK_SECONDS))
+
+    def reserve(self, size: int, now: float) -> float:
+        """Return when ``size`` more bytes have been sent. A thread that woke up late may catch up by one chunk."""
+        with self._lock:
+            self._free_at = max(self._free_at, now - CHUNK_SECONDS) + size / self._rate
+            return self._free_at
+
+
+@contextlib.contextmanager
+def throttle(url: str, bits_per_second: float) -> Iterator[str]:
+    """Yield an address that leads to the server at ``url``, with so many bits per second up and as many down."""
+    target, rate = urlsplit(url), bits_per_second / 8
+    with socket.socket() as listener:
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_BYTES)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, max(MIN_WINDOW_BYTES, int(rate * ROUND_TRIP_SECONDS)))
+        listener.bind(("127.0.0.1", 0))
+        listener.listen()
+        arguments = listener, (target.hostname, target.port), Direction(rate), Direction(rate)
+        threading.Thread(target=_accept, args=arguments, daemon=True).start()
+        try:
+            yield f"http://127.0.0.1:{listener.getsockname()[1]}"
+        finally:
+            with contextlib.suppress(OSError):
+                listener.shutdown(socket.SHUT_RDWR)
+
+
+def _accept(listener: socket.socket, target: tuple[str, int], up: Direction, down: Direction) -> None:
+    with contextlib.suppress(OSError):
+        while True:
+            client, server = listener.accept()[0], socket.create_connection(target)
+            last_used = [down]
+            for source, sink, direction in ((client, server, up), (server, client, down)):
+                sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                threading.Thread(target=_forward, args=(source, sink, direction, last_used), daemon=True).start()
+
+
+def _forward(source: socket.socket, sink: socket.socket, direction: Direction, last_used: list[Direction]) -> None:
+    chunk = memoryview(bytearray(direction.chunk_bytes))
+    with source, contextlib.suppress(OSError):
+        try:
+            while size := source.recv_into(chunk):
+                if last_used[0] is not direction:  # a request or a response begins
+                    last_used[0] = direction
+                    time.sleep(ROUND_TRIP_SECONDS / 2)
+                time.sleep(max(direction.reserve(size, time.monotonic()) - time.monotonic(), 0.0))
+                sink.sendall(chunk[:size])
+        finally:
+            sink.shutdown(socket.SHUT_RDWR)
