@@ -89,7 +89,11 @@ def _isolate(log: Path) -> Iterator[Path]:
 
 
 def _prepare_node(trial: Trial, job: Job, number: int, endpoint: str) -> Callable[[], object]:
-    options = {"mailbox": f"s3://{BUCKET}/{PREFIX}?endpoint_url={endpoint}", "split_work": True}
+    options = {
+        "mailbox": f"s3://{BUCKET}/{PREFIX}?endpoint_url={endpoint}",
+        "split_work": True,
+        "min_nodes": trial.nodes,
+    }
     return prepare(Script(TASKS[trial.task], trial.steps, trial.rate, trial.seed, options=options), job)
 
 
