@@ -7,7 +7,7 @@ same code runs in production and in the simulator.
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 
 from gradientmail_core import large_arrays
@@ -38,7 +38,7 @@ from gradientmail_core.diloco.resuming import (
     resume_from,
 )
 from gradientmail_core.diloco.versions import load_latest_commits
-from gradientmail_core.engine.join import FoundRun, create_run, open_run
+from gradientmail_core.engine.join import FoundRun, create_run, open_run, report_adopted
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
@@ -123,11 +123,13 @@ class Node(NodeBase[Learner]):
                 found = await create_run(self._host, self._settings, schema, frozen, layouts, parameters, self._syncer)
             settings = self._settings or parse_diloco(found.manifest.algorithm)
             self._run = run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
+            report_adopted(self._host, found, settings, run.settings, schema)
             await self._apply_store_capabilities(run)
             self._check_splitting(run)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
             await self._heartbeats.list_nodes()
-            self._commits = commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds)
+            own = parameters if tuple(layouts) == run.layouts else ()
+            self._commits = commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds, own)
         finally:
             heartbeats.cancel()
         self.run_view.newest_step = max(commit.latest.newest_step for commit in commits)
@@ -338,14 +340,19 @@ class Node(NodeBase[Learner]):
 
     @property
     def batch_share(self) -> int | None:
-        settings = self._settings or (self._run.settings if self._run is not None else None)
+        settings = self._run.settings if self._run is not None else self._settings
         if settings is None or settings.global_batch_size is None:
             return None
         if settings.share == "equal":
             return -(-settings.global_batch_size // self.live_learners)
+        return self._divide_batch(self._nodes_sharing_batch())[self._host.node]
+
+    def _divide_batch(self, nodes: Collection[str]) -> Mapping[str, int]:
+        settings = self._settings or (self._run.settings if self._run is not None else None)
+        if settings is None or settings.global_batch_size is None:
+            return {}
         record = self.fragments[0].state.latest.record if self.fragments else None
-        recorded = record.shares if record is not None else ()
-        return current_shares(settings.global_batch_size, recorded, self._nodes_sharing_batch())[self._host.node]
+        return current_shares(settings.global_batch_size, record.shares if record is not None else (), nodes)
 
     def _nodes_sharing_batch(self) -> frozenset[str]:
         return frozenset({*self.run_view.nodes.live_learners(), self._host.node})

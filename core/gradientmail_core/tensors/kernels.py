@@ -3,9 +3,9 @@
 Arrays are processed in blocks that fit into a CPU core's cache, on several threads. numpy releases the interpreter lock
 during each operation, so the threads run in parallel.
 
-The results are the same bytes on every CPU and with any number of threads, so that two nodes that merge the same
-snapshots get the same parameters. Block borders are therefore fixed, sums are computed in fp64 and added in the order
-of the blocks, and neither BLAS nor transcendental functions are used, because these differ between CPUs.
+The functions here give the same bytes on every CPU and with any number of threads. Block borders are therefore fixed,
+sums are computed in fp64 and added in the order of the blocks, and neither BLAS nor transcendental functions are used,
+because these differ between CPUs.
 
 The environment variable ``GRADIENTMAIL_THREADS`` sets the number of threads. The default is the number of CPUs
 available to the process, but at most eight, because a few threads already use all memory bandwidth.
@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.user_text import read_variable
 
 S = TypeVar("S", bound=np.generic)
 
@@ -35,13 +36,14 @@ That is faster than blocks although it exceeds a core's cache: the CPU can prefe
 often for the interpreter lock.
 """
 
+CACHE_LINE = 64  # scratch arrays start at one, because vector instructions that span two are slower
 MAX_THREADS = 8
 INLINE_BLOCKS, INLINE_SPANS = 16, 4  # up to a million elements, waking other threads takes longer than the work
 
 
 def thread_count() -> int:
     """Return the number of threads that share the work of a call, including the caller's."""
-    setting = os.environ.get("GRADIENTMAIL_THREADS", "")
+    setting = read_variable("GRADIENTMAIL_THREADS") or ""
     if setting.isdigit() and int(setting) > 0:
         return int(setting)
     available = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else (os.cpu_count() or 1)
@@ -161,7 +163,8 @@ def scratch(name: str, count: int, dtype: type[S]) -> NDArray[S]:
     needed = count * np.dtype(dtype).itemsize
     buffer = _thread.buffers.get(name)
     if buffer is None or buffer.nbytes < needed:
-        buffer = _thread.buffers[name] = np.empty(needed, np.uint8)
+        memory = np.empty(needed + CACHE_LINE, np.uint8)
+        buffer = _thread.buffers[name] = memory[-memory.ctypes.data % CACHE_LINE :]
     return buffer[:needed].view(dtype)
 
 
