@@ -59,7 +59,6 @@ def compute_figures(task: Task, rows: Rows) -> dict[Trial, Figures | None]:
 
 def format_summary(rows: Rows) -> str:
     """Return the speed-up of each task with ``split_work``, and its time and loss on the fast link."""
-    cases = [*((2, link) for link in LINKS), (4, FAST_LINK)]
     lines = []
     for task in TASKS.values():
         figures = compute_figures(task, rows)
@@ -68,10 +67,19 @@ def format_summary(rows: Rows) -> str:
         changes = [MISSING] * 2
         if alone and two:
             changes = [f"{alone.seconds:.0f} → {two.seconds:.0f}", f"{alone.loss:.3f} → {two.loss:.3f}"]
-        speed_ups = [str(found.speed_up) if (found := ours.get(case)) else MISSING for case in cases]
+        speed_ups = [
+            f"{found.speed_up} at {_format_megabits(task, link, rows)} Mbit/s" if found else MISSING
+            for link in LINKS
+            for found in [ours.get((2, link))]
+        ]
         lines.append([f"{task.title}, {task.data}", *changes, *speed_ups])
-    head = ["fine-tune", "seconds, 1 → 2 machines", "held-out loss", "speed-up", "on a 10× slower link", "100× slower"]
-    return _format_table([*head, "4 machines"], lines)
+    head = ["fine-tune", "seconds", "held-out loss", "speed-up, fast link", "10 times slower", "100 times slower"]
+    return (
+        f"{_format_table(head, lines)}\n"
+        "Seconds and loss: one machine → two on the fast link. *Speed-up* is one machine's time for the same loss,\n"
+        "divided by that of two. Below 1, the second one doesn't pay. The links have 0.1, 1 and 10 steps per bit, as\n"
+        "for 1 B trained parameters with 1 s a step at 10 Gbit/s, 1 Gbit/s and 100 Mbit/s.\n"
+    )
 
 
 def format_tasks(rows: Rows) -> str:
@@ -80,12 +88,11 @@ def format_tasks(rows: Rows) -> str:
     for task in TASKS.values():
         measured = [MISSING] * 4
         if rate := find_best_rate(task, rows):
-            trials = (Trial(task.name, "split_work", task.steps, rate, steps_per_bit=link) for link in LINKS)
             measured = [
                 f"{count_parameters(task.name, rows) / 1e6:.1f} M",
                 f"{rate:g}",
                 f"{find_step_seconds(task.name, rows):.2f}",
-                " / ".join(f"{float(f'{compute_bits_per_second(one, rows) / 1e6:.2g}'):g}" for one in trials),
+                " / ".join(_format_megabits(task, link, rows) for link in LINKS),
             ]
         model = f"[{task.title}](https://huggingface.co/{task.model})"
         lines.append([model, task.data, task.trainer, f"{task.steps} × {task.batch}", *measured])
@@ -134,6 +141,11 @@ def _format_line(task: Task, trial: Trial, figures: Figures | None) -> list[str]
         str(len(losses)),
         trial.timing if is_timed else "computed",
     ]
+
+
+def _format_megabits(task: Task, steps_per_bit: float, rows: Rows) -> str:
+    trial = Trial(task.name, "split_work", task.steps, task.first_rate, steps_per_bit=steps_per_bit)
+    return f"{float(f'{compute_bits_per_second(trial, rows) / 1e6:.2g}'):g}"
 
 
 def _format_table(head: Sequence[str], lines: Iterable[Sequence[str]]) -> str:

@@ -64,7 +64,7 @@ def test_computed_times_include_the_link(method, link, steps):
 
 
 def test_tables_and_picture_show_what_is_missing(tmp_path):
-    assert "| 96 → 24 | 1.000 → 1.200 | 2.00 | missing | missing | missing |" in format_summary(ROWS)
+    assert "| 96 → 24 | 1.000 → 1.200 | 2.00 at 100 Mbit/s | missing | missing |" in format_summary(ROWS)
     assert "| `split_work` | 2 | 0.1 | 24 | 1.200 | 50.0 % | 2.00 | 1 | clock |" in format_results(ROWS)
     assert "| gradientmail 0.0.2 | 2 | 1 | missing |" in format_results(ROWS)
     draw(ROWS, tmp_path / "picture.svg")
