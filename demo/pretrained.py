@@ -54,5 +54,5 @@ def tokenize(name: str, text: Tensor) -> Tensor:
 def _load(kind: str, name: str, **options: object) -> Any:
     import transformers
 
-    transformers.logging.set_verbosity_error()
+    transformers.logging.set_verbosity(transformers.logging.ERROR)
     return getattr(transformers, kind).from_pretrained(name, **options)

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 import matplotlib
+from matplotlib.artist import Artist
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
@@ -28,12 +29,12 @@ STYLES: Final[Mapping[tuple[int, float], tuple[str, str, str]]] = {
 def draw(rows: Rows, path: Path = PICTURE) -> None:
     """Write one panel for each task to ``path``."""
     figure = Figure(figsize=(8.0, 5.6), layout="constrained")
-    legend = {}
+    legend: dict[str, Artist] = {}
     for axes, task in zip(figure.subplots(2, 2).flat, TASKS.values(), strict=True):
         _draw_task(axes, task, rows)
         handles, labels = axes.get_legend_handles_labels()
         legend |= dict(zip(labels, handles, strict=True))
-    figure.legend(legend.values(), legend, loc="outside upper center", ncols=3, frameon=False, fontsize=9)
+    figure.legend(handles=list(legend.values()), loc="outside upper center", ncols=3, frameon=False, fontsize=9)
     figure.supxlabel("seconds to finish", fontsize=10)
     figure.supylabel("held-out loss", fontsize=10)
     with matplotlib.rc_context({"svg.hashsalt": "", "svg.fonttype": "none"}):
