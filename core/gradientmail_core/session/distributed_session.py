@@ -158,7 +158,7 @@ class DistributedSession(Session):
     ) -> SplitData[T]:
         self._require_session()
         return SplitData(
-            lambda work: self._run_on_leader(lambda session: work(session.job)),
+            lambda work: self._run_on_leader(lambda session: work(session._get_job())),
             data,
             epochs=epochs,
             steps=steps,
