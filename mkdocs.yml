@@ -116,6 +116,7 @@ nav:
       - events.md
       - glossary.md
   - Evidence:
+      - time-to-finish.md
       - performance.md
       - features.md
       - compatibility.md
