@@ -65,10 +65,9 @@ def test_counted_overflow_fails(monkeypatch):
 
 
 @pytest.mark.soak
-def test_traced_session_fails(monkeypatch):
-    stock = torch.compiler.disable
-    monkeypatch.setattr(torch.compiler, "disable", lambda function=None, **options: function or stock(**options))
-    assert run_check("compile", "cpu")[0] == "failed"
+def test_compiled_steps_that_are_not_reported_fail(monkeypatch):
+    monkeypatch.setattr("gradientmail_core.session.session.call_after_steps", lambda optimizer, callback: None)
+    assert_fails("compile", "0 of 24 compiled steps")
 
 
 @pytest.mark.skipif("mlx" not in DEVICES, reason="needs MLX")
