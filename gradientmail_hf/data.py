@@ -30,6 +30,8 @@ from gradientmail_core.adapters.torch_loaders import (
     ElasticBatchSampler,
     ShiftedSampler,
     make_elastic,
+    seeds_itself,
+    shift_batches,
     why_not_resizable,
 )
 from gradientmail_core.errors import ConfigurationError
@@ -104,20 +106,32 @@ def why_order_fixed(loader: object) -> str | None:
         return None
     if stock.batch_sampler is None:
         return "the dataset creates the batches itself"
-    if not hasattr(_batch_sampler(stock), "sampler"):
+    if not _can_seed(stock) and shift_batches(stock) is None:
         return f"the {type(_batch_sampler(stock)).__name__} decides the order"
-    if not isinstance(sampler, SequentialSampler) and not hasattr(sampler, "generator"):
-        return f"the {type(sampler).__name__} decides the order"
     return None
 
 
+def _can_seed(loader: "DataLoader[object]") -> bool:
+    sampler = getattr(_batch_sampler(loader), "sampler", None)
+    if isinstance(sampler_of(loader), SeedableRandomSampler) or isinstance(sampler, SequentialSampler):
+        return True
+    return hasattr(sampler, "generator") and not seeds_itself(sampler) and not seeds_itself(_batch_sampler(loader))
+
+
 def seed_sampler(loader: object, seed: int) -> None:
-    """Let the loader's sampler shuffle with ``seed``, or if it doesn't shuffle, start at another place in the data.
+    """Let the loader's sampler shuffle with ``seed``, or if it can't, start at another place in the data.
 
     Call :func:`why_order_fixed` first.
     """
     stock = cast("DataLoader[object]", unwrap_loader(loader))
     sampler = sampler_of(stock)
+    if not _can_seed(stock) and (batches := shift_batches(stock)) is not None:
+        batches.seed = seed
+        object.__setattr__(stock, "batch_sampler", batches)  # see resize_batches
+        for part in filter(seeds_itself, (_batch_sampler(stock), sampler)):
+            vars(part)["seed"] = seed
+        if not hasattr(sampler, "generator"):
+            return
     if isinstance(sampler, SequentialSampler):
         shifted = ShiftedSampler(sampler)
         shifted.seed = seed
@@ -223,5 +237,6 @@ def samples_before_step(loader: object, step: int, accumulated: int, global_batc
 
 def _batch_sampler(loader: "DataLoader[object]") -> BatchSampler:
     """The loader's batch sampler, without Accelerate's division among processes."""
-    batches = loader.batch_sampler
+    batches: object = loader.batch_sampler
+    batches = batches.stock if isinstance(batches, ShiftedSampler) else batches
     return batches.batch_sampler if isinstance(batches, BatchSamplerShard) else cast(BatchSampler, batches)

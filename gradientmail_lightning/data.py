@@ -21,7 +21,9 @@ from gradientmail_core.adapters.torch_loaders import (
     make_elastic,
     seed_of,
     seed_sampler,
+    shift_batches,
     why_not_resizable,
+    with_batches,
     with_own_sampler,
 )
 
@@ -46,6 +48,11 @@ class ShuffledLoaders:
     def add(self, loader: object, epoch: int) -> object:
         """A copy of ``loader`` whose order :meth:`shuffle` can change, or ``loader`` itself if its order is fixed."""
         loader, sampler = with_own_sampler(loader)
+        is_resized = self._keeps_position and why_not_resizable(loader) is None
+        if sampler is None and not is_resized and not hasattr(loader, "state_dict"):
+            sampler = shift_batches(loader)
+            if sampler is not None:
+                loader = with_batches(cast("DataLoader[object]", loader), sampler)
         if sampler is None:
             has_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
             self.why_fixed = f"the {'dataset' if has_stream else 'loader'} decides the order"

@@ -13,6 +13,7 @@ from gradientmail_hf.data import (
     ResumedBatches,
     batches_done_in_epoch,
     resize_batches,
+    seed_sampler,
     why_batches_fixed,
     why_order_fixed,
 )
@@ -293,3 +294,11 @@ def test_checkpoint_of_a_node_with_its_own_order_continues_in_the_common_one(tmp
     resumed = make_trainer(tmp_path, RecordingCallback(node="b", parts={0: BatchPart((4, 4), 1)}), **options)
     resumed.train(resume_from_checkpoint=str(tmp_path / "checkpoint-5"))
     assert resumed.read == fit_part(tmp_path / "whole", (4, 4), 1)[5:]
+
+
+def test_batch_sampler_of_another_library_starts_elsewhere():
+    pairs = [[number, number + 1] for number in range(0, 8, 2)]
+    loader = DataLoader(range(8), batch_sampler=pairs)
+    assert why_order_fixed(loader) is None
+    seed_sampler(loader, 2**30)
+    assert [batch.tolist() for batch in loader] == [[4, 5], [6, 7], [0, 1], [2, 3]]

@@ -363,3 +363,10 @@ def test_tuners_do_not_join_the_run(pl, search, tmp_path):
     trainer.fit(module)
     assert set(sizes(seen)) == {3}
     assert strategy.recorded.names == ["join", "step", "pause", "resume", "close"]
+
+
+def test_batch_sampler_of_another_library_starts_elsewhere():
+    loaders = ShuffledLoaders(keeps_position=False)
+    loader = loaders.add(DataLoader(range(8), batch_sampler=[[number, number + 1] for number in range(0, 8, 2)]), 0)
+    assert loaders.shuffle(lambda seed: 2**30) and loaders.why_fixed is None
+    assert [batch.tolist() for batch in loader] == [[4, 5], [6, 7], [0, 1], [2, 3]]

@@ -68,13 +68,13 @@ def _first_length(batch: object) -> int | None:
 
 
 class ShiftedSampler:
-    """Yields the items of a sampler that doesn't shuffle, in their order but from another place on.
+    """Yields the items of a sampler whose order can't be changed, in this order but from another place on.
 
     ``seed`` chooses the place, from 0 to 2³¹−1. With 0, that is the beginning.
     """
 
     def __init__(self, sampler: Sampler[int]) -> None:
-        self._sampler = sampler
+        self._sampler = self.stock = sampler
         self.seed = 0
 
     def __getattr__(self, name: str) -> object:
@@ -86,9 +86,29 @@ class ShiftedSampler:
         return len(cast(Sized, self._sampler))
 
     def __iter__(self) -> Iterator[int]:
-        start = len(self) * self.seed >> 31
-        yield from itertools.islice(self._sampler, start, None)
-        yield from itertools.islice(self._sampler, start)
+        items = iter(self._sampler)
+        skipped = list(itertools.islice(items, len(self) * self.seed >> 31))
+        yield from items
+        yield from skipped
+
+
+def shift_batches(loader: object) -> ShiftedSampler | None:
+    """Return a batch sampler for ``loader`` that can start at any of its batches; None if their number is unknown.
+
+    This works with the samplers of any library, and keeps together what they have put into a batch.
+    """
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return None
+    try:
+        len(cast(Sized, loader.batch_sampler))
+    except (TypeError, NotImplementedError):
+        return None
+    return ShiftedSampler(cast("Sampler[int]", loader.batch_sampler))
+
+
+def seeds_itself(sampler: object) -> bool:
+    """Return whether ``sampler`` seeds its generator for each epoch, so that seeding it has no effect."""
+    return hasattr(sampler, "set_epoch") and isinstance(getattr(sampler, "seed", None), int)
 
 
 def with_own_sampler(loader: object) -> tuple[object, object]:
@@ -101,7 +121,7 @@ def with_own_sampler(loader: object) -> tuple[object, object]:
     sampler: object = loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", None)
     if isinstance(sampler, SequentialSampler) or (isinstance(sampler, DistributedSampler) and not sampler.shuffle):
         own: object = ShiftedSampler(sampler)
-    elif isinstance(sampler, DistributedSampler) or hasattr(sampler, "generator"):
+    elif isinstance(sampler, DistributedSampler) or (hasattr(sampler, "generator") and not seeds_itself(sampler)):
         own = copy.copy(sampler)
     else:
         return loader, None
@@ -382,7 +402,10 @@ def why_not_resizable(loader: object) -> str | None:
     if loader.batch_sampler is None:
         return "its dataset creates the batches itself (batch_size=None)"
     if type(loader.batch_sampler) is not BatchSampler:
-        return f"its {type(loader.batch_sampler).__name__} decides which samples are in a batch"
+        batches = (
+            loader.batch_sampler.stock if isinstance(loader.batch_sampler, ShiftedSampler) else loader.batch_sampler
+        )
+        return f"its {type(batches).__name__} decides which samples are in a batch"
     return None
 
 

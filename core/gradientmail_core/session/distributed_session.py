@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, NoReturn, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core import errors
-from gradientmail_core.adapters.seeding import shift_random_seeds
+from gradientmail_core.adapters.own_order import OwnOrder
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, SessionFailed
 from gradientmail_core.session.arguments import parse_sample_count
@@ -65,7 +65,7 @@ class DistributedSession(Session):
 
         self._processes = TorchProcesses.of(model)
         self._node = NodeSession(self._processes, lambda mirrored: Session(mirrored, own_order=False, **options))
-        self._own_order = own_order
+        self._own_order, self._order = own_order, OwnOrder()
         self._saved_state: Mapping[str, object] = {}
         self._shared: dict[str, Any] = {}
         self._was_joined = self._has_warned = False
@@ -88,17 +88,19 @@ class DistributedSession(Session):
         self._was_joined = True
         # Replicas that the program initialized differently would never become equal.
         self._processes.copy_leader()
-        if self._own_order and not self._saved_state and not self.splits_work:
-            shift_random_seeds(self.data_seed(0))
+        if self._own_order and not self.splits_work:
+            self._order.begin(self.data_seed(0), is_resumed=bool(self._saved_state))
         return self
 
     def close(self, *, within: float | None = None) -> None:
+        self._order.end()
         if self._node.has_left:
             return
         self._run_on_leader(lambda session: session.close(within=within))
         self._node.close()
 
     def abort(self, reason: str = "aborted") -> None:
+        self._order.end()
         self._node.abort(reason)
 
     # -- training ------------------------------------------------------------------------------------------
@@ -107,6 +109,7 @@ class DistributedSession(Session):
         samples = parse_sample_count(samples)
         if not self.is_joined:
             raise SessionClosed("step() outside a joined session.", "Use it between join() and close().")
+        self._order.note_step()
         self._steps += 1
         # Comparing after steps 1, 2, 4, 8 and so on costs nothing. The first steps of a warm-up may change nothing.
         if self._steps.bit_count() == 1 and not self._has_warned and not self._processes.has_equal_replicas():

@@ -22,6 +22,7 @@ from typing import Any, Self, SupportsFloat, TypeVar, cast
 from gradientmail_core import large_arrays
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
 from gradientmail_core.adapters.optimizer_steps import call_after_steps
+from gradientmail_core.adapters.own_order import OwnOrder
 from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
@@ -137,9 +138,9 @@ class Session:
       :meth:`step`.
     * ``syncer``: the name of the node that creates the run and aggregates all its rounds, the same on every node. Only
       stores without conditional writes need it.
-    * ``own_order``: draw other random numbers than every other node, so that nodes with the same seed don't train on
-      the same batches. The first node keeps the program's seed. Has no effect on generators of your own; for these, see
-      :meth:`data_seed`.
+    * ``own_order``: read other batches than every other node, even with the same seed. A ``DataLoader`` that shuffles
+      gets another order. A loop that draws its batches itself gets other random numbers after its first step; for
+      generators of your own, see :meth:`data_seed`. The first node reads as without a run.
     * ``ranks``: split the data into this many parts. Each node holds one of them (:attr:`rank`), and :meth:`join` waits
       until one is free.
     * ``remote_checkpoint``: your trainer's state, such as a ``TorchCheckpoint``. It is saved to the mailbox every
@@ -253,7 +254,7 @@ class Session:
             syncer=check_node_id(syncer) if syncer is not None else None,
         )
         self._close_timeout = lease_timeout + 30.0 if close_timeout is None else close_timeout
-        self._own_order = own_order
+        self._own_order, self._order = own_order, OwnOrder()
         self._ranks = ranks
         self._checkpointer = (
             RemoteCheckpointer(remote_checkpoint, 1000 if remote_checkpoint_every is None else remote_checkpoint_every)
@@ -347,8 +348,8 @@ class Session:
                 self._patterns.take_rank(self._ranks)
             if self._host.splits_work:
                 self._job = self._make_job(loop, started_at)
-            elif self._own_order and not self._statistics.has_resumed:
-                shift_random_seeds(self.data_seed(0))
+            elif self._own_order:
+                self._order.begin(self.data_seed(0), is_resumed=self._statistics.has_resumed)
         except BaseException as error:
             self.abort(f"{type(error).__name__} while joining")
             raise
@@ -530,6 +531,7 @@ class Session:
             self._is_aligning = True  # so nothing is published, even after SIGTERM
             self.abort(error.cause)
             raise
+        self._order.note_step()
         if self._job is not None:
             self._job.count_step()
         self._is_aligning = True
@@ -1012,6 +1014,7 @@ class Session:
     def _shut_down(self) -> None:
         self._ended = True
         self._patterns = None
+        self._order.end()
         if self._learner is not None:
             TERMINATION.end_session(self._estimate_leaving)
             if self._job is not None and self._job.is_open:
