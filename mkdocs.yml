@@ -92,6 +92,7 @@ nav:
       - how-to/spot-machines.md
       - how-to/batch-size.md
       - how-to/data.md
+      - how-to/same-model.md
       - how-to/monitoring.md
       - how-to/export.md
       - how-to/cost.md

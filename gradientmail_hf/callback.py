@@ -65,6 +65,7 @@ from gradientmail_hf.data import (
     why_batches_fixed,
     why_order_fixed,
 )
+from gradientmail_hf.description import describe_trainer
 from gradientmail_hf.fast_forward import (
     FastForward,
     fast_forward_trainer,
@@ -460,6 +461,7 @@ class GradientMailCallback(TrainerCallback):
         """
         assert self._trainer is not None
         self._adapter = adapter = TorchModel(model, buffers=self._buffers or "statistics", trained=trained)
+        adapter.trainer_description = describe_trainer(self._trainer)
         stock_optimizer = getattr(optimizer, "optimizer", optimizer)
         if isinstance(stock_optimizer, Optimizer) and reports_steps(stock_optimizer):
             adapter.track_optimizer(stock_optimizer)

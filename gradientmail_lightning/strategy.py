@@ -57,6 +57,7 @@ from gradientmail_core.tensors.schema import BufferMode
 from gradientmail_core.user_text import read_variable
 from gradientmail_lightning.common_order import follow_common_order
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
+from gradientmail_lightning.description import describe_trainer
 from gradientmail_lightning.fast_forward import count_steps, fast_forward_trainer, skip_batches
 from gradientmail_lightning.hooks import SessionHooks
 from gradientmail_lightning.interrupts import interruptible_waits
@@ -578,6 +579,7 @@ class GradientMailMixin(RestoreMixin):
         """
         assert self.lightning_module is not None
         self._adapter = self._make_adapter(self.lightning_module, trained)
+        self._adapter.trainer_description = describe_trainer(trainer)
         for optimizer in self.optimizers:
             self._adapter.track_optimizer(optimizer)
         self._remote_checkpoint.begin(trainer, replicas=self.replica[1])

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler, TensorDataset
 
+from gradientmail_lightning.data import ShuffledLoaders
 from tests.lightning.nodes import QUIET, batches
 
 ROWS = 48

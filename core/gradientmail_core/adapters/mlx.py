@@ -24,8 +24,10 @@ from mlx.optimizers import MultiOptimizer, Optimizer
 from mlx.utils import tree_flatten
 from numpy.typing import NDArray
 
-from gradientmail_core.adapters.fingerprint import Chunks, HashedTensor, combined_digest
+from gradientmail_core.adapters.configuration import select_fields
+from gradientmail_core.adapters.fingerprint import Chunks, HashedTensor, combined_digest, describe_tensors
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.protocol.description import Description
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.kernels import for_blocks
 from gradientmail_core.tensors.model import FlatArray
@@ -113,7 +115,18 @@ class MlxModel:
 
         It is the same for a PyTorch module with the same names and values.
         """
-        return combined_digest([self._make_hashed(location) for location in self._frozen])
+        return combined_digest(self.description.frozen)
+
+    @cached_property
+    def description(self) -> Description:
+        """The frozen parameters, and the arguments and adapters of a model of mlx-lm."""
+        modules = self.module.named_modules()
+        scales = {name: part.scale for name, part in modules if "lora_a" in part and hasattr(part, "scale")}
+        arguments = getattr(self.module, "args", None)
+        settings = {"args": arguments if type(arguments).__module__.startswith("mlx_lm.") else {}}
+        settings |= {"adapters": {"scale": scales}} if scales else {}
+        frozen = describe_tensors([self._make_hashed(location) for location in self._frozen])
+        return Description(frozen, select_fields(settings))
 
     @property
     def aliases(self) -> Mapping[str, tuple[str, ...]]:
@@ -215,7 +228,8 @@ class MlxModel:
         array = _get_array(self.module, location.keys)
         mx.eval(array)
         host, is_half = _to_host(array), array.dtype in (mx.float16, mx.bfloat16)
-        return HashedTensor(location.name, tuple(array.shape), partial(_iterate_chunks, host, is_half))
+        dtype = str(array.dtype).rpartition(".")[2]
+        return HashedTensor(location.name, tuple(array.shape), partial(_iterate_chunks, host, is_half), dtype)
 
 
 def _flat_names(tree: Tree) -> list[str]:

@@ -1,7 +1,7 @@
 """The adapter for PyTorch modules.
 
-Only trainable parameters are merged, and tied weights only once. The others are frozen; their fingerprint must be the
-same on all nodes. New values are copied into the existing parameters, so optimizers, tied weights and compiled code
+Only trainable parameters are merged, and tied weights only once. The others are frozen; nodes compare them when they
+join. New values are copied into the existing parameters, so optimizers, tied weights and compiled code
 keep working.
 
 A parameter has the same name with ``torch.compile``, DDP, FSDP2, PEFT and Lightning, so nodes may wrap the model
@@ -30,8 +30,11 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
 from gradientmail_core.adapters import torch_deepspeed, torch_optimizer, torch_shards
+from gradientmail_core.adapters.fingerprint import combined_digest
+from gradientmail_core.adapters.torch_averages import LateAverages, find_copies, find_lookalikes
 from gradientmail_core.adapters.torch_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
-from gradientmail_core.adapters.torch_fingerprint import fingerprint, wraps_tensors
+from gradientmail_core.adapters.torch_description import describe_module
+from gradientmail_core.adapters.torch_fingerprint import describe_tensors, fingerprint, wraps_tensors
 from gradientmail_core.adapters.torch_names import (
     TensorLocation,
     common_attribute,
@@ -42,8 +45,10 @@ from gradientmail_core.adapters.torch_names import (
     unwrap,
 )
 from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of, without_repetition
+from gradientmail_core.adapters.torch_training import describe_learning_rates
 from gradientmail_core.adapters.torch_watch import WriteWatch
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.protocol.description import Description
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.tensors.kernels import SPAN
 from gradientmail_core.tensors.model import FlatArray
@@ -111,6 +116,10 @@ class TorchModel:
         self._copies = FragmentCopies()
         self._watch = WriteWatch(self.parameter)
         self._optimizer_copy: dict[str, SavedState] = {}
+        self._frozen_copies: Mapping[str, str] = {}
+        self._averages: LateAverages | None = None
+        self.trainer_description = Description()
+        """What only the trainer knows. Integrations set it before :attr:`description` is read."""
         _refuse_unusable_module(module)
         tensors, self._attribute = _collect_tensors(module, self._strip)
         trainable = [tensor for tensor in tensors if tensor.parameter.requires_grad or tensor.name in trained]
@@ -138,7 +147,24 @@ class TorchModel:
 
         The first call takes about a second for each 2 GB and CPU core.
         """
-        return fingerprint([(tensor.name, tensor.parameter) for tensor in self._frozen], self._load_offloaded)
+        return combined_digest(self.description.frozen)
+
+    @cached_property
+    def description(self) -> Description:
+        """What nodes compare when they join. Collective if parameters are sharded."""
+        frozen = {tensor.name: tensor.parameter for tensor in self._frozen}
+        trained = {name: self.parameter(name) for name in sorted(self.parameter_names)}
+        tensors = describe_tensors(list(frozen.items()), self._load_offloaded)
+        self._frozen_copies = copies = find_copies(frozen, trained)
+        lookalikes = find_lookalikes(frozen, trained)
+        own = describe_module(self.module, self._attribute, tensors, copies=copies, lookalikes=lookalikes)
+        trainer, rates = self.trainer_description, describe_learning_rates(self._optimizers)
+        return Description(own.frozen, {**own.model, **trainer.model}, {**rates, **trainer.training})
+
+    def note_joined(self) -> None:
+        """Call this when the model has got the run's parameters, so that its moving averages can follow them."""
+        tensors = {tensor.name: tensor for tensor in (*self._frozen, *self._trainable.values())}
+        self._averages = LateAverages(self._frozen_copies, lambda name: tensors[name].parameter)
 
     @property
     def fingerprint(self) -> str | None:
@@ -254,6 +280,8 @@ class TorchModel:
                 "The step is being captured in a CUDA graph, and the session wouldn't hear of its replays.",
                 "Join with session.join() instead of attach(), and call session.step() after each replay.",
             )
+        if self._averages is not None:
+            self._averages.note_step()
         undone = self._watch.check_step()
         if undone and not self._has_stock_optimizers:
             raise ConfigurationError(

@@ -158,6 +158,7 @@ class _MirroredModel:
         self.schema = model.schema
         # Computed here, on all ranks: it is a collective where parameters are sharded.
         self.frozen_fingerprint = model.frozen_fingerprint
+        self.description, self.note_joined = model.description, model.note_joined
         self.check_step, self.has_unreported_changes = model.check_step, model.has_unreported_changes
         self._model = model
         self._commands = commands

@@ -1,6 +1,5 @@
 """The fingerprint of a PyTorch model's frozen parameters."""
 
-import hashlib
 import os
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -11,36 +10,43 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from gradientmail_core.adapters.fingerprint import Chunks, HashedTensor
+from gradientmail_core.adapters.fingerprint import Chunks, HashedTensor, combined_digest
 from gradientmail_core.adapters.torch_copies import to_host
 from gradientmail_core.adapters.torch_shards import gather
+from gradientmail_core.protocol.description import FrozenTensor
 
 _CHUNK_ELEMENTS: Final = 1 << 22
 
 
-def fingerprint(
+def fingerprint(tensors: Sequence[tuple[str, Tensor]]) -> str | None:
+    """Return the fingerprint of these tensors and their names; None if there are none."""
+    return combined_digest(describe_tensors(tensors))
+
+
+def describe_tensors(
     tensors: Sequence[tuple[str, Tensor]], load_offloaded: Callable[[str], Tensor] | None = None
-) -> str | None:
-    """Return the fingerprint of these tensors and their names; None if there are none.
+) -> dict[str, FrozenTensor]:
+    """Return the description of each tensor, by name.
 
     Only this thread uses the device, which holds one gathered tensor at a time. ``load_offloaded`` returns the values
     of a tensor on the ``meta`` device.
     """
     threads = min(8, os.cpu_count() or 1)
-    digests: list[Future[bytes]] = []
+    digests: list[Future[FrozenTensor]] = []
     with ThreadPoolExecutor(threads) as pool:
         for name, tensor in sorted(tensors, key=lambda item: item[0]):
             if len(digests) > threads:
                 digests[-threads - 1].result()  # so only a few copies exist at once
             stored = load_offloaded(name) if tensor.is_meta and load_offloaded is not None else tensor
-            digests.append(pool.submit(_copy_to_host(name, stored).digest))
-    return hashlib.sha256(b"".join(digest.result() for digest in digests)).hexdigest() if digests else None
+            digests.append(pool.submit(_copy_to_host(name, stored).describe))
+    return {name: digest.result() for name, digest in zip(sorted(name for name, _ in tensors), digests, strict=True)}
 
 
 def _copy_to_host(name: str, tensor: Tensor) -> HashedTensor:
     whole = gather(tensor)
     parts = [to_host(plain) for plain in _iterate_plain_tensors(whole)]
-    return HashedTensor(name, tuple(whole.shape), partial(_iterate_values, parts))
+    dtype = "quantized" if wraps_tensors(whole) else str(whole.dtype).removeprefix("torch.")
+    return HashedTensor(name, tuple(whole.shape), partial(_iterate_values, parts), dtype)
 
 
 def wraps_tensors(tensor: Tensor) -> bool:

@@ -100,6 +100,11 @@ def find_buffers(module: nn.Module) -> Iterator[TensorLocation]:
                 yield TensorLocation(path + attribute, owner, attribute)
 
 
+def find_modules(module: nn.Module) -> Iterator[tuple[nn.Module, str]]:
+    """Return all modules of ``module``, parents first, each with the beginning of its parameters' names."""
+    return _walk_modules(module, "")
+
+
 def _walk_modules(module: nn.Module, prefix: str, nesting: str = "") -> Iterator[tuple[nn.Module, str]]:
     yield module, prefix + nesting
     for child, inner in module._modules.items():

@@ -38,11 +38,12 @@ from gradientmail_core.diloco.resuming import (
     resume_from,
 )
 from gradientmail_core.diloco.versions import load_latest_commits
-from gradientmail_core.engine.join import FoundRun, create_run, open_run, report_adopted
+from gradientmail_core.engine.join import FoundRun, accept_model, create_run, open_run, report_adopted
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create_on
 from gradientmail_core.engine.syncer_election import SyncerElection
 from gradientmail_core.errors import MailboxUnsupported, RunMismatch
@@ -112,6 +113,7 @@ class Node(NodeBase[Learner]):
         frozen: str | None,
         layouts: Sequence[FragmentLayout],
         parameters: Sequence[FlatArray],
+        model: JoiningModel | None = None,
     ) -> list[LoadedCommit]:
         """Join the run as :class:`NodeBase` describes; return the latest commit of each fragment."""
         if self._settings is not None:
@@ -120,8 +122,11 @@ class Node(NodeBase[Learner]):
         try:
             if found is None:
                 assert self._settings is not None, "only a node with settings creates a run"
-                found = await create_run(self._host, self._settings, schema, frozen, layouts, parameters, self._syncer)
+                found = await create_run(
+                    self._host, self._settings, schema, frozen, layouts, parameters, self._syncer, model
+                )
             settings = self._settings or parse_diloco(found.manifest.algorithm)
+            frozen = await accept_model(self._host, found, schema, frozen, model)
             self._run = run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
             report_adopted(self._host, found, settings, run.settings, schema)
             await self._apply_store_capabilities(run)

@@ -15,6 +15,7 @@ from gradientmail_core.algorithms.settings import AlgorithmSettings
 from gradientmail_core.engine.handover import HANDOVERS
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS, read_until_lost
 from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.engine.same_model import JoiningModel, check_same_model
 from gradientmail_core.engine.store_capabilities import StoreCapabilities, adapt_mailbox, probe_capabilities
 from gradientmail_core.errors import ConfigurationError, MailboxError, RunMismatch, SchemaMismatch
 from gradientmail_core.events import NodeWaiting, RunCreated, SettingsAdopted
@@ -24,6 +25,7 @@ from gradientmail_core.mailbox.probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import MAX_PROTECTION_BYTES, PROTECTION
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.protocol.description import DESCRIPTIONS, description_key
 from gradientmail_core.protocol.formats import check_format
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema, manifest_layouts, manifest_schema
 from gradientmail_core.protocol.keys import HEARTBEATS, JOB, MANIFEST, HeartbeatKey, creation_key, parse_live_key
@@ -58,6 +60,7 @@ RUN_PREFIXES = (
     "syncer/",
     "checkpoints/",
     HANDOVERS,
+    DESCRIPTIONS,
     JOB,
     PROBE_PREFIX,
     DOCTOR_PREFIX,
@@ -172,6 +175,20 @@ def check_same_run(found: FoundRun, settings: S, schema: Schema, frozen: str | N
     return settings
 
 
+async def accept_model(
+    host: Host, found: FoundRun, schema: Schema, frozen: str | None, model: JoiningModel | None
+) -> str | None:
+    """Compare the description of ``model`` with the run's. Return the fingerprint for :func:`check_same_run`.
+
+    That is the run's if the model is accepted. Raises :class:`RunMismatch` if it isn't.
+    """
+    run_schema = manifest_schema(found.manifest)
+    if model is None or (run_schema.digest != schema.digest and not _keeps_statistics_local(run_schema, schema)):
+        return frozen
+    await check_same_model(host, found.manifest, model, frozen)
+    return found.manifest.frozen_fingerprint
+
+
 def _keeps_statistics_local(run_schema: Schema, schema: Schema) -> bool:
     """Return True if the run merges no buffers, and the model only adds those that are merged by default."""
     others = Schema.of(t for t in schema.tensors if t.role != "buffer" or not t.name.endswith(RUNNING_STATISTICS))
@@ -223,6 +240,7 @@ async def create_run(
     layouts: Sequence[FragmentLayout],
     parameters: Sequence[FlatArray],
     syncer: str | None = None,
+    model: JoiningModel | None = None,
 ) -> FoundRun:
     """Create the run with these initial ``parameters``, or wait for the node that creates it.
 
@@ -234,14 +252,16 @@ async def create_run(
     run_id = f"{host.random.getrandbits(128):032x}"
     if syncer is not None:
         capabilities = StoreCapabilities("none", needs_listing=False)
-        return await _create_manifest(host, capabilities, run_id, settings, schema, frozen, layouts, parameters)
+        return await _create_manifest(host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model)
     claim = Claim(run_id, host.node, host.incarnation, host.new_nonce())
     number = 0
     while True:
         outcome = await create_once(host.mailbox, host.clock, creation_key(number), claim.encode())
         if isinstance(outcome, Created):
             capabilities = await _probe_or_release_claim(host, creation_key(number))
-            return await _create_manifest(host, capabilities, run_id, settings, schema, frozen, layouts, parameters)
+            return await _create_manifest(
+                host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model
+            )
         holder = parse_claim(outcome.body, None)
         if isinstance(holder, Claim) and not _is_from_earlier_process(holder, host):
             host.emit(NodeWaiting(f"waiting for {holder.node} to create the run"))
@@ -273,6 +293,7 @@ async def _create_manifest(
     frozen: str | None,
     layouts: Sequence[FragmentLayout],
     parameters: Sequence[FlatArray],
+    model: JoiningModel | None,
 ) -> FoundRun:
     """Upload the initial parameters, then create the manifest; return the run, which may be another node's."""
     existing = await find_run(host)
@@ -311,6 +332,8 @@ async def _create_manifest(
         format=JOB_FORMAT if host.splits_work else FORMAT,
     )
     body = manifest.encode()
+    if model is not None:
+        await host.mailbox.put(description_key(run_id), model.description.encode())
     outcome = await create_once(adapt_mailbox(host, capabilities), host.clock, MANIFEST, body, MAX_MANIFEST_BYTES)
 
     async def read_back() -> FoundRun | Rejected:

@@ -19,6 +19,7 @@ from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import SessionEnded
 from gradientmail_core.mailbox.base import CreateGuarantee
@@ -106,11 +107,13 @@ class NodeBase(ABC, Generic[L]):
         frozen: str | None,
         layouts: Sequence[FragmentLayout],
         parameters: Sequence[FlatArray],
+        model: JoiningModel | None = None,
     ) -> object:
         """Load the newest merged parameters of the run. If ``found`` is None, create it with ``parameters``.
 
-        ``frozen`` is the fingerprint of the model's frozen parameters. Raises :class:`SchemaMismatch`,
-        :class:`RunMismatch` or :class:`ConfigurationError` if the run has another model or other settings.
+        ``frozen`` is the fingerprint of the model's frozen parameters, and ``model`` its description. Raises
+        :class:`SchemaMismatch`, :class:`RunMismatch` or :class:`ConfigurationError` if the run has another model or
+        other settings.
         """
 
     async def wait_for_nodes(self) -> None:

@@ -15,12 +15,13 @@ from gradientmail_core.algorithms.batch_shares import divide_batch
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME, FactoredGossip
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.heartbeats import Heartbeats
-from gradientmail_core.engine.join import FoundRun, check_same_run, create_run, report_adopted
+from gradientmail_core.engine.join import FoundRun, accept_model, check_same_run, create_run, report_adopted
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import GossipRejoined, GossipRoundFinished, RunJoined, SessionEnded
@@ -96,12 +97,14 @@ class GossipNode(NodeBase[GossipLearner]):
         frozen: str | None,
         layouts: Sequence[FragmentLayout],
         parameters: Sequence[FlatArray],
+        model: JoiningModel | None = None,
     ) -> Rejoin:
         """Return the round that the run is in, with the newest mean of each fragment; see :meth:`NodeBase.join`."""
         keeping_alive = asyncio.ensure_future(self._heartbeats.keep_sending())
         try:
             if found is None:
-                found = await create_run(self._host, self._settings, schema, frozen, layouts, parameters)
+                found = await create_run(self._host, self._settings, schema, frozen, layouts, parameters, model=model)
+            frozen = await accept_model(self._host, found, schema, frozen, model)
             own = self._settings
             self._settings = check_same_run(found, own, schema, frozen, self._host.mailbox.url)
             report_adopted(self._host, found, own, self._settings, schema)

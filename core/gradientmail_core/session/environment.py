@@ -43,6 +43,7 @@ _ENV_ARGUMENTS: Final = (
     "grace",
     "preemption_file",
     "split_work",
+    "join_anyway",
 )
 
 
@@ -73,7 +74,12 @@ def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) 
         return split_work
     if split_work is not None:
         raise ConfigurationError(f"split_work is {split_work!r}.", "Use True or False.")
-    text = environment.get(name := ENV_PREFIX + "SPLIT_WORK", "")
+    return read_switch(ENV_PREFIX + "SPLIT_WORK", environment)
+
+
+def read_switch(name: str, environment: Mapping[str, str]) -> bool:
+    """Return whether the variable ``name`` is on. Raises :class:`ConfigurationError` if it is neither on nor off."""
+    text = environment.get(name, "")
     word = clean_text(text).lower()
     if word not in ("1", "true", "yes", "on", "0", "false", "no", "off", ""):
         raise ConfigurationError(f"{name} is {text!r}.", "Set it to 1 or 0.")
@@ -154,7 +160,7 @@ def find_ignored_variables(
 def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
     """Return whether a session that has ``used`` as its ``setting`` follows the variable."""
     match setting:
-        case "mailbox" | "threads" | "secret" | "preemption_file":
+        case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway":
             return True
         case "grace":  # an argument of the program replaces it
             return used is None

@@ -67,6 +67,7 @@ from gradientmail_core.session.arguments import (
 )
 from gradientmail_core.session.background import BackgroundLoop, call_at_exit, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
+from gradientmail_core.session.description import describe_joining
 from gradientmail_core.session.download import resolve_mailbox
 from gradientmail_core.session.environment import find_ignored_variables, resolve_split_work
 from gradientmail_core.session.handover import SessionHandover
@@ -325,7 +326,8 @@ class Session:
                 )
             parameters = self._read_parameters(layouts) if found is None else []
             schema, frozen = self._model.schema, self._model.frozen_fingerprint
-            self._wait_for(engine.join(found, schema, frozen, layouts, parameters))
+            own = describe_joining(self._model, self.node, is_resumed=self._has_loaded_state)
+            self._wait_for(engine.join(found, schema, frozen, layouts, parameters, own))
             self._wait_for(engine.wait_for_nodes())
             if self._checkpointer is not None:
                 self._checkpointer.open_store(self._host, engine.run_id)
@@ -339,6 +341,7 @@ class Session:
                 self._earlier_order = handover.data_order
                 handover.continue_training()
             self._learner = engine.start_training(self._model, loop, self._wakeup.set)
+            getattr(self._model, "note_joined", bool)()
             if handover is not None:
                 handover.start_saving(engine.run_id)
             TERMINATION.begin_session(self._estimate_leaving)

@@ -2,7 +2,12 @@
 
 import numpy as np
 
-from gradientmail_core.adapters.fingerprint import HashedTensor, combined_digest
+from gradientmail_core.adapters import fingerprint
+from gradientmail_core.adapters.fingerprint import HashedTensor, describe_tensors
+
+
+def combined_digest(tensors):
+    return fingerprint.combined_digest(describe_tensors(tensors))
 
 
 def make_tensor(name, *chunks, shape=(4,)):

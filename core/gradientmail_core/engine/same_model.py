@@ -1,0 +1,157 @@
+"""Checks that a node means the same by its parameters as the run that it joins."""
+
+import logging
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from gradientmail_core.engine.run import Host
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.protocol.create_once import bounded_get
+from gradientmail_core.protocol.description import (
+    MAX_DESCRIPTION_BYTES,
+    Description,
+    FrozenTensor,
+    description_key,
+    parse_description,
+)
+from gradientmail_core.protocol.records import Manifest
+
+logger = logging.getLogger("gradientmail")
+
+JOIN_ANYWAY: Final = "GRADIENTMAIL_JOIN_ANYWAY"
+MAX_LINES: Final = 8
+MAX_VALUE_LENGTH: Final = 100
+
+_ROUNDING: Final = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24, "float64": 0.0}
+"""The largest relative error of rounding to each dtype."""
+_SMALLEST_FLOAT16: Final = 2.0**-24
+
+_CAUSES: Final = {
+    "label": "The labels are probably numbered differently, as list(set(labels)) does in each process: sort them.",
+    "tokenizer": "The tokenizer was probably built on each machine, or tokens were added in another order.",
+    "adapters": "The script probably configures the adapter differently.",
+    "config": "This is probably another revision of the model, or the script changes its configuration.",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class JoiningModel:
+    """A node's description, whether the node continues from a checkpoint, and whether it joins despite differences."""
+
+    description: Description
+    is_resumed: bool = False
+    joins_anyway: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """A field or tensor with both its values, and the likely cause."""
+
+    text: str
+    cause: str
+    is_fatal: bool
+
+
+async def check_same_model(host: Host, manifest: Manifest, own: JoiningModel, fingerprint: str | None) -> None:
+    """Raise :class:`RunMismatch` if the node's model differs from the run's, and warn of other differences."""
+    body = await bounded_get(host.mailbox, description_key(manifest.run), MAX_DESCRIPTION_BYTES)
+    run = parse_description(body) if body else None
+    differences = list(compare_settings(own.description, run)) if run is not None else []
+    if fingerprint != manifest.frozen_fingerprint:
+        if run is not None and _has_tensors(run, manifest.frozen_fingerprint, own.description, fingerprint):
+            differences += compare_frozen(own, run)
+        else:
+            cause = "Load the same base model on every node, in the same dtype and with the same quantization."
+            differences.append(Difference("the frozen parameters have other names or values", cause, is_fatal=True))
+    fatal = [difference for difference in differences if difference.is_fatal]
+    if fatal and not own.joins_anyway:
+        raise RunMismatch(
+            f"This model differs from that of the run at {host.mailbox.url}:{_list_differences(fatal)}",
+            f"For a new run, use another mailbox. If you know that this doesn't matter, set {JOIN_ANYWAY}=1.",
+        )
+    if differences:
+        ordered = sorted(differences, key=lambda difference: not difference.is_fatal)
+        logger.warning("This node differs from the one that created the run:%s", _list_differences(ordered))
+
+
+def _has_tensors(run: Description, run_fingerprint: str | None, own: Description, fingerprint: str | None) -> bool:
+    """A model of the user's own class has only a fingerprint."""
+    return bool(run.frozen) == bool(run_fingerprint) and bool(own.frozen) == bool(fingerprint)
+
+
+def _list_differences(differences: Sequence[Difference]) -> str:
+    lines = [difference.text for difference in differences[:MAX_LINES]]
+    if len(differences) > MAX_LINES:
+        lines.append(f"and {len(differences) - MAX_LINES} more")
+    causes = dict.fromkeys(difference.cause for difference in differences)
+    return "".join(f"\n  {line}" for line in lines) + "\n" + " ".join(causes)
+
+
+def compare_settings(own: Description, run: Description) -> Iterator[Difference]:
+    """Return the differences in the configuration and in the training."""
+    for path, text in _compare_fields("", own.model, run.model):
+        cause = next((cause for word, cause in _CAUSES.items() if word in path), _CAUSES["config"])
+        yield Difference(text, cause, is_fatal=True)
+    for path, text in _compare_fields("", own.training, run.training):
+        if path.startswith("held_out"):
+            cause = "Other nodes may train on this node's validation data: split it with a fixed seed."
+            yield Difference(text, cause, is_fatal=False)
+        elif own.node != run.node:  # a node may continue its own run with another schedule
+            yield Difference(text, "Unless you want that, use the same arguments on every node.", is_fatal=False)
+
+
+def _compare_fields(path: str, own: object, run: object) -> Iterator[tuple[str, str]]:
+    if isinstance(own, Mapping) and isinstance(run, Mapping):
+        for name in own:
+            if name in run:
+                yield from _compare_fields(f"{path}.{name}" if path else name, own[name], run[name])
+    elif own != run and repr(own) != repr(run):  # NaN differs from itself
+        yield path, f"{path}: {own!r:.{MAX_VALUE_LENGTH}} here, {run!r:.{MAX_VALUE_LENGTH}} in the run"
+
+
+def compare_frozen(own: JoiningModel, run: Description) -> Iterator[Difference]:
+    """Return the differences in the frozen parameters that rounding and moving averages don't explain."""
+    tensors = own.description.frozen
+    for name in sorted(tensors.keys() | run.frozen.keys()):
+        here, there = tensors.get(name), run.frozen.get(name)
+        kinds = {tensor.kind for tensor in (here, there) if tensor is not None}
+        if here is None or there is None:
+            if kinds == {"base"}:
+                place = "the run" if here is None else "this model"
+                cause = "Build the same model, with the same adapters and quantization, on every node."
+                yield Difference(f"frozen {name}: only in {place}", cause, is_fatal=True)
+            continue
+        values = _compare_values(here, there)
+        if values is None or (own.is_resumed and kinds != {"base"}):
+            continue
+        # A checkpoint with adapters has no base model, so it can't have changed that.
+        is_restored = own.is_resumed and not _has_adapters(own.description.model)
+        if "copy" in kinds:
+            cause = "That is fine for a moving average, but a reference model should be the same on every node."
+        elif is_restored:
+            cause = "That is fine if your training changes these parameters without the optimizer."
+        else:
+            cause = "This is probably another base model, revision or quantization, or a layer with random values."
+        yield Difference(f"frozen {name}: {values}", cause, is_fatal="copy" not in kinds and not is_restored)
+
+
+def _has_adapters(model: Mapping[str, object]) -> bool:
+    return any(name.endswith("adapters") for name in model)
+
+
+def _compare_values(here: FrozenTensor, there: FrozenTensor) -> str | None:
+    """Describe how two tensors differ; None if they are the same, or were only rounded to different dtypes."""
+    if here.digest == there.digest:
+        return None
+    if here.shape != there.shape:
+        return f"{here.dtype} {list(here.shape)} here, {there.dtype} {list(there.shape)} in the run"
+    is_converted = here.dtype != there.dtype and here.dtype in _ROUNDING and there.dtype in _ROUNDING
+    error = _ROUNDING[here.dtype] + _ROUNDING[there.dtype] if is_converted else 0.0
+    for one, other in zip(here.values, there.values, strict=False):
+        if not math.isclose(one, other, rel_tol=error, abs_tol=_SMALLEST_FLOAT16 if is_converted else 0.0):
+            return f"a value is {one:.8g} here ({here.dtype}), {other:.8g} in the run ({there.dtype})"
+    if is_converted and here.values and there.values:
+        return None
+    return f"digest {here.digest:.8} here ({here.dtype}), {there.digest:.8} in the run ({there.dtype})"

@@ -1,0 +1,69 @@
+"""The description of a run: what gives its parameters their meaning, as the node that created the run saw it.
+
+It is written once, just before the manifest. Runs of earlier versions have none, and these versions ignore it.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Final, Literal, TypeAlias
+
+DESCRIPTIONS: Final = "descriptions/"
+MAX_DESCRIPTION_BYTES: Final = 32 << 20
+"""Enough for about 60,000 frozen tensors."""
+
+Settings: TypeAlias = Mapping[str, object]
+"""Plain JSON. Only fields that two nodes both have are compared, because libraries add fields with each version."""
+
+FrozenKind: TypeAlias = Literal["base", "extra", "copy"]
+"""A ``copy`` has the values of a trained tensor, as a moving average has at first. An ``extra`` tensor has the name and
+shape of such a copy, or is part of an inactive adapter."""
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenTensor:
+    """A parameter that isn't merged. ``values`` has some of its values, its smallest and its largest, if it has any."""
+
+    shape: tuple[int, ...]
+    dtype: str
+    digest: str
+    values: tuple[float, ...] = ()
+    kind: FrozenKind = "base"
+
+
+@dataclass(frozen=True, slots=True)
+class Description:
+    """What nodes compare when they join. They must agree on ``frozen`` and ``model``, and should on ``training``."""
+
+    frozen: Mapping[str, FrozenTensor] = field(default_factory=dict)
+    model: Settings = field(default_factory=dict)
+    training: Settings = field(default_factory=dict)
+    node: str = ""
+
+    def encode(self) -> bytes:
+        """Return the stored form."""
+        return json.dumps(asdict(self), separators=(",", ":"), sort_keys=True).encode()
+
+
+def description_key(run: str) -> str:
+    """Return the key of the description of the run with this id."""
+    return f"{DESCRIPTIONS}{run}.json"
+
+
+def parse_description(body: bytes) -> Description | None:
+    """Return the description that is stored as ``body``; None if that is something else."""
+    try:
+        match json.loads(body):
+            case {"frozen": dict(frozen), "model": dict(model), "training": dict(training), "node": str(node)}:
+                return Description({name: _parse_tensor(raw) for name, raw in frozen.items()}, model, training, node)
+    except (ValueError, TypeError, OverflowError, RecursionError):
+        pass
+    return None
+
+
+def _parse_tensor(raw: object) -> FrozenTensor:
+    match raw:
+        case {"shape": list(shape), "dtype": str(dtype), "digest": str(digest), "values": list(values), "kind": kind}:
+            known: FrozenKind = kind if kind in ("extra", "copy") else "base"
+            return FrozenTensor(tuple(map(int, shape)), dtype, digest, tuple(map(float, values)), known)
+    raise ValueError("not a frozen tensor")

@@ -1,0 +1,36 @@
+"""Nodes compare their tokenizers, schedules and held-out data."""
+
+import pytest
+from datasets import Dataset
+from tokenizers import Tokenizer, models
+from transformers import PreTrainedTokenizerFast, Trainer, TrainingArguments
+
+from gradientmail_core import RunMismatch
+from gradientmail_hf import GradientMailCallback
+from tests.hf.nodes import llama
+
+ROWS = Dataset.from_list([{"input_ids": [1, number], "labels": [1, number]} for number in range(4)])
+
+
+def train(folder, node, *, words="ab", held_out=(0, 1), rate=0.001):
+    vocabulary = {word: number for number, word in enumerate(["<pad>", *words])}
+    tokenizer = PreTrainedTokenizerFast(tokenizer_object=Tokenizer(models.WordLevel(vocabulary)), pad_token="<pad>")
+    args = TrainingArguments(folder / node, max_steps=1, learning_rate=rate, save_strategy="no", use_cpu=True)
+    callbacks = [GradientMailCallback(folder / "run", node=node, follow_run=False)]
+    data = {"train_dataset": ROWS, "eval_dataset": ROWS.select(held_out)}
+    Trainer(llama(), args, processing_class=tokenizer, callbacks=callbacks, **data).train()
+
+
+def test_other_tokenizer_is_refused(tmp_path):
+    train(tmp_path, "a")
+    with pytest.raises(RunMismatch, match=r"tokenizer\.token\.1: 'b' here, 'a' in the run"):
+        train(tmp_path, "b", words="ba")
+
+
+def test_other_schedule_and_held_out_data_are_noticed(tmp_path, caplog):
+    train(tmp_path, "a")
+    train(tmp_path, "b")
+    assert "differs" not in caplog.text
+    train(tmp_path, "c", held_out=(2, 3), rate=0.002)
+    assert "learning_rate: 0.002 here, 0.001 in the run" in caplog.text
+    assert "held_out.digest" in caplog.text
