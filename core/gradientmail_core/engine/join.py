@@ -350,6 +350,8 @@ async def _create_manifest(
     if isinstance(outcome, Created):
         host.emit(RunCreated(run_id, host.mailbox.url, len(layouts), schema.elements))
     else:
+        if model is not None:
+            await host.mailbox.delete(description_key(run_id))
         used = {section.key for section in found.manifest.parameters}
         for section in sections:
             if section.key not in used:

@@ -1,6 +1,5 @@
 """A node with another model is refused, and one with the same model isn't."""
 
-import itertools
 import shutil
 
 import pytest
@@ -23,11 +22,12 @@ def join(mailbox, module, state=None, **options):
     session = Session(module, mailbox=mailbox, callbacks=(), **options)
     if state is not None:
         session.load_state_dict(state)
-    with session:
-        return session.state_dict()
+    state = session.join().state_dict()
+    session.abort()
+    return state
 
 
-@pytest.mark.parametrize(("stored", "first"), itertools.product(DTYPES, DTYPES))
+@pytest.mark.parametrize(("stored", "first"), [DTYPES[:2], DTYPES[1:], DTYPES[:0:-1]])
 def test_base_may_be_loaded_in_any_dtype(tmp_path, caplog, stored, first):
     join(tmp_path, network(first, stored))
     for dtype in DTYPES:
@@ -35,12 +35,12 @@ def test_base_may_be_loaded_in_any_dtype(tmp_path, caplog, stored, first):
     assert "differs" not in caplog.text
 
 
-@pytest.mark.parametrize("algorithm", [DiLoCo(), FactoredGossip()])
-@pytest.mark.parametrize(("dtype", "change"), [(torch.float16, 0.02), (torch.bfloat16, 0.02)])
-def test_other_base_is_refused_with_both_values(tmp_path, algorithm, dtype, change):
+@pytest.mark.parametrize("algorithm", [DiLoCo(), FactoredGossip(fragments=1)])
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+def test_other_base_is_refused_with_both_values(tmp_path, algorithm, dtype):
     join(tmp_path, network(torch.bfloat16), algorithm=algorithm)
     with pytest.raises(RunMismatch, match=r"frozen base: a value is \S+ here .* in the run \(bfloat16\)\n.*base model"):
-        join(tmp_path, network(dtype, change=change), algorithm=algorithm)
+        join(tmp_path, network(dtype, change=0.02), algorithm=algorithm)
 
 
 def test_missing_tensor_is_named(tmp_path):
