@@ -103,7 +103,7 @@ def describe_tokenizer(source: object) -> dict[str, object]:
     """Return which number stands for which token, for a tokenizer or a processor with one; nothing for others."""
     tokenizer = source if hasattr(source, "get_vocab") else getattr(source, "tokenizer", None)
     try:
-        vocabulary: Mapping[str, int] = tokenizer.get_vocab()  # type: ignore[union-attr]  # see the exceptions
+        vocabulary: Mapping[str, int] = tokenizer.get_vocab()
     except (AttributeError, NotImplementedError):
         return {}
     tokens = sorted((int(number), str(token)) for token, number in vocabulary.items())

@@ -402,9 +402,7 @@ def why_not_resizable(loader: object) -> str | None:
     if loader.batch_sampler is None:
         return "its dataset creates the batches itself (batch_size=None)"
     if type(loader.batch_sampler) is not BatchSampler:
-        batches = (
-            loader.batch_sampler.stock if isinstance(loader.batch_sampler, ShiftedSampler) else loader.batch_sampler
-        )
+        batches = getattr(loader.batch_sampler, "stock", loader.batch_sampler)  # inside a ShiftedSampler
         return f"its {type(batches).__name__} decides which samples are in a batch"
     return None
 

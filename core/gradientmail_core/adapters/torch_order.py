@@ -68,7 +68,7 @@ def watch_loaders(find_order: Callable[[], _Order | None]) -> None:
 
     DataLoader._index_sampler = property(find_batches)  # type: ignore[method-assign,assignment]  # there is no hook
     _BaseDataLoaderIter.__init__ = begin_epoch  # type: ignore[method-assign,assignment]  # there is no hook
-    _MapDatasetFetcher.fetch = fetch  # type: ignore[method-assign,assignment]  # there is no hook
+    _MapDatasetFetcher.fetch = fetch  # type: ignore[method-assign]  # there is no hook
 
 
 class _OwnBatches:
