@@ -29,7 +29,6 @@ class RecordingSession:
 
     node = "a"
     splits_work = False
-    job = None
     parts: Mapping[int, BatchPart] = {}
 
     def __init__(self, model: Model, commits: dict[int, float] | None = None) -> None:
