@@ -22,6 +22,7 @@ from typing import Any, Self, SupportsFloat, TypeVar, cast
 from gradientmail_core import large_arrays
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
 from gradientmail_core.adapters.optimizer_steps import call_after_steps
+from gradientmail_core.adapters.own_order import OwnOrder
 from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
@@ -66,6 +67,7 @@ from gradientmail_core.session.arguments import (
 )
 from gradientmail_core.session.background import BackgroundLoop, call_at_exit, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
+from gradientmail_core.session.description import describe_joining
 from gradientmail_core.session.download import resolve_mailbox
 from gradientmail_core.session.environment import find_ignored_variables, resolve_split_work
 from gradientmail_core.session.handover import SessionHandover
@@ -137,9 +139,9 @@ class Session:
       :meth:`step`.
     * ``syncer``: the name of the node that creates the run and aggregates all its rounds, the same on every node. Only
       stores without conditional writes need it.
-    * ``own_order``: draw other random numbers than every other node, so that nodes with the same seed don't train on
-      the same batches. The first node keeps the program's seed. Has no effect on generators of your own; for these, see
-      :meth:`data_seed`.
+    * ``own_order``: read other batches than every other node, even with the same seed. A ``DataLoader`` that shuffles
+      gets another order. A loop that draws its batches itself gets other random numbers after its first step; for
+      generators of your own, see :meth:`data_seed`. The first node reads as without a run.
     * ``ranks``: split the data into this many parts. Each node holds one of them (:attr:`rank`), and :meth:`join` waits
       until one is free.
     * ``remote_checkpoint``: your trainer's state, such as a ``TorchCheckpoint``. It is saved to the mailbox every
@@ -254,7 +256,7 @@ class Session:
             syncer=check_node_id(syncer) if syncer is not None else None,
         )
         self._close_timeout = lease_timeout + 30.0 if close_timeout is None else close_timeout
-        self._own_order = own_order
+        self._own_order, self._order = own_order, OwnOrder()
         self._ranks = ranks
         self._checkpointer = (
             RemoteCheckpointer(remote_checkpoint, 1000 if remote_checkpoint_every is None else remote_checkpoint_every)
@@ -325,7 +327,8 @@ class Session:
                 )
             parameters = self._read_parameters(layouts) if found is None else []
             schema, frozen = self._model.schema, self._model.frozen_fingerprint
-            self._wait_for(engine.join(found, schema, frozen, layouts, parameters))
+            own = describe_joining(self._model, self.node, is_resumed=self._has_loaded_state)
+            self._wait_for(engine.join(found, schema, frozen, layouts, parameters, own))
             self._wait_for(engine.wait_for_nodes())
             if self._checkpointer is not None:
                 self._checkpointer.open_store(self._host, engine.run_id)
@@ -339,6 +342,7 @@ class Session:
                 self._earlier_order = handover.data_order
                 handover.continue_training()
             self._learner = engine.start_training(self._model, loop, self._wakeup.set)
+            getattr(self._model, "note_joined", bool)()
             if handover is not None:
                 handover.start_saving(engine.run_id)
             TERMINATION.begin_session(self._estimate_leaving)
@@ -348,8 +352,8 @@ class Session:
                 self._patterns.take_rank(self._ranks)
             if self._host.splits_work:
                 self._job = self._make_job(loop, started_at)
-            elif self._own_order and not self._statistics.has_resumed:
-                shift_random_seeds(self.data_seed(0))
+            elif self._own_order:
+                self._order.begin(self.data_seed(0), is_resumed=self._statistics.has_resumed)
         except BaseException as error:
             self.abort(f"{type(error).__name__} while joining")
             raise
@@ -535,6 +539,7 @@ class Session:
             self._is_aligning = True  # so nothing is published, even after SIGTERM
             self.abort(error.cause)
             raise
+        self._order.note_step()
         if self._job is not None:
             self._job.count_step()
         self._is_aligning = True
@@ -1016,6 +1021,7 @@ class Session:
     def _shut_down(self) -> None:
         self._ended = True
         self._patterns = None
+        self._order.end()
         if self._learner is not None:
             TERMINATION.end_session(self._estimate_leaving)
             if self._job is not None and self._job.is_open:
