@@ -32,6 +32,7 @@ from gradientmail_core.adapters.torch_loaders import (
     count_samples,
     describe_fixed_order,
 )
+from gradientmail_core.adapters.torch_samples import sample_weights
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
@@ -39,6 +40,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.algorithms import with_budget
 from gradientmail_core.session.deprecated import accept_old_arguments
+from gradientmail_core.session.earlier_trainings import EarlierTrainings
 from gradientmail_core.session.environment import (
     ENV_PREFIX,
     algorithm_from_env,
@@ -51,7 +53,7 @@ from gradientmail_core.session.job import check_splitting
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
-from gradientmail_core.session.stages import STARTING_OVER, FinishedTraining, Stage, describe_next_stage
+from gradientmail_core.session.stages import STARTING_OVER, Stage, describe_next_stage, describe_overtaken
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
 from gradientmail_core.user_text import read_variable
@@ -71,6 +73,7 @@ from gradientmail_hf.fast_forward import (
     resume_trainer,
     shift_epoch_arguments,
     shift_old_loop,
+    skip_to_end,
 )
 from gradientmail_hf.remote_checkpoint import TrainerCheckpoint
 from gradientmail_hf.split_work import TrainerJob, check_splittable
@@ -187,8 +190,7 @@ class GradientMailCallback(TrainerCallback):
         self._attached: weakref.WeakSet[Trainer] = weakref.WeakSet()
         self._trainer: Trainer | None = None
         self._has_trained = False
-        self._finished: FinishedTraining | None = None
-        self._finished_model: weakref.ref[object] | None = None
+        self._earlier = EarlierTrainings(self.mailbox, self.node, secret)
         self._follows_from = 0
 
         # of the current training
@@ -347,6 +349,10 @@ class GradientMailCallback(TrainerCallback):
             self._begin_next_stage_if_needed(state, kwargs)
         if self._job is not None:
             self._job.wait_for_step(control)
+        elif self._node_session.is_overtaken and self._trainer is not None:
+            if state.is_world_process_zero:
+                logger.warning("GradientMail: %s", describe_overtaken(state.global_step, state.max_steps))
+            skip_to_end(self._trainer, kwargs["train_dataloader"], control)
         if state.global_step >= state.max_steps:
             self._leave()
 
@@ -403,15 +409,17 @@ class GradientMailCallback(TrainerCallback):
         progress = read_progress(Path(checkpoint)) if checkpoint is not None else None
         self._node_name = self.node or self._node_name or new_node_name()
         if progress is not None:
-            self._stage = Stage.parse(progress.stage)
             self._node_name = self.node or resume_node_name(progress.node, self._node_name)
-        self._start_over_if_needed(state, model, from_checkpoint=checkpoint is not None)
+        self._choose_stage(
+            state, Stage.parse(progress.stage) if progress else None, from_checkpoint=checkpoint is not None
+        )
         self._metrics = {}
         sigterm.exit_on_sigterm()
         # A checkpoint that the user chose takes precedence, and so does what this process has trained.
         is_resumed = checkpoint is not None or self._has_trained
         session = progress.session if progress is not None else None
         node = self._join_stage(model, optimizer, session, is_resumed=is_resumed)
+        self._earlier.begin(sample_weights(self._model))
         if self._buffers is None and node.is_leader and self._adapter is not None:
             _warn_about_buffers(self._adapter.unmerged_buffers)
         self._trainer_tokens = state.num_input_tokens_seen if self._does_trainer_count_tokens(args) else None
@@ -426,23 +434,33 @@ class GradientMailCallback(TrainerCallback):
             self._fast_forward = resume_trainer(self._trainer, loader, self._remote_checkpoint.restored.step)
         if self._follow_run and state.global_step >= self._follows_from:
             self._follow(self._trainer, loader, node)
-        node.expect_steps(state.max_steps - state.global_step)
+        node.expect_steps(state.max_steps - state.global_step, follows_run=self._follow_run)
         self._prepare_data(args, state, loader, progress, node)
         if self._remote_checkpoint is not None:
             self._remote_checkpoint.omit_unsaved_data(loader, has_position=self._batches is not None)
 
-    def _start_over_if_needed(self, state: TrainerState, model: nn.Module, *, from_checkpoint: bool) -> None:
-        """Choose a new run if this training doesn't continue the one that has just finished."""
-        finished, step = self._finished, state.global_step
-        is_same_model = self._finished_model is not None and self._finished_model() is _unwrap_compiled(model)
-        if finished is None:
+    def _choose_stage(self, state: TrainerState, saved: Stage | None, *, from_checkpoint: bool) -> None:
+        """Choose a new run if this training doesn't continue the one that this process has finished last."""
+        model = self._model
+        start = self._earlier.choose_start(
+            saved,
+            model,
+            sample_weights(model),
+            state.global_step,
+            from_checkpoint=from_checkpoint,
+            is_job=self.split_work,
+        )
+        if start is None:
+            self._stage = saved or self._stage
             return
-        is_continued = finished.is_continued(step, from_checkpoint=from_checkpoint, is_same_model=is_same_model)
-        if is_continued and not self.split_work:  # a run has one job
-            return
-        self._stage, self._follows_from = finished.stage.next(step), 0
-        if state.is_world_process_zero and not is_continued:
+        self._stage, self._follows_from = start.stage, start.last_step
+        if state.is_world_process_zero and start.is_new:
             logger.warning("GradientMail: %s", STARTING_OVER)
+
+    @property
+    def _model(self) -> nn.Module:
+        assert self._trainer is not None
+        return cast(nn.Module, getattr(self._trainer.model, "_orig_mod", self._trainer.model))
 
     def _join_stage(
         self,
@@ -459,8 +477,13 @@ class GradientMailCallback(TrainerCallback):
         parameters that earlier stages have merged.
         """
         assert self._trainer is not None
-        self._adapter = adapter = TorchModel(model, buffers=self._buffers or "statistics", trained=trained)
         stock_optimizer = getattr(optimizer, "optimizer", optimizer)
+        self._adapter = adapter = TorchModel(
+            model,
+            buffers=self._buffers or "statistics",
+            trained=trained,
+            optimizers=[stock_optimizer] if isinstance(stock_optimizer, Optimizer) else [],
+        )
         if isinstance(stock_optimizer, Optimizer) and reports_steps(stock_optimizer):
             adapter.track_optimizer(stock_optimizer)
             self._step_hook = stock_optimizer.register_step_post_hook(self._note_overflow)
@@ -500,11 +523,11 @@ class GradientMailCallback(TrainerCallback):
             return
         if self._follow_run:
             fast_forward_trainer(self._trainer, parts["train_dataloader"], self._find_run_step(node))
-        node.expect_steps(state.max_steps - state.global_step)
+        node.expect_steps(state.max_steps - state.global_step, follows_run=self._follow_run)
 
     def _step(self, node: NodeSession[Session], state: TrainerState) -> bool:
         """Count a step; whether merged parameters were written into the model."""
-        self._has_trained, self._finished = True, None
+        self._has_trained = True
         if self._trainer_tokens is not None:
             node.add_samples(state.num_input_tokens_seen - self._trainer_tokens)
             self._trainer_tokens = state.num_input_tokens_seen
@@ -518,9 +541,8 @@ class GradientMailCallback(TrainerCallback):
         if self._node_session is not None:
             assert self._trainer is not None
             self._follows_from = step = self._trainer.state.global_step
-            self._finished = FinishedTraining(self._stage, step)
-            self._finished_model = weakref.ref(_unwrap_compiled(self._trainer.model))
             self._node_session.close()
+            self._earlier.finish(self._stage, step, self._model, sample_weights(self._model))
             self._refresh_metrics()
             self._forget_run()
 
@@ -529,6 +551,8 @@ class GradientMailCallback(TrainerCallback):
         self._forget_run()
         if node is not None:
             node.abort(reason)
+            if node.was_alone and self.remote_checkpoint_every is None:
+                self._earlier.interrupt(self._stage, self._model)
 
     def _forget_run(self) -> None:
         if self._job is not None:
@@ -702,10 +726,6 @@ def _make_processes(trainer: Trainer, adapter: TorchModel) -> NodeProcesses:
     for degree in ("get_tp_size", "get_cp_size", "get_sp_size"):
         same_data *= getattr(trainer, degree, lambda: 1)()
     return TorchProcesses(adapter, trainer.args.device, replicas=dist.get_world_size() // same_data)
-
-
-def _unwrap_compiled(model: object) -> object:
-    return getattr(model, "_orig_mod", model)
 
 
 def _warn_about_buffers(names: list[str]) -> None:

@@ -6,6 +6,7 @@ Tokenizer and other small files are copied. Parameters that the run doesn't trai
 ``adapter_config.json``, the run trains adapters, and PEFT can load the result.
 """
 
+import json
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,13 +14,18 @@ from typing import Final, cast
 
 import torch
 import transformers
-from safetensors.torch import save_file
+from safetensors import SafetensorError
+from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SchemaMismatch
 from gradientmail_core.session.download import CommittedModel
 
 _ADAPTER_CONFIG: Final = "adapter_config.json"
+_ADAPTER_WEIGHTS: Final = "adapter_model.safetensors"
+_TOKENS: Final = "trainable_tokens_delta"
+_NO_ADAPTER: Final = "The run trains {}, which isn't part of an adapter."
+_NO_ADAPTER_ADVICE: Final = "Pass a checkpoint of this run, or a directory with the config.json of the whole model."
 _WEIGHT_SUFFIXES: Final = (".safetensors", ".bin", ".index.json", ".pt", ".pth", ".gguf")
 _CONFIG_ADVICE: Final = "Pass a directory that the model was saved to, such as a checkpoint."
 _OWN_FILES: Final = ("gradientmail.json", "trainer_state.json")
@@ -37,11 +43,11 @@ def export(model: CommittedModel, folder: Path, config: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if (config / _ADAPTER_CONFIG).is_file():
-            _write_adapters(tensors, folder)
+            _write_adapters(tensors, folder, config)
         else:
             _build_model(tensors, config).save_pretrained(folder)
         _copy_other_files(config, folder)
-    except (OSError, ValueError, AttributeError) as error:
+    except (OSError, ValueError, AttributeError, SafetensorError) as error:
         if isinstance(error, GradientMailError):
             raise
         raise ConfigurationError(
@@ -49,15 +55,61 @@ def export(model: CommittedModel, folder: Path, config: Path) -> None:
         ) from error
 
 
-def _write_adapters(tensors: Mapping[str, Tensor], folder: Path) -> None:
+def _write_adapters(tensors: Mapping[str, Tensor], folder: Path, config: Path) -> None:
+    if (config / _ADAPTER_WEIGHTS).is_file():
+        named = _replace_saved(tensors, load_file(config / _ADAPTER_WEIGHTS))
+    else:
+        _check_names_suffice(tensors, config)
+        named = {_peft_name(name): values for name, values in tensors.items()}
+    save_file(named, folder / _ADAPTER_WEIGHTS, {"format": "pt"})
+
+
+def _check_names_suffice(tensors: Mapping[str, Tensor], config: Path) -> None:
+    """Refuse adapters whose file can't be derived from the names in the run."""
     others = [name for name in tensors if ".default" not in name or ".prompt_encoder" in _peft_name(name)]
     if others:
-        raise SchemaMismatch(
-            f"The run trains {others[0]}, which isn't part of an adapter.",
-            "Pass a directory with the config.json of the whole model.",
+        raise SchemaMismatch(_NO_ADAPTER.format(others[0]), _NO_ADAPTER_ADVICE)
+    settings = json.loads((config / _ADAPTER_CONFIG).read_text(encoding="utf-8"))
+    has_head_tokens = any("head." in name and _TOKENS in name for name in tensors)
+    if has_head_tokens or settings.get("ensure_weight_tying"):
+        raise ConfigurationError(
+            f"The adapters may train tied weights, whose names only an {_ADAPTER_WEIGHTS} in {config} can tell.",
+            _CONFIG_ADVICE,
         )
-    named = {_peft_name(name): values for name, values in tensors.items()}
-    save_file(named, folder / "adapter_model.safetensors", {"format": "pt"})
+
+
+def _replace_saved(tensors: Mapping[str, Tensor], saved: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the file that PEFT has ``saved``, with the run's values. It may also have tied and frozen tensors."""
+    keys = {key.replace(".base_layer.", "."): key for key in saved} | {key: key for key in saved}
+    named: dict[str, Tensor] = {}
+    for name, values in tensors.items():
+        wanted = _peft_name(name)
+        key = keys.get(wanted) or keys.get(wanted.replace("base_model.model.", "base_model.", 1))  # prompts
+        if key is None and _TOKENS in name:  # the run knows tied ones by the head, and PEFT by the embedding
+            key = next((key for key in saved if _TOKENS in key and key not in map(_peft_name, tensors)), None)
+        if key is None:
+            raise SchemaMismatch(_NO_ADAPTER.format(name), _NO_ADAPTER_ADVICE)
+        if saved[key].shape != values.shape:
+            raise SchemaMismatch(
+                f"{name} has the shape {tuple(values.shape)} in the run, and {tuple(saved[key].shape)} in the adapter.",
+                "Pass a checkpoint of this run.",
+            )
+        named[key] = values
+    rest = {}
+    for key in saved.keys() - named.keys():
+        twins = (one for one in named if ".base_layer." not in key and _is_tied(saved[key], saved[one]))
+        twin = next(twins, None)
+        rest[key] = saved[key] if twin is None else _orient(named[twin], saved[twin], saved[key])
+    return named | rest
+
+
+def _is_tied(one: Tensor, other: Tensor) -> bool:
+    """Whether two saved tensors are one. The adapter of a head is the transposed one of its embedding."""
+    return one.ndim == 2 and bool(one.any()) and (torch.equal(one, other) or torch.equal(one.T, other))
+
+
+def _orient(values: Tensor, saved: Tensor, twin: Tensor) -> Tensor:
+    return (values if torch.equal(saved, twin) else values.T).clone(memory_format=torch.contiguous_format)
 
 
 def _peft_name(name: str) -> str:
@@ -95,7 +147,7 @@ def _check_parameters(
     settings: transformers.PretrainedConfig,
 ) -> None:
     named = dict(model.named_parameters(remove_duplicate=False))
-    expected = {name: tuple(value.shape) for name, value in named.items()}
+    expected = {name: tuple(value.shape) for name, value in (dict(model.named_buffers()) | named).items()}
     differences = [
         f"{name}: {tuple(values.shape)} in the run, {expected.get(name, 'missing')} in the configured model"
         for name, values in sorted(tensors.items())

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from torch.utils.data import DataLoader, IterableDataset
-from transformers import Trainer
+from transformers import DefaultFlowCallback, Trainer, TrainerControl
 
 from gradientmail_hf.data import batches_done_in_epoch, steps_per_epoch, unwrap_loader
 from gradientmail_hf.trainer_access import find_scheduler, set_loop_variables
@@ -62,6 +62,16 @@ def fast_forward_trainer(trainer: Trainer, loader: object, step: int) -> FastFor
     if steps is not None:
         state.epoch = step / steps
     return FastForward(skipped, find_epoch_position(loader, step, accumulated))
+
+
+def skip_to_end(trainer: Trainer, loader: object, control: TrainerControl) -> None:
+    """Let the step that ``trainer`` has just made be its last one, with what it evaluates and saves then."""
+    state, counters = trainer.state, vars(trainer)
+    skipped = state.max_steps - state.global_step
+    averages = {name: counters.get(name, 0) + skipped for name in ("_globalstep_last_logged", "_initial_global_step")}
+    fast_forward_trainer(trainer, loader, state.max_steps)
+    counters.update(averages)
+    DefaultFlowCallback().on_step_end(trainer.args, state, control)  # type: ignore[no-untyped-call]  # unannotated
 
 
 def resume_trainer(trainer: Trainer, loader: object, step: int) -> FastForward:

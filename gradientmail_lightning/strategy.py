@@ -29,6 +29,7 @@ from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_loaders import BatchSizeFn, CommonOrder, count_samples, describe_fixed_order
 from gradientmail_core.adapters.torch_names import is_a
 from gradientmail_core.adapters.torch_queue import SharedQueueDataset
+from gradientmail_core.adapters.torch_samples import sample_weights
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
@@ -36,6 +37,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session
 from gradientmail_core.session.algorithms import with_budget
 from gradientmail_core.session.deprecated import accept_old_arguments
+from gradientmail_core.session.earlier_trainings import EarlierTrainings
 from gradientmail_core.session.environment import (
     ENV_PREFIX,
     SettingValue,
@@ -50,7 +52,7 @@ from gradientmail_core.session.job import check_splitting
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
-from gradientmail_core.session.stages import STARTING_OVER, FinishedTraining, Stage, describe_next_stage
+from gradientmail_core.session.stages import STARTING_OVER, Stage, describe_next_stage, describe_overtaken
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
@@ -209,7 +211,7 @@ class GradientMailMixin(RestoreMixin):
         self._adapter: TorchModel | None = None
         self._job: TrainerJob | None = None
         self._stage = Stage()
-        self._finished: tuple[FinishedTraining, LightningModule] | None = None
+        self._earlier = EarlierTrainings(self.mailbox, fixed_name, secret)
         self._follows_from = 0
         self._is_repeated = self._is_moved = False
         self._skipped_batches = 0
@@ -418,6 +420,10 @@ class GradientMailMixin(RestoreMixin):
             changed = node.step()
         self._batch_share = node.batch_share
         self._steps += 1
+        if node.is_overtaken and not trainer.should_stop:
+            trainer.should_stop, (trained, last) = True, count_steps(trainer)
+            if self.is_global_zero:
+                self._log_info(describe_overtaken(trained, last or trained))
         if changed:
             self._log_metrics(trainer, module, PROGRESS_BAR_METRICS)
         steps = self._steps if self._job is None else count_steps(trainer)[0]
@@ -453,13 +459,13 @@ class GradientMailMixin(RestoreMixin):
 
     def end_training(self, trainer: "Trainer") -> None:
         """Leave the run. If that changes the model, save the checkpoints of the last step again."""
-        if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # set later
-            self._follows_from, _ = count_steps(trainer)
-            self._finished = FinishedTraining(self._stage, self._follows_from), trainer.lightning_module
         adapter, saved_files = self._adapter, self._saved_files
         last_files = {path: saved for path, saved in saved_files.items() if saved.step == trainer.global_step}
         before = adapter.fingerprint if adapter is not None and last_files else None
         self.leave_run()
+        if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # set later
+            module, (self._follows_from, _) = trainer.lightning_module, count_steps(trainer)
+            self._earlier.finish(self._stage, self._follows_from, module, sample_weights(module))
         # Saving is a collective, and the statistics of BatchNorm may have changed on some processes only.
         if (
             adapter is not None
@@ -492,6 +498,8 @@ class GradientMailMixin(RestoreMixin):
         """
         if self._node_session is not None:
             self._node_session.abort(reason)
+            if self._node_session.was_alone and self.remote_checkpoint_every is None:
+                self._earlier.interrupt(self._stage, self.lightning_module)
         self._forget_run()
 
     def node_state(self) -> dict[str, object]:
@@ -548,27 +556,26 @@ class GradientMailMixin(RestoreMixin):
             self._log_info("fast_dev_run doesn't join the run")
             return
         loaded, self._loaded_state = self._loaded_state, {}
-        if loaded:
-            self._stage = Stage.parse(loaded.get("stage"))
-        self._start_over_if_needed(trainer)
+        self._choose_stage(trainer, Stage.parse(loaded.get("stage")) if loaded else None)
         self._is_repeated = count_steps(trainer)[0] < self._follows_from
         self._steps = 0
         self._join_stage(trainer, loaded.get("session"))
+        self._earlier.begin(sample_weights(trainer.lightning_module))
         if self._buffers is None and self._adapter is not None:
             self._warn_about_buffers(self._adapter.unmerged_buffers)
 
-    def _start_over_if_needed(self, trainer: "Trainer") -> None:
-        """Choose a new run if this training doesn't continue the one that has just finished."""
-        if self._finished is None:
+    def _choose_stage(self, trainer: "Trainer", saved: Stage | None) -> None:
+        """Choose a new run if this training doesn't continue the one that this process has finished last."""
+        module, (step, _) = trainer.lightning_module, count_steps(trainer)
+        from_checkpoint = trainer.ckpt_path is not None
+        start = self._earlier.choose_start(
+            saved, module, sample_weights(module), step, from_checkpoint=from_checkpoint, is_job=self.split_work
+        )
+        if start is None:
+            self._stage = saved or self._stage
             return
-        (finished, module), self._finished = self._finished, None
-        step, _ = count_steps(trainer)
-        from_checkpoint, is_same_model = trainer.ckpt_path is not None, module is self.lightning_module
-        is_continued = finished.is_continued(step, from_checkpoint=from_checkpoint, is_same_model=is_same_model)
-        if is_continued and not self.split_work:  # a run has one job
-            return
-        self._stage, self._follows_from = finished.stage.next(step), 0
-        if self.is_global_zero and not is_continued:
+        self._stage, self._follows_from = start.stage, start.last_step
+        if self.is_global_zero and start.is_new:
             self._logger.warning("GradientMail: %s", STARTING_OVER)
 
     def _join_stage(self, trainer: "Trainer", saved: object = None, trained: Collection[str] = ()) -> None:
@@ -594,7 +601,7 @@ class GradientMailMixin(RestoreMixin):
         if self.follows_run and not self._is_repeated:
             self._fast_forward(trainer, self._node_session)
         if last_step is not None:
-            self._node_session.expect_steps(last_step - count_steps(trainer)[0])
+            self._node_session.expect_steps(last_step - count_steps(trainer)[0], follows_run=self.follows_run)
 
     def _shuffle(self, node: NodeSession[Session]) -> bool:
         """Let the new train loaders shuffle in this node's own order; returns whether that is another one."""
@@ -669,7 +676,8 @@ class GradientMailMixin(RestoreMixin):
         self._saved_files = {}
 
     def _make_adapter(self, module: "LightningModule", trained: Collection[str] = ()) -> TorchModel:
-        return TorchModel(module, buffers=self._buffers or "statistics", trained=trained)
+        optimizers = [getattr(optimizer, "_optimizer", optimizer) for optimizer in self.optimizers]
+        return TorchModel(module, buffers=self._buffers or "statistics", trained=trained, optimizers=optimizers)
 
     def _make_processes(self, adapter: TorchModel) -> NodeProcesses:
         return SingleProcess(adapter)

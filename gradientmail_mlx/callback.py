@@ -24,6 +24,7 @@ from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession, SingleProcess
+from gradientmail_core.session.stages import describe_overtaken
 from gradientmail_mlx.data import (
     Batch,
     IterateBatches,
@@ -173,6 +174,11 @@ class NodeCallback(TrainingCallback):
             iteration += 1
             yield batch
             self._finish_iteration(iteration)
+            if self._node.is_overtaken:  # mlx-lm writes its file when the batches end
+                if self._node.is_leader:
+                    print(f"GradientMail: {describe_overtaken(iteration, self._args.iters)}", flush=True)
+                self._leave()
+                return
 
     def _continue_batches(
         self, dataset: Sized, length: int, group: mx.distributed.Group | None, *, own_order: bool
@@ -332,9 +338,17 @@ class GradientMailCallback(NodeCallback):
             )
         node = NodeSession(SingleProcess(model), lambda _: session)
         node.join()
-        session.expect_last_step(args.iters)
+        expect_iterations(node, args)
         options = DataOptions(iterate_batches, tokens, max_batch_size, own_order, evaluate)
         super().__init__(node, args, options, training_callback)
+
+
+def expect_iterations(node: NodeSession[Session], args: stock.TrainingArgs, trained: int = 0) -> None:
+    """Tell ``node`` in optimizer steps when training ends, of whose iterations it has ``trained`` some before."""
+    last, done = args.iters // args.grad_accumulation_steps, trained // args.grad_accumulation_steps
+    node.expect_steps(max(last - done, 0), follows_run=True)
+    # A node that joins late makes all its iterations, but the others end before.
+    node.run_on_leader(lambda session: session.expect_last_step(last) if session.global_step < last else None)
 
 
 def model_of(session: Session, module: object = None) -> MlxModel:

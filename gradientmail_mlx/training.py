@@ -28,6 +28,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.algorithms import with_budget
 from gradientmail_core.session.deprecated import accept_old_arguments
+from gradientmail_core.session.earlier_trainings import EarlierTrainings
 from gradientmail_core.session.environment import (
     ENV_PREFIX,
     algorithm_from_env,
@@ -37,9 +38,10 @@ from gradientmail_core.session.environment import (
 )
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
+from gradientmail_core.session.stages import STARTING_OVER, Stage
 from gradientmail_core.tensors.schema import BufferMode
 from gradientmail_core.user_text import read_variable
-from gradientmail_mlx.callback import DataOptions, EvaluationMode, NodeCallback, model_of
+from gradientmail_mlx.callback import DataOptions, EvaluationMode, NodeCallback, expect_iterations, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.remote_checkpoint import DataPosition
 from gradientmail_mlx.split_work import Schedules, TrainerJob
@@ -128,7 +130,8 @@ def train(
     adapter = MlxModel(model, buffers=buffers or "statistics") if session is None else model_of(session, model)
     adapter.track_optimizer(optimizer)
     processes = _make_processes(adapter)
-    position = None
+    position = earlier = None
+    stage = Stage()
     if session is None:
         node = node or read_variable(ENV_PREFIX + "NODE")
         interval = resolve_checkpoint_interval(remote_checkpoint_every, node, os.environ)
@@ -139,16 +142,22 @@ def train(
                     "Save adapter files on disk instead.",
                 )
             position = DataPosition()
+        mailbox = mailbox_from_env(os.environ) if mailbox is None else mailbox
+        earlier = EarlierTrainings(mailbox, node, secret)
+        start = earlier.choose_start(None, model, {}, 0, from_checkpoint=interval is not None, is_job=False)
+        stage = start.stage if start is not None else stage
+        if start is not None and start.is_new and processes.is_leader:
+            print(f"GradientMail: {STARTING_OVER}", flush=True)
         session = Session(
             adapter,
-            mailbox=mailbox_from_env(os.environ) if mailbox is None else mailbox,
+            mailbox=stage.mailbox(mailbox, adapter.schema),
             split_work=split_work,
             algorithm=with_budget(algorithm_from_env(os.environ) if algorithm is None else algorithm, max_cost),
             node=node,
             min_nodes=min_nodes,
             own_order=False,  # see the batches
             syncer=syncer or read_variable(ENV_PREFIX + "SYNCER"),
-            role=resolve_role(role, os.environ),
+            role=stage.role(resolve_role(role, os.environ)),
             secret=secret,
             encrypt=encrypt,
             lease_timeout=lease_timeout,
@@ -180,7 +189,7 @@ def train(
             )
             args, position = replace(args, iters=job.steps * args.grad_accumulation_steps), None
         else:
-            session.expect_last_step(args.iters)
+            expect_iterations(node_session, args, position.iterations if position is not None else 0)
         if position is not None:
             args = replace(args, iters=max(args.iters - position.iterations, 0))
         callback = NodeCallback(
@@ -197,6 +206,8 @@ def train(
             training_callback=callback,
         )
         node_session.close()  # without iterations there was no last report
+        if earlier is not None:
+            earlier.finish(stage, 0, model, {})
         if callback.close_error is not None:
             raise callback.close_error
     except BaseException as error:

@@ -419,7 +419,8 @@ class IdenticalData:
     def __str__(self) -> str:
         return (
             f"nodes {join_names(self.nodes)} train on the same data in the same order, so one of them would be enough. "
-            "Give each node another random seed, for example torch.manual_seed(session.data_seed(0))"
+            "Shuffle the data, or give each node another part of it. In a loop of your own, seed with "
+            "session.data_seed(0)"
         )
 
 

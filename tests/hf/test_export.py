@@ -8,7 +8,7 @@ from typing import Any
 import peft
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, LlamaConfig, MixtralConfig, T5Config
+from transformers import AutoModelForCausalLM, LlamaConfig, MixtralConfig, ResNetConfig, ResNetForImageClassification, T5Config
 
 import gradientmail_core as gm
 from gradientmail_core.cli import export as command
@@ -84,6 +84,49 @@ def test_exported_adapters_load_with_peft(tmp_path, kind):
     export(committed, tmp_path / "out", tmp_path / "config")
     loaded = peft.PeftModel.from_pretrained(llama(tie_word_embeddings=False), tmp_path / "out")
     assert same(loaded, model)
+
+
+SAVED_ADAPTERS: dict[str, dict[str, Any]] = {
+    "tokens": {"trainable_token_indices": [3, 4]},
+    "embedding": {"modules_to_save": ["embed_tokens"], "ensure_weight_tying": True},
+    "adapter of the embedding": {"target_modules": ["embed_tokens", "q_proj"]},
+    "tied adapter of the embedding": {"target_modules": ["embed_tokens", "q_proj"], "ensure_weight_tying": True},
+    "biases": {"bias": "all"},
+    "dora": {"use_dora": True},
+}
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("tied", [True, False])
+@pytest.mark.parametrize("kind", SAVED_ADAPTERS)
+def test_export_with_an_earlier_checkpoint_computes_what_the_trained_model_does(tmp_path, kind, tied):
+    def base():
+        return llama(tie_word_embeddings=tied, attention_bias=True)
+
+    model = peft.get_peft_model(base(), peft.LoraConfig(**LORA | SAVED_ADAPTERS[kind]))
+    create_run(tmp_path / "earlier", model)
+    model.save_pretrained(tmp_path / "config")
+    export(download_model(create_run(tmp_path, model)), tmp_path / "out", tmp_path / "config")
+    loaded, ids = peft.PeftModel.from_pretrained(base(), tmp_path / "out"), torch.arange(8)[None]
+    torch.testing.assert_close(loaded.eval()(ids).logits, model.eval()(ids).logits)
+
+
+def test_tied_tokens_need_a_checkpoint(tmp_path):
+    settings = peft.LoraConfig(**LORA, trainable_token_indices=[3, 4])
+    committed = download_model(create_run(tmp_path, peft.get_peft_model(llama(), settings)))
+    settings.save_pretrained(tmp_path / "config")
+    with pytest.raises(ConfigurationError, match=r"tied weights.*such as a checkpoint"):
+        export(committed, tmp_path / "out", tmp_path / "config")
+
+
+def test_statistics_of_batch_norm_are_exported(tmp_path):
+    settings = ResNetConfig(embedding_size=4, hidden_sizes=[4], depths=[1], layer_type="basic")
+    model, images = ResNetForImageClassification(settings), torch.randn(2, 3, 16, 16)
+    model.save_pretrained(tmp_path / "config")
+    model(images)
+    export(download_model(create_run(tmp_path, model)), tmp_path / "out", tmp_path / "config")
+    loaded = ResNetForImageClassification.from_pretrained(tmp_path / "out")
+    torch.testing.assert_close(loaded.eval()(images).logits, model.eval()(images).logits)
 
 
 def test_adapters_of_several_parameters_of_the_experts_are_merged(tmp_path):

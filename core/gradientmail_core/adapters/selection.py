@@ -15,11 +15,12 @@ if TYPE_CHECKING:
 _MODEL_MEMBERS: Final = ("schema", "frozen_fingerprint", "read", "write", "reset_optimizer")
 
 
-def adapt_model(model: object, *, buffers: BufferMode = "statistics") -> Model:
+def adapt_model(model: object, *, buffers: BufferMode = "statistics", trains: bool = False) -> Model:
     """Return the adapter for a PyTorch or MLX module, or ``model`` itself if it already is a :class:`Model`.
 
     ``buffers`` says whether buffers, such as the statistics of a BatchNorm, are merged; see
-    :class:`gradientmail_core.adapters.torch.TorchModel`.
+    :class:`gradientmail_core.adapters.torch.TorchModel`. If the program ``trains`` the model, the adapter also has
+    what its optimizers train outside it.
 
     Raises :class:`ConfigurationError` for other objects, and for models that can't be merged.
     """
@@ -30,7 +31,7 @@ def adapt_model(model: object, *, buffers: BufferMode = "statistics") -> Model:
     if "torch" in sys.modules and _is_torch(model):
         from gradientmail_core.adapters.torch import TorchModel
 
-        return TorchModel(model, buffers=buffers)
+        return TorchModel(model, buffers=buffers, optimizers=None if trains else ())
     if "mlx.nn" in sys.modules and _is_mlx(model):
         from gradientmail_core.adapters.mlx import MlxModel
 

@@ -13,7 +13,7 @@ With sharded parameters (``DTensor``, DeepSpeed), reading and writing are collec
 them with the same layouts in the same order.
 """
 
-import gc
+import logging
 import sys
 import weakref
 from collections import Counter
@@ -21,7 +21,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final, TypeGuard, get_args
+from typing import Final, cast, get_args
 
 import numpy as np
 import torch
@@ -41,7 +41,9 @@ from gradientmail_core.adapters.torch_names import (
     strip_attribute_prefix,
     unwrap,
 )
+from gradientmail_core.adapters.torch_outside import find_current_optimizers, find_optimizers, find_outside
 from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of, without_repetition
+from gradientmail_core.adapters.torch_views import Views
 from gradientmail_core.adapters.torch_watch import WriteWatch
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import SavedState
@@ -49,6 +51,7 @@ from gradientmail_core.tensors.kernels import SPAN
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import ModelArray
 from gradientmail_core.tensors.schema import (
+    OUTSIDE_MODEL,
     RUNNING_STATISTICS,
     BufferMode,
     FragmentLayout,
@@ -57,6 +60,8 @@ from gradientmail_core.tensors.schema import (
     Schema,
     TensorSpec,
 )
+
+logger = logging.getLogger("gradientmail")
 
 _TRAINABLE_DTYPES: Final = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
 _EMBEDDINGS: Final = (nn.Embedding, nn.EmbeddingBag)
@@ -89,6 +94,8 @@ class TorchModel:
       same setting.
     * ``trained``: names of parameters that are merged even if they are frozen by now, because they were trained before
       and may differ between nodes.
+    * ``optimizers``: what these train outside the module, such as the parameters of a loss, is merged too. None stands
+      for all optimizers that hold a parameter of the module.
 
     Raises :class:`ConfigurationError` if there are no trainable parameters, or if some can't be merged: quantized,
     complex or integer tensors, tensors on the ``meta`` device, and the shards of FSDP1.
@@ -101,6 +108,7 @@ class TorchModel:
         strip_attribute: bool | None = None,
         buffers: BufferMode = "statistics",
         trained: Collection[str] = (),
+        optimizers: Sequence[torch.optim.Optimizer] | None = (),
     ) -> None:
         if buffers not in get_args(BufferMode):
             raise ConfigurationError(f"buffers={buffers!r} is not supported.", "Use 'statistics', 'mean' or 'local'.")
@@ -119,6 +127,12 @@ class TorchModel:
                 f"{type(root).__name__} has no trainable parameters.",
                 "Set requires_grad=True on the parameters to train before you join the run.",
             )
+        self._awaits_optimizer = optimizers is None
+        optimizers = find_current_optimizers(module) if optimizers is None else optimizers
+        self._known_optimizers, self._steps, self._has_warned = weakref.WeakSet(optimizers), 0, False
+        if not any(torch_deepspeed.is_managed(tensor.parameter) for tensor in trainable):
+            Views(optimizers)  # refuses before the first step
+            trainable += _name_outside(find_outside(module, optimizers))
         for tensor in trainable:
             _refuse_untrainable(tensor)
         self._buffers = _collect_buffers(module, self._attribute, buffers)
@@ -191,8 +205,9 @@ class TorchModel:
     @torch.no_grad()
     def _read(self, layout: FragmentLayout, out: ModelArray) -> None:
         _reshard(self.module)
+        views = self._find_views()
         for piece in layout.pieces:
-            source = _rows(gather(self.parameter(piece.name)), piece)
+            source = _rows(gather(views.average(self.parameter(piece.name))), piece)
             self._copies.download(source, out[piece.offset : piece.offset + piece.elements])
         self._copies.wait_for_downloads()
         self._watch.note_read(_parameter_names(layout))
@@ -230,7 +245,8 @@ class TorchModel:
     def backup(self) -> Mapping[str, tuple[Tensor, ...]]:
         """Return a copy of the trainable parameters in host memory; if they are sharded, of this process's shards."""
         _reshard(self.module)
-        return {name: torch_shards.copy_local_parts(tensor.parameter) for name, tensor in self._trainable.items()}
+        views = self._find_views()
+        return {name: torch_shards.copy_local_parts(views.average(self.parameter(name))) for name in self._trainable}
 
     @torch.no_grad()
     def restore(self, saved: object) -> None:
@@ -243,9 +259,33 @@ class TorchModel:
     @contextmanager
     def _writing(self, names: Sequence[str]) -> Iterator[None]:
         _reshard(self.module)
-        optimizers = self._own_optimizers() if "schedulefree" in sys.modules else []
-        with self._watch.writing(names), torch_optimizer.moving_iterates(optimizers, map(self.parameter, names)):
+        with self._watch.writing(names), self._find_views().writing(map(self.parameter, names)):
             yield
+
+    def _find_views(self) -> Views:
+        if "schedulefree" in sys.modules and not self._optimizers and not self._known_optimizers:
+            self._known_optimizers.update(find_optimizers(self.module))
+        return Views(self._optimizers or self._known_optimizers)
+
+    def end_training(self) -> None:
+        """Leave a schedule-free optimizer with one view of the weights, so that the last merge is the result."""
+        self._find_views().unite()
+
+    def _warn_about_unmerged(self) -> None:
+        """Look for tensors that an optimizer got after the join, at steps 1, 2, 4, 8 and so on."""
+        self._steps += 1
+        if self._steps == 1 and self._awaits_optimizer and not self._known_optimizers:
+            self._known_optimizers.update(find_optimizers(self.module))
+        if self._steps.bit_count() != 1 or self._has_warned or self.uses_deepspeed:
+            return
+        merged = self._names_by_parameter()
+        if late := [one for one in find_outside(self.module, self._known_optimizers) if one not in merged]:
+            self._has_warned = True
+            logger.warning(
+                "The optimizer trains tensors that are not in the model and not merged, such as one of shape %s. "
+                "Give them to the optimizer before the run is joined, or make them part of the model.",
+                tuple(late[0].shape),
+            )
 
     def check_step(self) -> None:
         """Call this after each optimizer step. Raises :class:`ConfigurationError` if the step can't be merged."""
@@ -254,8 +294,9 @@ class TorchModel:
                 "The step is being captured in a CUDA graph, and the session wouldn't hear of its replays.",
                 "Join with session.join() instead of attach(), and call session.step() after each replay.",
             )
+        self._warn_about_unmerged()
         undone = self._watch.check_step()
-        if undone and not self._has_stock_optimizers:
+        if undone and not self._has_stock_optimizers and not self._find_views():
             raise ConfigurationError(
                 f"The optimizer has undone a merge: after its step, {undone[0]} is back at its earlier values. "
                 "It probably trains its own copy of the weights.",
@@ -264,12 +305,12 @@ class TorchModel:
 
     def has_unreported_changes(self) -> bool:
         """Return True if the parameters were changed although no step was reported since they were read or written."""
-        return self._watch.has_changed()
+        return self._watch.has_changed() and not self._find_views()  # optimizer.eval() changes them, too
 
     @cached_property
     def _has_stock_optimizers(self) -> bool:
         """Whether PyTorch's own optimizers train the model. They keep no copy, so a step back is a real step."""
-        optimizers = self._find_optimizers()
+        optimizers = find_optimizers(self.module)
         return bool(optimizers) and all(type(one).__module__.startswith("torch.optim.") for one in optimizers)
 
     def _load_offloaded(self, name: str) -> Tensor:
@@ -341,14 +382,10 @@ class TorchModel:
         return bool(optimizers)
 
     def _own_optimizers(self) -> list[torch.optim.Optimizer]:
-        return list(self._optimizers) or self._find_optimizers()
+        return list(self._optimizers) or find_optimizers(self.module)
 
     def _names_by_parameter(self) -> Mapping[Tensor, str]:
         return {tensor.parameter: name for name, tensor in self._trainable.items()}
-
-    def _find_optimizers(self) -> list[torch.optim.Optimizer]:
-        own = {id(parameter) for parameter in self.module.parameters()}
-        return [item for item in gc.get_objects() if _is_optimizer(item) and _optimizes_any(item, own)]
 
     def find_newly_trainable(self) -> list[str]:
         """Return the names of parameters that became trainable after this adapter was created."""
@@ -385,6 +422,13 @@ def _collect_tensors(
         attribute = common_attribute([[location.path for location in group] for group in tied if _is_trainable(group)])
     tensors = [_name_tensor(group, attribute) for group in tied]
     return sorted(tensors, key=lambda tensor: tensor.name), attribute
+
+
+def _name_outside(tensors: Sequence[Tensor]) -> list[ModelTensor]:
+    """Name tensors that have no name by their order in the optimizer."""
+    owner = nn.Module()
+    owner._parameters.update({f"{OUTSIDE_MODEL}{n}": cast(nn.Parameter, one) for n, one in enumerate(tensors)})
+    return [ModelTensor(name, (), (TensorLocation(name, owner, name),)) for name in owner._parameters]
 
 
 def _collect_buffers(module: nn.Module, attribute: str | None, mode: BufferMode) -> list[ModelTensor]:
@@ -472,15 +516,6 @@ def _scatter(parameter: Tensor, piece: Piece, values: Tensor) -> None:
         values, rows = gather(parameter).clone(), values
         overwrite(_rows(values, piece), rows)
     torch_shards.scatter(parameter, values)
-
-
-def _is_optimizer(item: object) -> TypeGuard[torch.optim.Optimizer]:
-    # isinstance() would run the code of objects that override __class__.
-    return issubclass(type(item), torch.optim.Optimizer) and hasattr(item, "param_groups")
-
-
-def _optimizes_any(optimizer: torch.optim.Optimizer, parameters: Collection[int]) -> bool:
-    return any(id(parameter) in parameters for group in optimizer.param_groups for parameter in group["params"])
 
 
 def _clear_state(optimizer: torch.optim.Optimizer) -> None:

@@ -52,6 +52,7 @@ class _Command(enum.IntEnum):
     RESTORE = 5
     RETURN = 6  # text: the result
     RAISE = 7  # text: the error's message
+    END_TRAINING = 8
 
 
 class TorchProcesses:
@@ -76,7 +77,7 @@ class TorchProcesses:
     @classmethod
     def of(cls, model: object) -> "TorchProcesses":
         """The ranks that train replicas of ``model``, a module or its adapter."""
-        adapter = model if isinstance(model, TorchModel) else TorchModel(cast(nn.Module, model))
+        adapter = model if isinstance(model, TorchModel) else TorchModel(cast(nn.Module, model), optimizers=None)
         return cls(adapter, adapter.parameter(adapter.schema.tensors[0].name).device)
 
     @torch.no_grad()
@@ -141,6 +142,8 @@ class TorchProcesses:
                     self._model.write_tensor(layout, self._values.receive(layout.size))
                 case _Command.RESET_OPTIMIZER:
                     self._model.reset_optimizer()
+                case _Command.END_TRAINING:
+                    self._model.end_training()
                 case _Command.KEEP:
                     self._kept.append(self._model.backup())
                 case _Command.RESTORE:
@@ -159,7 +162,7 @@ class _MirroredModel:
         # Computed here, on all ranks: it is a collective where parameters are sharded.
         self.frozen_fingerprint = model.frozen_fingerprint
         self.check_step, self.has_unreported_changes = model.check_step, model.has_unreported_changes
-        self._model = model
+        self._model = self.mirrored = model
         self._commands = commands
         self._values = values
         self._layouts: list[FragmentLayout] = []
@@ -194,6 +197,10 @@ class _MirroredModel:
     def reset_optimizer(self) -> None:
         self._commands.send(_Command.RESET_OPTIMIZER)
         self._model.reset_optimizer()
+
+    def end_training(self) -> None:
+        self._commands.send(_Command.END_TRAINING)
+        self._model.end_training()
 
     def backup(self) -> object:
         self._commands.send(_Command.KEEP)

@@ -3,11 +3,9 @@
 Settings such as the learning rate are not part of it: they come from the program.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, cast
 
-import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -51,28 +49,6 @@ def write_states(optimizers: Sequence[Optimizer], names: Mapping[Tensor, str], s
         if indexed:  # load_state_dict() moves each tensor to its parameter's device
             optimizer.load_state_dict({**optimizer.state_dict(), "state": indexed})
             quantize_state(optimizer)
-
-
-@contextmanager
-def moving_iterates(optimizers: Iterable[Optimizer], parameters: Iterable[Tensor]) -> Iterator[None]:
-    """Move the second weights of schedule-free optimizers as far as ``parameters`` move inside this context.
-
-    Otherwise they would slowly pull the model back. Raises :class:`ConfigurationError` if they are too coarse for that.
-    """
-    states = [optimizer.state for optimizer in optimizers if "ScheduleFree" in type(optimizer).__name__]
-    pairs = [(one, state[one]["z"]) for one in parameters for state in states if "z" in state.get(one, ())]
-    if any(iterate.dtype in (torch.float16, torch.bfloat16) for _, iterate in pairs):
-        raise ConfigurationError(
-            "A schedule-free optimizer keeps a second copy of the weights, which can't follow merges in 16 bits.",
-            "Keep the trained parameters in float32, and compute with autocast.",
-        )
-    for parameter, iterate in pairs:
-        iterate.sub_(parameter.detach())
-    try:
-        yield
-    finally:
-        for parameter, iterate in pairs:
-            iterate.add_(parameter.detach())
 
 
 def _collect_states(optimizer: Optimizer, names: Mapping[Tensor, str], saved: SavedState) -> dict[int, object]:

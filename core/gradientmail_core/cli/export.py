@@ -16,12 +16,12 @@ from typing import Annotated, Final, Literal, TypeAlias
 import numpy as np
 from cyclopts import Parameter
 from numpy.typing import DTypeLike, NDArray
+from safetensors.numpy import save
 
 from gradientmail_core.cli.console import console
 from gradientmail_core.cli.parameters import Url
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session.download import CommittedModel, download_model
-from gradientmail_core.tensors.payload import encode_tensors
 
 WriteFolder: TypeAlias = Callable[[CommittedModel, Path, Path], None]
 
@@ -70,7 +70,7 @@ def write_safetensors(model: CommittedModel, path: Path, dtype: DTypeLike = np.f
     arrays: dict[str, NDArray[np.generic]] = {
         prefix + name: tensor.astype(dtype, copy=False) for name, tensor in model.tensors.items()
     }
-    body = encode_tensors(arrays, {"format": "pt", "gradientmail_run": model.run, "gradientmail_step": str(model.step)})
+    body = save(arrays, {"format": "pt", "gradientmail_run": model.run, "gradientmail_step": str(model.step)})
     partial = path.with_name(f"{path.name}.{os.getpid()}.part")  # renamed at the end: no partial file is ever visible
     try:
         partial.write_bytes(body)

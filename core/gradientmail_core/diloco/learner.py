@@ -574,9 +574,9 @@ class Learner:
 
     def _roll_back(self) -> None:
         """Set the whole model back to its commits, and reset the optimizer, whose state contains the bad values too."""
+        self._model.reset_optimizer()  # first, because a write takes the state of a schedule-free one into account
         for aligner in self._aligners:
             aligner.roll_back()
-        self._model.reset_optimizer()
         self.state = drop_unpublished(self.state, ROLLED_BACK)
         if self.job is not None:
             self.job = job_ledger.drop_unmerged(self.job)

@@ -7,6 +7,7 @@ same code runs in production and in the simulator.
 import asyncio
 import contextlib
 import math
+from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 
@@ -100,6 +101,7 @@ class Node(NodeBase[Learner]):
         self._syncer_election: SyncerElection | None = None
         self._reported_share: int | None = None
         self._has_reported_units = self._has_reported_data = self._has_reported_shortfall = False
+        self._merged_steps = Counter[str]()
         self._started_at = self._finished_at = 0.0
         self._rest: asyncio.Task[None] | None = None
 
@@ -271,6 +273,7 @@ class Node(NodeBase[Learner]):
         record = commit.latest.record
         if record is None:
             return
+        self._merged_steps.update({participant.node: participant.steps for participant in record.participants})
         if record.cosine is not None and record.cosine > IDENTICAL_COSINE and not self._has_reported_data:
             self._has_reported_data = True
             self._host.emit(IdenticalData(tuple(participant.node for participant in record.participants)))
@@ -563,9 +566,12 @@ class Node(NodeBase[Learner]):
 
     def _seconds_behind(self, node: str) -> float:
         """Return how long ``node`` needs to have trained as much as this one; ``-inf`` if that is long or long ago."""
-        merged, trained_seconds = self.run_view.node_totals.merged, self._host.clock.now() - self._started_at
-        own = merged.get(self._host.node, 0)
-        behind = (own - merged.get(node, 0)) / own * trained_seconds if own else -math.inf
+        # Nodes may count their data in different units, so the steps are compared too.
+        return max(self._estimate_lag(node, done) for done in (self.run_view.node_totals.merged, self._merged_steps))
+
+    def _estimate_lag(self, node: str, done: Mapping[str, int]) -> float:
+        own, trained_seconds = done.get(self._host.node, 0), self._host.clock.now() - self._started_at
+        behind = (own - done.get(node, 0)) / own * trained_seconds if own else -math.inf
         # A node that seems to be a little ahead still trains, so it may have joined earlier.
         return max(behind, 0.0) if abs(behind) < MAX_COMMON_END_SECONDS / 2 else -math.inf
 

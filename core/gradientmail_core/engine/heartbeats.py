@@ -100,21 +100,27 @@ class Heartbeats:
         if must_get_ahead:
             await self.send()
 
-    async def wait_for_nodes(self, count: int) -> None:
+    async def wait_for_nodes(self, count: int, earlier: frozenset[str] | None = None) -> None:
         """Wait until ``count`` nodes train or wait, this one included; report who is there at growing intervals.
 
         Nodes that have come and left again meanwhile count too: another node may train for less time than passes
-        between two listings.
+        between two listings. With ``earlier``, all other incarnations than these count. This node then remains a
+        joining one, so that those that still train don't wait for it.
         """
         host, known_before = self._run_view.host, self._run_view.nodes.known.heartbeats
-        await self.send("w")
+        state: NodeState = "w" if earlier is None else "j"
+        await self.send(state)
         started_at = host.clock.now()
         pause, report_at = WAITING_REPORT_SECONDS, started_at
         send_at = host.clock.now() + host.timeouts.heartbeat_interval
         while True:
             await self.list_nodes()
             now, nodes = host.clock.now(), self._run_view.nodes.active_nodes()
-            if len({*nodes, *self._run_view.nodes.nodes_that_left_since(known_before)}) >= count:
+            left = self._run_view.nodes.nodes_that_left_since(known_before)
+            if earlier is not None:
+                known, left = self._run_view.nodes.known.heartbeats, set()
+                nodes = [node for node, key in known.items() if key.incarnation not in earlier and key.state != "s"]
+            if len({*nodes, *left}) >= count:
                 return
             if now >= report_at:
                 missing, here = count_of(count - len(nodes), "more node"), join_names(nodes)
@@ -126,7 +132,7 @@ class Heartbeats:
                 )
                 report_at, pause = now + pause, pause * WAITING_REPORT_GROWTH
             if now >= send_at:
-                await self.send("w")
+                await self.send(state)
                 send_at = now + host.timeouts.heartbeat_interval
             # The last node starts at once. The later this one follows, the more steps that one makes without a merge.
             seconds = max((now - started_at) / 20, FIRST_WAITING_POLL_SECONDS)

@@ -121,6 +121,11 @@ class NodeBase(ABC, Generic[L]):
         if self.batch_share is not None:
             self._start_task(self._watch_joining_nodes())
 
+    async def wait_for_new_sessions(self, earlier: frozenset[str]) -> None:
+        """Before a second training, wait until ``min_nodes`` nodes are there besides the ``earlier`` incarnations."""
+        if self._min_nodes > 1:
+            await self._heartbeats.wait_for_nodes(self._min_nodes, earlier)
+
     async def _watch_joining_nodes(self) -> None:
         while self.run_view.nodes.has_joining_node():
             await self._host.clock.sleep(JOINING_POLL_SECONDS)

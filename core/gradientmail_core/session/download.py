@@ -4,7 +4,7 @@ import os
 import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,7 +27,7 @@ from gradientmail_core.session.migration.converted_mailbox import follow_convers
 from gradientmail_core.session.migration.tape_view import view_tape_run
 from gradientmail_core.session.protection import name_node, protect_mailbox
 from gradientmail_core.session.stages import open_newest_stage
-from gradientmail_core.tensors.schema import RUNNING_STATISTICS, BufferMode, Schema, schema_difference
+from gradientmail_core.tensors.schema import OUTSIDE_MODEL, RUNNING_STATISTICS, BufferMode, Schema, schema_difference
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,9 +53,9 @@ def load_latest(
     :class:`RunMismatch` if there is no run at ``mailbox``, and :class:`SchemaMismatch` if the run has another model.
     """
     with _open_run(mailbox, secret) as (loop, host, found):
-        schema = manifest_schema(found.manifest)
+        schema = manifest_schema(found.manifest).inside_model()
         adapted = adapt_model(model, buffers=_find_buffer_mode(schema))
-        differences = schema_difference(adapted.schema, schema)
+        differences = schema_difference(adapted.schema.inside_model(), schema)
         if differences:
             raise SchemaMismatch(
                 "This model has other tensors than the run:\n  " + "\n  ".join(differences) + "\n",
@@ -63,7 +63,8 @@ def load_latest(
             )
         parameters, step = loop.run(download_parameters(host, found))
     for layout, values in zip(found.layouts, parameters, strict=True):
-        adapted.write(layout, values)
+        pieces = tuple(piece for piece in layout.pieces if not piece.name.startswith(OUTSIDE_MODEL))
+        adapted.write(replace(layout, pieces=pieces), values)
     return step
 
 
@@ -91,7 +92,8 @@ def download_model(
             values = flat[piece.offset : piece.offset + piece.elements].reshape(piece.shape)
             tensor = tensors[piece.name]
             (tensor if piece.rows is None else tensor[slice(*piece.rows)])[...] = values
-    return CommittedModel(found.manifest.run, step, tensors, schema.attribute)
+    inside = {name: values for name, values in tensors.items() if not name.startswith(OUTSIDE_MODEL)}
+    return CommittedModel(found.manifest.run, step, inside, schema.attribute)
 
 
 def download_remote_checkpoint(

@@ -8,8 +8,10 @@ one.
 
 import logging
 import os
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, SupportsFloat, TypeVar
 
 from gradientmail_core.algorithms.batch_parts import BatchPart
@@ -21,6 +23,9 @@ from gradientmail_core.tensors.model import Model, RestorableModel, backup_param
 T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
+
+LAST_STEPS_SECONDS: Final = 2.0
+"""A node that needs no longer than this for its remaining steps makes them, although the run has reached its end."""
 
 
 class NodeProcesses(Protocol):
@@ -151,6 +156,20 @@ class LeaderSession(Protocol):
         ...
 
 
+@dataclass(frozen=True, slots=True)
+class _Plan:
+    """A node's own ``steps``, the run's step after them, and when it began."""
+
+    steps: int
+    last_step: int
+    started_at: float
+
+    def is_overtaken(self, trained: int, run_step: int, now: float) -> bool:
+        """Whether the run has reached the last step long before the node, which has ``trained`` so many steps."""
+        seconds_left = (self.steps - trained) * (now - self.started_at) / trained
+        return run_step >= self.last_step and seconds_left > LAST_STEPS_SECONDS
+
+
 S = TypeVar("S", bound=LeaderSession)
 
 
@@ -180,7 +199,10 @@ class NodeSession(Generic[S]):
         self._is_stopping = is_stopping
         self._session: S | None = None
         self._has_joined = self._has_left = False
-        self._pending_samples = 0
+        self._pending_samples = self._steps = 0
+        self._plan: _Plan | None = None
+        self.is_overtaken = False
+        """Whether faster nodes have taken the run to the last step of this one, which should stop now."""
         self._evaluation_depth = 0
         self._evaluation_stack = ExitStack()
         self._batch_share: int | None = None
@@ -216,7 +238,15 @@ class NodeSession(Generic[S]):
         """
         pending, self._pending_samples = self._pending_samples + samples, 0
         total = pending if is_total else self._processes.sum_samples(pending)
-        return self.run_on_leader(lambda session: not self._is_stopping() and session.step(total))
+        self._steps += 1
+
+        def step(session: S) -> tuple[bool, bool]:
+            changed = not self._is_stopping() and session.step(total)
+            plan = self._plan
+            return changed, plan is not None and plan.is_overtaken(self._steps, session.global_step, time.monotonic())
+
+        changed, self.is_overtaken = self.run_on_leader(step)
+        return changed
 
     @contextmanager
     def evaluation(self, *, committed: bool) -> Iterator[int | None]:
@@ -270,12 +300,19 @@ class NodeSession(Generic[S]):
 
     # -- any process by itself -----------------------------------------------------------------------------
 
-    def expect_steps(self, steps: int) -> None:
+    def expect_steps(self, steps: int, *, follows_run: bool = False) -> None:
         """Tell the session that training ends after so many more steps. All processes call this.
 
-        A trainer's own last step isn't the run's if it trains a second time, or began the run from a checkpoint.
+        A trainer's own last step isn't the run's if it trains a second time, or began the run from a checkpoint. If
+        the node ``follows_run``, the steps of faster nodes count too: see :attr:`is_overtaken`.
         """
-        self.run_on_leader(lambda session: session.expect_last_step(session.global_step + steps))
+
+        def expect(session: S) -> None:
+            session.expect_last_step(session.global_step + steps)
+            self._plan = _Plan(steps, session.global_step + steps, time.monotonic()) if follows_run else None
+
+        self._steps = 0
+        self.run_on_leader(expect)
 
     def add_samples(self, samples: int) -> None:
         """Count ``samples`` of this process with the next step."""
@@ -325,6 +362,11 @@ class NodeSession(Generic[S]):
     def is_joined(self) -> bool:
         """Whether the node has joined the run and not left yet."""
         return self._has_joined and not self._has_left
+
+    @property
+    def was_alone(self) -> bool:
+        """Whether this is a node of one process that has trained, and has seen no other node."""
+        return self._processes.size == 1 and self._steps > 0 and getattr(self._session, "was_alone", False)
 
     @property
     def has_left(self) -> bool:

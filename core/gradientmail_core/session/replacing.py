@@ -24,6 +24,7 @@ class _Closable(Protocol):
 
 _modules: "weakref.WeakKeyDictionary[_Closable, weakref.ref[object]]" = weakref.WeakKeyDictionary()
 _optimizers: "weakref.WeakKeyDictionary[_Closable, weakref.ref[object]]" = weakref.WeakKeyDictionary()
+_finished: "dict[str, tuple[weakref.ref[object], frozenset[str]]]" = {}
 
 
 def note_optimizer(session: _Closable, optimizer: object) -> None:
@@ -31,9 +32,28 @@ def note_optimizer(session: _Closable, optimizer: object) -> None:
     _optimizers[session] = weakref.ref(getattr(optimizer, "optimizer", optimizer))
 
 
+def note_finished(adapter: object, run: str, processes: frozenset[str]) -> None:
+    """Note that the model has finished a training in ``run``, which began with these ``processes`` of all nodes."""
+    if (module := _find_module(getattr(adapter, "mirrored", adapter))) is not None:
+        _finished[run] = weakref.ref(module), processes
+
+
+def find_finished(adapter: object, run: str) -> frozenset[str] | None:
+    """Return the processes of :func:`note_finished` if the model trains in ``run`` a second time."""
+    if run not in _finished:
+        return None
+    model, processes = _finished[run]
+    module = _find_module(getattr(adapter, "mirrored", adapter))
+    return processes if module is not None and model() is module else None
+
+
+def _find_module(adapter: object) -> object | None:
+    return getattr(adapter, "root", getattr(adapter, "module", None))
+
+
 def replace_earlier_sessions(session: _Closable, adapter: object) -> None:
     """Close the open sessions of the same model, and those whose optimizer no longer exists."""
-    module = getattr(adapter, "root", getattr(adapter, "module", None))
+    module = _find_module(adapter)
     if module is None:
         return
     earlier = [(other, model()) for other, model in list(_modules.items()) if other.is_joined]

@@ -54,6 +54,7 @@ from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retrying import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
+from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.keys import check_node_id
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import OWN_STORE_SPEED, PayloadUploader
@@ -76,14 +77,14 @@ from gradientmail_core.session.patterns import SessionPatterns, load_unit_number
 from gradientmail_core.session.preemption import WATCHER
 from gradientmail_core.session.protection import name_node, protect_mailbox
 from gradientmail_core.session.remote_checkpoint import Checkpointable, RemoteCheckpointer
-from gradientmail_core.session.replacing import note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.replacing import find_finished, note_finished, note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.statistics import SessionStatistics
 from gradientmail_core.sinks.reporter import Reporter
 from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import FlatArray, Model, backup_parameters
-from gradientmail_core.tensors.schema import FragmentLayout
+from gradientmail_core.tensors.schema import FragmentLayout, leaves_out_outside
 from gradientmail_core.units import parse_seconds
 
 T = TypeVar("T")
@@ -219,7 +220,7 @@ class Session:
             logger.warning("%s", sentence)
         self.node, self._is_invited = name_node(check_node_id(node) if node is not None else default_node(), secret)
         """This node's name in the run."""
-        self._model = adapt_model(model)
+        self._model = adapt_model(model, trains=True)
         self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
         self._algorithm = algorithm = choose_algorithm(with_budget(algorithm or DiLoCo(), max_cost), self._model.schema)
         self._meter = MeteredMailbox(resolve_mailbox(mailbox))
@@ -262,6 +263,7 @@ class Session:
         )
         self._handover: SessionHandover | None = None
         self._has_loaded_state = False
+        self._first_processes = frozenset[str]()
         self._earlier_order: int | None = None
         self._sigterm = sigterm
         self._grace = read_grace(os.environ) if grace is None else parse_seconds(grace, "grace")
@@ -307,7 +309,8 @@ class Session:
         replace_earlier_sessions(self, self._model)
         large_arrays.leave_room_for_checkpoints(sum(math.prod(tensor.shape) for tensor in self._model.schema.tensors))
         started_at = time.monotonic()
-        layouts = self._algorithm.partition.layouts(self._model.schema, self._algorithm.fragments)
+        schema = self._model.schema
+        layouts = self._algorithm.partition.layouts(schema, self._algorithm.fragments)
         self._loop = loop = BackgroundLoop()
         call_at_exit(self._leave_at_exit)
         try:
@@ -322,10 +325,22 @@ class Session:
                 raise ConfigurationError(
                     f"The name {self.node} is that of an invited member.", "Give this machine another name: node=..."
                 )
+            if found is not None and leaves_out_outside(schema, manifest_schema(found.manifest)):
+                logger.warning(
+                    "The optimizer trains tensors outside the model. They are not merged, because this run was created "
+                    "without them. A run in another mailbox would merge them."
+                )
+                schema = schema.inside_model()
+                layouts = self._algorithm.partition.layouts(schema, self._algorithm.fragments)
             parameters = self._read_parameters(layouts) if found is None else []
-            schema, frozen = self._model.schema, self._model.frozen_fingerprint
+            frozen = self._model.frozen_fingerprint
             self._wait_for(engine.join(found, schema, frozen, layouts, parameters))
+            if (processes := find_finished(self._model, engine.run_id)) is not None:
+                self._wait_for(engine.wait_for_new_sessions(processes))
             self._wait_for(engine.wait_for_nodes())
+            self._first_processes = frozenset(
+                key.incarnation for key in engine.run_view.nodes.known.heartbeats.values()
+            )
             if self._checkpointer is not None:
                 self._checkpointer.open_store(self._host, engine.run_id)
                 if not self._has_loaded_state:
@@ -424,9 +439,12 @@ class Session:
             if within is not None and not is_interrupted:
                 self._finish_handover(started_at + within - LEASE_RELEASE_SECONDS - time.monotonic())
             if not is_preempted:
+                self._update_model(getattr(self._model, "end_training", lambda: None))
                 self._update_model(learner.load_newest)
             if keep_unreported is not None:
                 self._update_model(keep_unreported)
+            if within is None:
+                note_finished(self._model, engine.run_id, self._first_processes)
         except BaseException as error:
             self.abort(f"{type(error).__name__} while closing")
             raise
@@ -438,7 +456,8 @@ class Session:
             return None
         logger.warning(
             "The model has changed since the last step that the session heard of. It keeps its own parameters instead "
-            "of the merged ones. Call session.step() after each step that no optimizer hook reports, as in a CUDA graph."
+            "of the merged ones. If a loop of your own makes steps that no optimizer hook reports, as in a CUDA graph, "
+            "call session.step() after each."
         )
         return backup_parameters(self._model, self._engine.layouts)
 
@@ -815,6 +834,11 @@ class Session:
     def has_ended(self) -> bool:
         """True after :meth:`close`, :meth:`abort` or a failure."""
         return self._ended
+
+    @property
+    def was_alone(self) -> bool:
+        """True if this node has heard of no other one in the run."""
+        return self._engine.run_view.nodes.known.heartbeats.keys() <= {self.node}
 
     @property
     def is_waiting(self) -> bool:

@@ -56,7 +56,7 @@ class Stage:
         if not self.number:
             return mailbox
         outer = open_mailbox(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox
-        return NestedMailbox(outer, f"{_PREFIX}{self.number}-{schema.digest[:8]}")
+        return NestedMailbox(outer, f"{_PREFIX}{self.number}-{schema.inside_model().digest[:8]}")
 
     def role(self, role: str) -> str:
         """The role of a node in this stage: a separate syncer stays in the first one, so learners aggregate later."""
@@ -103,6 +103,11 @@ async def open_newest_stage(host: Host, store: Mailbox, secret: str | os.PathLik
             if await mailbox.get(MANIFEST, limit=MAX_MANIFEST_BYTES) is not None:
                 return replace(host, mailbox=mailbox)
     return host
+
+
+def describe_overtaken(trained: int, last: int) -> str:
+    """Tell the user why a training ends before its last step."""
+    return f"faster nodes have taken the run to step {last:,}, so this one ends at its step {trained:,}."
 
 
 def describe_next_stage(unfrozen: Sequence[str]) -> str:

@@ -20,6 +20,9 @@ BufferMode: TypeAlias = Literal["statistics", "mean", "local"]
 RUNNING_STATISTICS: Final = ("running_mean", "running_var")
 """The names of the buffers in which BatchNorm and similar layers keep the statistics of their inputs."""
 
+OUTSIDE_MODEL: Final = "_outside_model.tensor_"
+"""The start of the names of tensors that an optimizer trains outside the model."""
+
 Role: TypeAlias = Literal["matrix", "embedding", "head", "vector", "buffer"]
 """A tensor's role in the model. Buffers, such as the statistics of a BatchNorm, are averaged without an optimizer."""
 
@@ -60,6 +63,10 @@ class Schema:
     def elements(self) -> int:
         """Number of elements in all tensors."""
         return sum(tensor.elements for tensor in self.tensors)
+
+    def inside_model(self) -> "Schema":
+        """Return the schema without the tensors that only an optimizer holds."""
+        return Schema(tuple(one for one in self.tensors if not one.name.startswith(OUTSIDE_MODEL)), self.attribute)
 
     @property
     def digest(self) -> str:
@@ -107,6 +114,11 @@ class FragmentLayout:
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "size", sum(piece.elements for piece in self.pieces))
+
+
+def leaves_out_outside(node_schema: Schema, run_schema: Schema) -> bool:
+    """Return whether the node trains tensors outside its model, and the run has none, as those of earlier versions."""
+    return node_schema != node_schema.inside_model() and run_schema == run_schema.inside_model()
 
 
 def schema_difference(node_schema: Schema, run_schema: Schema) -> list[str]:

@@ -1,0 +1,36 @@
+"""What steps and further trainings mean is the same in every plugin, if each node makes all the steps."""
+
+import pytest
+
+from gradientmail_core import Session
+from gradientmail_core.session.download import download_model
+from tests.split_work.test_plugins import AVAILABLE, read_lines, run_nodes, select
+from tests.split_work.trainings import Training, train
+
+pytestmark = pytest.mark.parametrize("plugin", [plugin for plugin in AVAILABLE if plugin != "plain"])
+
+
+def test_last_step_counts_optimizer_steps(plugin, tmp_path, monkeypatch):
+    told: list[int] = []
+    monkeypatch.setattr(Session, "expect_last_step", lambda session, step: told.append(step))
+    train(Training(plugin, str(tmp_path), "a", samples=24, accumulate=3, split_work=False))
+    assert told[-1] == download_model(tmp_path / "run").step == 6
+
+
+def test_second_model_starts_from_its_own_weights(plugin, tmp_path):
+    for epochs in (1, 3):
+        train(Training(plugin, str(tmp_path), "a", samples=8, batch=8, epochs=epochs, split_work=False))
+    first, second = (end["weights"] for end in select(read_lines(tmp_path, "a"), "end"))
+    assert first == pytest.approx([0.1] * 8, abs=0.01)
+    assert second == pytest.approx([0.2] * 8, abs=0.04)
+    (exported,) = download_model(tmp_path / "run").tensors.values()
+    assert exported.tolist() == second
+
+
+def test_slow_node_ends_when_the_run_has_reached_the_last_step(plugin, tmp_path):
+    common = {"plugin": plugin, "min_nodes": 2, "split_work": False, "every": 1000}
+    nodes = run_nodes(tmp_path, common, fast={"batch_seconds": 0.005}, slow={"batch_seconds": 0.3})
+    fast, slow = (select(nodes[name], "batch") for name in ("fast", "slow"))
+    assert len(fast) == 90
+    assert sum(batch["at"] > fast[-1]["at"] for batch in slow) < 30
+    assert min(select(nodes["slow"], "end")[0]["weights"]) > 0
