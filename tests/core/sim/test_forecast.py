@@ -5,14 +5,14 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.sim import forecast
-from gradientmail_core.sim.forecast import divide_steps, estimate_worth, forecast_job
+from gradientmail_core.sim.forecast import estimate_worth, forecast_job, make_steady_request
 from gradientmail_core.sim.planning import PlanRequest, simulate_default
 
 ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000)
 
 
 def predict(request):
-    return forecast_job(request, simulate_default(divide_steps(request)))
+    return forecast_job(request, simulate_default(make_steady_request(request)))
 
 
 def test_more_machines_finish_sooner():
