@@ -212,6 +212,8 @@ def train(
             raise callback.close_error
     except BaseException as error:
         node_session.abort(f"{type(error).__name__}: {error}".removesuffix(": "))
+        if earlier is not None and node_session.was_alone:
+            earlier.interrupt(stage, model)
         raise
     finally:
         sigterm.restore_default_sigterm()

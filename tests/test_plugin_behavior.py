@@ -27,6 +27,7 @@ def test_second_model_starts_from_its_own_weights(plugin, tmp_path):
     assert exported.tolist() == second
 
 
+@pytest.mark.soak
 def test_slow_node_ends_when_the_run_has_reached_the_last_step(plugin, tmp_path):
     common = {"plugin": plugin, "min_nodes": 2, "split_work": False, "every": 1000}
     nodes = run_nodes(tmp_path, common, fast={"batch_seconds": 0.005}, slow={"batch_seconds": 0.3})

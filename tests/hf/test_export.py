@@ -8,7 +8,14 @@ from typing import Any
 import peft
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, LlamaConfig, MixtralConfig, ResNetConfig, ResNetForImageClassification, T5Config
+from transformers import (
+    AutoModelForCausalLM,
+    LlamaConfig,
+    MixtralConfig,
+    ResNetConfig,
+    ResNetForImageClassification,
+    T5Config,
+)
 
 import gradientmail_core as gm
 from gradientmail_core.cli import export as command

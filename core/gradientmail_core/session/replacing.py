@@ -66,4 +66,6 @@ def replace_earlier_sessions(session: _Closable, adapter: object) -> None:
                 other.close()
             except GradientMailError as error:
                 logger.warning("The earlier session has failed: %s", error.cause)
+            for run in [run for run, (finished, _) in _finished.items() if finished() is model]:
+                del _finished[run]  # the training goes on, so the other nodes don't begin again
     _modules[session] = weakref.ref(module)
