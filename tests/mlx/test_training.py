@@ -109,7 +109,7 @@ def test_different_model_is_refused_with_its_parameters(tmp_path):
     node = Node(tmp_path, 2)
     node.model.layers[0].freeze()
     with pytest.raises(SchemaMismatch, match=r"model\.layers\.0"):
-        train(node.model, node.optimizer, counting(), args=node.args, mailbox=mailbox, algorithm=QUICK)
+        train(node.model, node.optimizer, counting(), args=node.args, mailbox=mailbox, algorithm=QUICK, node="b")
 
 
 def test_node_with_role_either_replaces_the_syncer(tmp_path):

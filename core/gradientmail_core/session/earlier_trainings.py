@@ -5,6 +5,7 @@ So the trainings are remembered for the whole process. Nodes with different fixe
 """
 
 import os
+import sys
 import weakref
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -64,7 +65,8 @@ class EarlierTrainings:
         self, mailbox: str | os.PathLike[str] | Mailbox, node: str | None, secret: str | os.PathLike[str] | None
     ) -> None:
         self._mailbox, self._secret = mailbox, secret
-        self._key = os.fspath(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox.url, node
+        url = os.fspath(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox.url
+        self._key = f"{url}{id(mailbox)}" if url == "memory://" else url, node
         self._own: _Training | None = None
         self._first: Samples = {}
 
@@ -98,8 +100,12 @@ class EarlierTrainings:
         _TRAININGS[self._key] = self._own
 
     def interrupt(self, stage: Stage, model: object) -> None:
-        """Note that a training without other nodes has failed. The same model continues it, and no other one does."""
-        _TRAININGS[self._key] = _Training(FinishedTraining(stage, 0), weakref.ref(model), {}, {})
+        """Note that a training without other nodes was aborted. If it has failed, no other model continues it.
+
+        After Ctrl-C or SIGTERM, users run the same code again to continue.
+        """
+        if isinstance(sys.exception(), Exception):
+            _TRAININGS[self._key] = _Training(FinishedTraining(stage, 0), weakref.ref(model), {}, {})
 
     def _has_run(self) -> bool:
         """False if the user has emptied the mailbox meanwhile."""

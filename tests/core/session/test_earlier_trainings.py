@@ -46,11 +46,16 @@ def test_another_callback_knows_the_training_of_the_same_node_while_its_run_exis
     assert choose(EarlierTrainings(tmp_path, None, None), other) is None
 
 
-def test_failed_training_is_continued_only_by_its_model(trained):
+@pytest.mark.parametrize(("error", "starts"), [(ValueError, [Start(Stage()), NEW]), (KeyboardInterrupt, [None, None])])
+def test_failed_training_is_continued_only_by_its_model(trained, tmp_path, error, starts):
     trainings, model = trained
-    trainings.interrupt(Stage(), model)
-    assert choose(trainings, model) == Start(Stage())
-    assert choose(trainings, torch.nn.Linear(1, 1)) == NEW
+    try:
+        raise error
+    except error:
+        trainings.begin(weights(10))
+        trainings.interrupt(Stage(), model)
+    trainings = EarlierTrainings(tmp_path, None, None)
+    assert [choose(trainings, one) for one in (model, torch.nn.Linear(1, 1))] == starts
 
 
 def test_second_training_waits_for_min_nodes_without_holding_up_the_first(tmp_path):
