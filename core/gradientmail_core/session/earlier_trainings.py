@@ -15,7 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core.engine.join import find_run
-from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mailbox import Mailbox, MemoryMailbox
 from gradientmail_core.session.download import open_read_only, resolve_mailbox
 from gradientmail_core.session.stages import FinishedTraining, Stage
 
@@ -66,7 +67,7 @@ class EarlierTrainings:
     ) -> None:
         self._mailbox, self._secret = mailbox, secret
         url = os.fspath(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox.url
-        self._key = f"{url}{id(mailbox)}" if url == "memory://" else url, node
+        self._key = f"{url}#{id(mailbox)}" if isinstance(mailbox, MemoryMailbox) else url, node  # names may repeat
         self._own: _Training | None = None
         self._first: Samples = {}
 
@@ -109,5 +110,9 @@ class EarlierTrainings:
 
     def _has_run(self) -> bool:
         """False if the user has emptied the mailbox meanwhile."""
-        with open_read_only(resolve_mailbox(self._mailbox), "reader", secret=self._secret) as (loop, host):
+        try:
+            store = resolve_mailbox(self._mailbox)
+        except ConfigurationError:  # the session reports it
+            return False
+        with open_read_only(store, "reader", secret=self._secret) as (loop, host):
             return loop.run(find_run(host)) is not None

@@ -24,6 +24,8 @@ T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
 
+END_CHECK_STEPS: Final = 8
+"""Between merges, a node looks for the run's end only every so many steps: its processes have to communicate for it."""
 LAST_STEPS_SECONDS: Final = 2.0
 """A node that needs no longer than this for its remaining steps makes them, although the run has reached its end."""
 
@@ -239,13 +241,12 @@ class NodeSession(Generic[S]):
         pending, self._pending_samples = self._pending_samples + samples, 0
         total = pending if is_total else self._processes.sum_samples(pending)
         self._steps += 1
-
-        def step(session: S) -> tuple[bool, bool]:
-            changed = not self._is_stopping() and session.step(total)
-            plan = self._plan
-            return changed, plan is not None and plan.is_overtaken(self._steps, session.global_step, time.monotonic())
-
-        changed, self.is_overtaken = self.run_on_leader(step)
+        changed = self.run_on_leader(lambda session: not self._is_stopping() and session.step(total))
+        plan = self._plan
+        if plan is not None and (changed or self._steps % END_CHECK_STEPS == 0):
+            self.is_overtaken = self.run_on_leader(
+                lambda session: plan.is_overtaken(self._steps, session.global_step, time.monotonic())
+            )
         return changed
 
     @contextmanager
@@ -307,12 +308,12 @@ class NodeSession(Generic[S]):
         the node ``follows_run``, the steps of faster nodes count too: see :attr:`is_overtaken`.
         """
 
-        def expect(session: S) -> None:
-            session.expect_last_step(session.global_step + steps)
-            self._plan = _Plan(steps, session.global_step + steps, time.monotonic()) if follows_run else None
+        def expect(session: S) -> int:
+            session.expect_last_step(last_step := session.global_step + steps)
+            return last_step
 
-        self._steps = 0
-        self.run_on_leader(expect)
+        last_step, self._steps = self.run_on_leader(expect), 0
+        self._plan = _Plan(steps, last_step, time.monotonic()) if follows_run else None
 
     def add_samples(self, samples: int) -> None:
         """Count ``samples`` of this process with the next step."""
