@@ -7,7 +7,6 @@ For each case of ``tests/released/program.py``, two nodes of that commit train a
 """
 
 import argparse
-import hashlib
 import io
 import json
 import os
@@ -17,6 +16,8 @@ import tarfile
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
+
+from tests.released.stored_runs import hash_export
 
 ROOT = Path(__file__).resolve().parent.parent
 PROGRAM = ROOT / "tests" / "released" / "program.py"
@@ -52,7 +53,7 @@ def store_run(case: str, mailbox: Path, environment: Mapping[str, str], secret: 
     exported = mailbox.with_suffix(".safetensors")
     with_secret = {**environment, "GRADIENTMAIL_SECRET": secret} if secret else environment
     subprocess.run([sys.executable, "-c", EXPORT, mailbox, exported], env=with_secret, cwd=mailbox.parent, check=True)
-    return hashlib.sha256(exported.read_bytes()).hexdigest()
+    return hash_export(exported)
 
 
 def pack(mailbox: Path, target: Path) -> None:

@@ -5,7 +5,10 @@ import json
 import tarfile
 from pathlib import Path
 
+from safetensors import safe_open
+
 from gradientmail_core.cli.main import run_command
+from gradientmail_core.tensors.payload import encode_tensors
 
 RUNS = Path(__file__).parent / "runs"
 TAPE = "c57d8d8"
@@ -27,7 +30,14 @@ def export(mailbox):
     """Return the digest of the exported file, which is beside the mailbox."""
     target = mailbox.with_suffix(".safetensors")
     assert run_command(["export", str(mailbox), str(target)]) == 0
-    return hashlib.sha256(target.read_bytes()).hexdigest()
+    return hash_export(target)
+
+
+def hash_export(path: Path) -> str:
+    """Return the digest of a file's tensors and metadata, in a fixed order. The safetensors package has none."""
+    with safe_open(path, "numpy") as file:
+        arrays = {name: file.get_tensor(name) for name in sorted(file.keys())}
+        return hashlib.sha256(encode_tensors(arrays, dict(sorted(file.metadata().items())))).hexdigest()
 
 
 def migrate(mailbox, *options):
