@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Final, cast, get_args
 
 import numpy as np
@@ -64,6 +64,15 @@ from gradientmail_core.tensors.schema import (
 logger = logging.getLogger("gradientmail")
 
 _TRAINABLE_DTYPES: Final = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
+_WITHOUT_COPIES: Final = (
+    "torch.optim.",
+    "transformers.",
+    "bitsandbytes.",
+    "accelerate.",
+    "lightning",
+    "pytorch_lightning.",
+)
+"""Packages whose optimizers, and wrappers of optimizers, keep no copy of the weights."""
 _EMBEDDINGS: Final = (nn.Embedding, nn.EmbeddingBag)
 
 
@@ -117,7 +126,6 @@ class TorchModel:
         self._strip = is_a(root, "LightningModule") if strip_attribute is None else strip_attribute
         self._optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
         self._copies = FragmentCopies()
-        self._watch = WriteWatch(self.parameter)
         self._optimizer_copy: dict[str, SavedState] = {}
         _refuse_unusable_module(module)
         tensors, self._attribute = _collect_tensors(module, self._strip)
@@ -138,6 +146,7 @@ class TorchModel:
         self._buffers = _collect_buffers(module, self._attribute, buffers)
         _refuse_equal_names([*trainable, *self._buffers])
         self._trainable: Mapping[str, ModelTensor] = {tensor.name: tensor for tensor in [*trainable, *self._buffers]}
+        self._watch = WriteWatch(partial(_find_parameter, self._trainable))  # no cycle that keeps the model alive
         self._frozen = tuple(tensor for tensor in tensors if tensor.name not in self._trainable)
         self._schema = Schema.of([*_specs(module, trainable), *_buffer_specs(self._buffers)], self._attribute)
 
@@ -309,9 +318,9 @@ class TorchModel:
 
     @cached_property
     def _has_stock_optimizers(self) -> bool:
-        """Whether PyTorch's own optimizers train the model. They keep no copy, so a step back is a real step."""
+        """Whether only optimizers without a copy of the weights train the model, so that a step back is a real step."""
         optimizers = find_optimizers(self.module)
-        return bool(optimizers) and all(type(one).__module__.startswith("torch.optim.") for one in optimizers)
+        return bool(optimizers) and all(type(one).__module__.startswith(_WITHOUT_COPIES) for one in optimizers)
 
     def _load_offloaded(self, name: str) -> Tensor:
         """Return a frozen parameter on the ``meta`` device, whose values Accelerate loads for each forward pass."""
@@ -404,6 +413,10 @@ class TorchModel:
             _scatter(parameter, piece, incoming)
         else:
             overwrite(*without_repetition(_rows(parameter.detach(), piece), incoming))
+
+
+def _find_parameter(tensors: Mapping[str, ModelTensor], name: str) -> Tensor:
+    return tensors[name].parameter
 
 
 def _parameter_names(layout: FragmentLayout) -> list[str]:

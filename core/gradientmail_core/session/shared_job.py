@@ -33,7 +33,7 @@ S = TypeVar("S", bound=_SharingSession)
 
 def on_leader_of(node: NodeSession[S]) -> OnLeader:
     """Return the function through which the processes of ``node`` reach its job."""
-    return lambda work: node.run_on_leader(lambda session: work(session.job))
+    return lambda work: node.run_on_leader(lambda session: work(session._get_job()))
 
 
 class SharedJob:

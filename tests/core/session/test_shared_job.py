@@ -9,7 +9,7 @@ from gradientmail_core.sim.node import ToyModel
 def train(mailbox, *, is_counted=lambda position: True, **options):
     trained = []
     with Session(ToyModel(), mailbox=mailbox, split_work=True) as session:
-        shared = SharedJob(lambda work: work(session.job), Job(5), SequenceSource("abcde", 1), **options)
+        shared = SharedJob(lambda work: work(session._get_job()), Job(5), SequenceSource("abcde", 1), **options)
         while shared.wait_for_step():
             trained.append((*shared.begin_step().batches, shared.position))
             if is_counted(shared.position):
