@@ -367,7 +367,7 @@ class NodeSession(Generic[S]):
     @property
     def was_alone(self) -> bool:
         """Whether this is a node of one process that has trained, and has seen no other node."""
-        return self._processes.size == 1 and self._steps > 0 and getattr(self._session, "was_alone", False)
+        return self._processes.size == 1 and self._steps > 0 and getattr(self._session, "_was_alone", False)
 
     @property
     def has_left(self) -> bool:

@@ -839,8 +839,8 @@ class Session:
         return self._ended
 
     @property
-    def was_alone(self) -> bool:
-        """True if this node has heard of no other one in the run."""
+    def _was_alone(self) -> bool:
+        """For the plugins: True if this node has heard of no other one in the run."""
         return self._engine.run_view.nodes.known.heartbeats.keys() <= {self.node}
 
     @property
