@@ -67,6 +67,7 @@ from gradientmail_hf.data import (
     why_batches_fixed,
     why_order_fixed,
 )
+from gradientmail_hf.description import describe_trainer
 from gradientmail_hf.fast_forward import (
     FastForward,
     fast_forward_trainer,
@@ -484,6 +485,7 @@ class GradientMailCallback(TrainerCallback):
             trained=trained,
             optimizers=[stock_optimizer] if isinstance(stock_optimizer, Optimizer) else [],
         )
+        adapter.trainer_description = describe_trainer(self._trainer)
         if isinstance(stock_optimizer, Optimizer) and reports_steps(stock_optimizer):
             adapter.track_optimizer(stock_optimizer)
             self._step_hook = stock_optimizer.register_step_post_hook(self._note_overflow)
