@@ -45,5 +45,6 @@ def _parameters(optimizers: Iterable[Optimizer]) -> Iterator[Tensor]:
 
 def _subclasses(kind: type) -> Iterator[type]:
     yield kind
-    for child in type.__subclasses__(kind):
+    children: list[type] = type.__subclasses__(kind)
+    for child in children:
         yield from _subclasses(child)
