@@ -6,7 +6,7 @@ Lightning then steps, logs, validates, saves and ends epochs as usual.
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sized
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from gradientmail_core.adapters.torch_job import count_dataset, find_ranks, open_loader
 from gradientmail_core.adapters.torch_names import is_a
@@ -144,7 +144,7 @@ class TrainerJob:
                 return stock(first, optimizer) if self._batches_read == 1 else None
 
             optimization.__dict__["_make_zero_grad_fn"] = make_zero_grad
-            vars(self._loop)["_should_accumulate"] = lambda: self._batches_left > 0
+            cast(dict[str, Any], vars(self._loop))["_should_accumulate"] = lambda: self._batches_left > 0
         if self.wait_for_step():
             self._move_to(self._shared.position)
         self._move_epochs(self._position // self._epoch_steps)
@@ -180,7 +180,7 @@ class TrainerJob:
         """Give the trainer its own loader and accumulation back, and release the loader's workers."""
         self._loader.job_batches = None
         self._loop.automatic_optimization.__dict__.pop("_make_zero_grad_fn", None)
-        vars(self._loop).pop("_should_accumulate", None)
+        cast(dict[str, Any], vars(self._loop)).pop("_should_accumulate", None)
         if self._shared is not None:
             self._shared.close()
 

@@ -61,7 +61,8 @@ def loop_names(folder: Path) -> dict[str, Any]:
     model = Model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     names: dict[str, Any] = {"model": model, "optimizer": optimizer, "data": [torch.rand(4, 3) for _ in range(60)]}
-    names["loader"] = torch.utils.data.DataLoader(torch.rand(80, 3), batch_size=4, shuffle=True)
+    rows: Any = torch.rand(80, 3)
+    names["loader"] = torch.utils.data.DataLoader(rows, batch_size=4, shuffle=True)
     return {**names, "loss": lambda model, batch: model(batch).square().mean(), "train_step": lambda batch: None}
 
 

@@ -42,4 +42,4 @@ if __name__ == "__main__":
     trainer = lightning.Trainer(
         accelerator="cpu", devices=2, strategy=strategy, max_epochs=1, default_root_dir=sys.argv[1], logger=False
     )
-    trainer.fit(Normalized(), torch.utils.data.DataLoader(torch.randn(32, 2), batch_size=4))
+    trainer.fit(Normalized(), torch.utils.data.DataLoader(torch.randn(32, 2), batch_size=4))  # type: ignore[arg-type]

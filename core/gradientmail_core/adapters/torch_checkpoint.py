@@ -143,7 +143,9 @@ class OptimizerState:
 def quantize_state(optimizer: torch.optim.Optimizer) -> None:
     """Give the moments of torchao's low-bit optimizers their small format again, after they were loaded as floats."""
     make_buffer = getattr(optimizer, "_new_buffer", None)
-    for parameter, state in optimizer.state.items() if make_buffer is not None else ():
+    if make_buffer is None:
+        return
+    for parameter, state in optimizer.state.items():
         for name in state.keys() & {"exp_avg", "exp_avg_sq", "max_exp_avg_sq"}:
             values, state[name] = state[name], make_buffer(parameter, name == "exp_avg")
             overwrite(state[name], values)

@@ -92,7 +92,8 @@ class TorchProcesses:
     def has_equal_replicas(self) -> bool:
         """Collective. Whether the trainable parameters are equal on all ranks. Shards are not compared."""
         parameters = [self._model.parameter(tensor.name) for tensor in self._model.schema.tensors]
-        parts = [part for one in parameters if not is_divided(one) for part in one.reshape(-1).split(_SUM_ELEMENTS)]
+        whole = [one.reshape(-1) for one in parameters if not is_divided(one)]
+        parts = [part for one in whole for part in torch.split(one, _SUM_ELEMENTS)]
         sums = [part.sum(dtype=torch.float64) for part in parts]
         if not sums:
             return True

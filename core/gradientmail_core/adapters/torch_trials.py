@@ -28,7 +28,7 @@ class TorchTrials:
             raise ConfigurationError(
                 f"PyTorch {torch.__version__} finds no {kind} device.", "Check the driver, and the build of PyTorch."
             )
-        self._device = torch.device(kind, int(os.environ.get("LOCAL_RANK", "0")) if kind == "cuda" else None)
+        self._device = torch.device(f"cuda:{int(os.environ.get('LOCAL_RANK', '0'))}" if kind == "cuda" else kind)
         self.dtypes = ("float32", "bfloat16", "float16", *(() if kind == "mps" else ("float64",)))
         self.processes = {"cuda": torch.cuda.device_count(), "cpu": 2}.get(kind, 1) if dist.is_available() else 1
 

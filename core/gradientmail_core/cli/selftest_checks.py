@@ -21,7 +21,7 @@ from typing import Final
 import numpy as np
 
 from gradientmail_core.adapters import adapt_model
-from gradientmail_core.adapters.fingerprint import HashedTensor, combined_digest
+from gradientmail_core.adapters.fingerprint import HashedTensor, combined_digest, describe_tensors
 from gradientmail_core.adapters.trials import Training, Trials, make_batch
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.events import Event, FragmentAligned
@@ -100,7 +100,8 @@ def check_fingerprint(device: str) -> str:
     """Compute the fingerprint of frozen parameters many times, and compare it with that of their known values."""
     trials, generator = open_trials(device), np.random.default_rng(0)
     values = {f"layer_{i}": _round(generator.standard_normal((129, 255), np.float32), "bfloat16") for i in range(16)}
-    expected = combined_digest([HashedTensor(name, one.shape, [one].copy) for name, one in values.items()])
+    known = [HashedTensor(name, one.shape, [one].copy) for name, one in values.items()]
+    expected = combined_digest(describe_tensors(known))
     module = trials.make_module(values, "bfloat16", frozen=True)
     for _ in range(FINGERPRINTS):
         trials.keep_busy()

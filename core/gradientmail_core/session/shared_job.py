@@ -24,8 +24,7 @@ class OnLeader(Protocol):
 
 
 class _SharingSession(LeaderSession, Protocol):
-    @property
-    def job(self) -> SessionJob: ...
+    def _get_job(self) -> SessionJob: ...
 
 
 S = TypeVar("S", bound=_SharingSession)

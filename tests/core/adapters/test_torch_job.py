@@ -1,4 +1,5 @@
 import random
+from typing import Any
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ from gradientmail_core.adapters.torch_job import open_loader
 from gradientmail_core.errors import ConfigurationError
 from tests.core.adapters.jobs import Steps
 
-DATA = torch.arange(12)
+DATA: Any = torch.arange(12)
 
 
 class Buckets:

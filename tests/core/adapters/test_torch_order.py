@@ -1,6 +1,7 @@
 """The loaders of a plain loop read in the node's own order."""
 
 import itertools
+from typing import Any
 
 import numpy as np
 import pytest
@@ -10,7 +11,7 @@ from torch.utils.data import DataLoader, DistributedSampler, RandomSampler
 
 from gradientmail_core.adapters.own_order import OwnOrder
 
-DATA = range(42)
+DATA: Any = range(42)
 
 
 class Pairs:

@@ -330,7 +330,7 @@ async def test_equal_shares_follow_live_nodes(place: Place) -> None:
 
 
 @pytest.mark.parametrize("share", ["equal", "speed"])
-async def test_parts_of_each_step_fill_the_batch(place: Place, share: str) -> None:
+async def test_parts_of_each_step_fill_the_batch(place, share):
     """The nodes start together without waiting, one is slower, and the other one ends long before it."""
     settings = replace(QUICK, global_batch_size=8, share=share)
     nodes = [
