@@ -127,7 +127,7 @@ def list_run(**options):
             session.close(within=10)
         for path in sorted(path for path in Path(folder).rglob("*") if path.is_file()):
             key = re.sub(r"[0-9a-f]{16}", "TAG", path.relative_to(folder).as_posix())
-            if key.startswith(("checkpoints/", "handovers/", "ranks/", "orders/", "barriers/", "manifest")):
+            if key.startswith(("checkpoints/", "handovers/", "ranks/", "orders/", "barriers/")):
                 yield f"key {key}"
                 yield from _list_content(key, path.read_bytes())
 
@@ -151,10 +151,21 @@ def list_protection():
 
 def write_format_1():
     yield from (*list_records(), *list_keys(), *list_payloads(), *list_protection())
-    yield from (*list_run(), *list_run(has_checkpoint=True))
+    yield from (*list_run(), *list_run(has_checkpoint=True), *_list_content(keys.MANIFEST, MANIFEST.encode()))
 
 
 def write_format_2():
+    model = torch.nn.Linear(2, 1)
+    model.bias.requires_grad_(False)
+    with tempfile.TemporaryDirectory() as folder:
+        gm.Session(model, mailbox=folder, callbacks=()).join().close()
+        yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
+        (path,) = (Path(folder) / "descriptions").iterdir()
+        yield "key descriptions/RUN.json"
+        yield from list_fields("description", json.loads(path.read_bytes()))
+
+
+def write_format_3():
     steps = StepSet.between(0, 4)
     assignment = job.Assignment(RUN, "0", job.Job(4), steps, steps, (job.Holder("a", "0", steps),))
     examples = {"commit": replace(ROUND, job_steps=steps), "snapshot": replace(SNAPSHOT, job_steps=steps)}
@@ -171,7 +182,7 @@ def write_format_2():
             yield "key " + re.sub(r"[0-9a-f]{64}|\d{10}", "N", path.relative_to(folder).as_posix())
 
 
-WRITERS = {1: write_format_1, 2: write_format_2}
+WRITERS = {1: write_format_1, 2: write_format_2, 3: write_format_3}
 
 
 def list_stored_fields(number):

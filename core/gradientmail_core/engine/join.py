@@ -31,7 +31,7 @@ from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema,
 from gradientmail_core.protocol.keys import HEARTBEATS, JOB, MANIFEST, HeartbeatKey, creation_key, parse_live_key
 from gradientmail_core.protocol.liveness import KnownNodes, is_alive, observe_heartbeats
 from gradientmail_core.protocol.records import (
-    FORMAT,
+    DESCRIBED_FORMAT,
     JOB_FORMAT,
     MAX_MANIFEST_BYTES,
     Claim,
@@ -329,7 +329,7 @@ async def _create_manifest(
         parameters=tuple(sections),
         list_before_get=capabilities.needs_listing,
         attribute=schema.attribute,
-        format=JOB_FORMAT if host.splits_work else FORMAT,
+        format=JOB_FORMAT if host.splits_work else DESCRIBED_FORMAT,
     )
     body = manifest.encode()
     if model is not None:

@@ -34,7 +34,9 @@ from gradientmail_core.tensors.schema import ROLES
 FORMAT = 1
 """The format of records, unless a run needs another one of :data:`FORMATS`."""
 
-JOB_FORMAT = 2
+DESCRIBED_FORMAT = 2
+"""The format in the manifest of a new run, which has a description. Its other records are as in format 1."""
+JOB_FORMAT = 3
 """The format of a run whose nodes share a job: its snapshots and commits name the job's steps that they contain."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20

@@ -157,7 +157,7 @@ def test_valid_snapshot_is_accepted() -> None:
         ("run", make_body("b")),
         ("run", alter_record(make_body(), run="6b" * 16)),
         ("run", alter_record(make_body(), round=LATEST.next_round + RUN.fragment_count)),
-        ("run", alter_record(make_body(), format=2)),
+        ("run", alter_record(make_body(), format=99)),
         ("run", alter_record(make_body(), steps=-1)),
         ("run", alter_record(make_body(), steps=2**31 + 1)),
         ("run", alter_record(make_body(), step_seconds="fast")),

@@ -85,7 +85,7 @@ def test_silent_members_are_not_active():
         {"members": [["a"]]},
         {"seed": "zz"},
         {"mean": 1},
-        {"format": 2},
+        {"format": 99},
         {"members": [{"node": "a", "incarnation": "0a", "silent": False}] * 2},
     ],
 )
