@@ -119,6 +119,11 @@ nav:
   - Evidence:
       - time-to-finish.md
       - performance.md
+      - performance/defaults.md
+      - performance/speed.md
+      - performance/memory.md
+      - performance/settings.md
+      - performance/gossip.md
       - features.md
       - compatibility.md
   - Project:

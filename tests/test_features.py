@@ -1,4 +1,4 @@
-"""Checks that every test named in ``docs/features.md`` exists."""
+"""Checks that every test named in ``tests/features.md`` exists."""
 
 import ast
 import re
@@ -9,7 +9,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 ROWS = [
     [cell.strip() for cell in line.strip("|").split("|")]
-    for line in (ROOT / "docs" / "features.md").read_text(encoding="utf-8").splitlines()
+    for line in (ROOT / "tests" / "features.md").read_text(encoding="utf-8").splitlines()
     if line.startswith("| ") and not line.startswith("| what")
 ]
 NAMED = sorted({row[1] for row in ROWS if row[1]})
