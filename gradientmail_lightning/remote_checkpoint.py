@@ -70,6 +70,11 @@ class TrainerCheckpoint:
         if getattr(sampler, "generator", sampler) is None and hasattr(sampler, "generator"):
             self.omit("the order of the data", "with own_order=False it depends on the seed of the process")
 
+    @property
+    def is_unused(self) -> bool:
+        """Whether no training of this strategy has begun yet."""
+        return self._trainer is None
+
     def download(self, trainer: "Trainer", node: str) -> None:
         """Let ``trainer`` restore the newest checkpoint of ``node``, if there is one. All processes call this.
 

@@ -568,7 +568,9 @@ class GradientMailMixin(RestoreMixin):
     def _choose_stage(self, trainer: "Trainer", saved: Stage | None) -> None:
         """Choose a new run if this training doesn't continue the one that this process has finished last."""
         module, (step, _) = trainer.lightning_module, count_steps(trainer)
-        from_checkpoint = trainer.ckpt_path is not None
+        # With remote checkpoints, a new strategy stands for a restart, also if none of them is usable.
+        is_restart = self.remote_checkpoint_every is not None and self._remote_checkpoint.is_unused
+        from_checkpoint = trainer.ckpt_path is not None or is_restart
         start = self._earlier.choose_start(
             saved, module, sample_weights(module), step, from_checkpoint=from_checkpoint, is_job=self.split_work
         )

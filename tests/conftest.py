@@ -5,6 +5,7 @@ import functools
 import gc
 import hashlib
 import inspect
+import logging
 import os
 import signal
 import sys
@@ -14,6 +15,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from gradientmail_core.session import earlier_trainings
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, virtual_loop
 from tests.core.engine import parts
 from tests.core.gossip import parts as gossip_parts
@@ -108,6 +110,15 @@ def azure_server() -> Iterator[AzureServer]:
         pytest.skip("Azurite is not installed: install Node.js with npm and run make again, or set AZURITE_BLOB")
     with azurite() as server:
         yield server
+
+
+@pytest.fixture(autouse=True)
+def _process_state() -> Iterator[None]:
+    """Forget the trainings of a test, and restore the level of the logger that the demo silences."""
+    yield
+    earlier_trainings._TRAININGS.clear()
+    if "transformers" in sys.modules:
+        logging.getLogger("transformers").setLevel(logging.WARNING)
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,7 @@ trials take about three hours. Keep the machine idle while those with the timing
 
 The peer needs an environment of its own:
 
-    python3.12 -m venv peer && peer/bin/pip install 'gradientmail[s3,torch]==0.0.2' transformers peft datasets pillow
+    python3.12 -m venv peer && peer/bin/pip install gradientmail==0.0.2 boto3 torch transformers peft datasets pillow
 """
 
 import argparse

@@ -94,7 +94,7 @@ def plan_run(
     picture: Annotated[Path | None, Parameter(metavar="PNG")] = None,
     json_file: JsonFile = None,
 ) -> None:
-    """Tell how much sooner more machines finish your training, and what they cost.
+    """Tell how much sooner more machines finish, and what they cost.
 
     Simulates your training with split_work=True, from joining to the last merge. Takes up to a minute.
 

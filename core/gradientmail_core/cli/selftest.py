@@ -47,7 +47,7 @@ class Result(NamedTuple):
 def check_machine(
     *, device: Literal["cuda", "mps", "mlx", "cpu"] | None = None, parameters: Count = None, json_file: JsonFile = None
 ) -> int:
-    """Check in about a minute whether training works on this machine's device.
+    """Check whether training works on this machine's device.
 
     Tests copies of all dtypes, two local nodes, fp16 overflows, compilation, all GPUs under torchrun, and the free
     disk. Needs no bucket and no network. Paste the output into bug reports. The exit code is 1 if a check fails.

@@ -135,7 +135,7 @@ class Node(NodeBase[Learner]):
             self._check_splitting(run)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
             await self._heartbeats.list_nodes()
-            own = parameters if tuple(layouts) == run.layouts else ()
+            own = parameters if run.splits_work and tuple(layouts) == run.layouts else ()
             self._commits = commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds, own)
         finally:
             heartbeats.cancel()

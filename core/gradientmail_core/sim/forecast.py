@@ -10,6 +10,7 @@ from typing import Final
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.schedule import ENOUGH_MERGES
 from gradientmail_core.diloco.budget import SECONDS_PER_DAY
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.planning import BYTES_MERGED, MAX_SIMULATED_FRAGMENTS, Estimate, PlanRequest, make_fleet
@@ -123,14 +124,17 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
     lost_steps = exposed_steps * (1 / min(max(steady.useful_share, 0.01), 1.0) - 1)
     later_seconds = (later_steps + lost_steps) * request.step_seconds
     seconds = timing.seconds * speed + later_seconds
-    traffic, prices, later_days = timing.traffic, request.prices, later_seconds / SECONDS_PER_DAY
+    # The steady state spares the connection. A job doesn't if it would have too few merges then.
+    job_interval = max(simulated_steps / max(timing.merges, 1.0), request.steps / request.nodes / ENOUGH_MERGES)
+    haste = max(steady.interval / job_interval, 1.0) if request.max_cost is None else 1.0
+    traffic, prices, later_days = timing.traffic, request.prices, haste * later_seconds / SECONDS_PER_DAY
     return Forecast(
         request=request,
         seconds=seconds,
         joining_seconds=timing.joining_seconds * speed,
         leaving_seconds=timing.leaving_seconds * speed,
         most_steps=min(timing.most_steps + later_steps, request.steps),
-        merges=timing.merges + later_steps / max(steady.interval, 1),
+        merges=timing.merges + haste * later_steps / max(steady.interval, 1),
         egress_dollars=prices.cost(0, 0, traffic.bytes_down) * speed / nodes + steady.egress_dollars * later_days,
         request_dollars=prices.cost(traffic.puts + traffic.lists, traffic.gets, 0) / nodes
         + steady.request_dollars * (seconds - timing.seconds) / SECONDS_PER_DAY,

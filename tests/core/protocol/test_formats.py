@@ -70,6 +70,7 @@ def test_damaged_manifests_are_left_to_the_parser(body):
 
 
 def test_later_formats_name_later_versions():
-    versions = [Version(version) for number, version in sorted(formats.FORMATS.items()) if number >= 2]
+    """Formats 2 and 3 came with the same version."""
+    versions = [Version(version) for number, version in sorted(formats.FORMATS.items()) if number >= 3]
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
     assert versions == sorted(set(versions)) and versions[-1] <= Version(project["version"])

@@ -29,8 +29,8 @@ def test_slow_connection_adds_joining_and_leaving():
 
 def test_slow_merges_are_fewer(monkeypatch):
     usual = time_steps(1e10)
-    monkeypatch.setattr(job_timing, "OUTER_STEP_SECONDS", 0.0)
-    assert time_steps(1e10).merges > usual.merges
+    monkeypatch.setattr(job_timing, "OUTER_STEP_SECONDS", 200e-9)
+    assert time_steps(1e10).merges < usual.merges
 
 
 def test_computations_wait_for_each_other():
