@@ -1,5 +1,6 @@
 """A pretrained language model from the Hugging Face hub or a folder, with LoRA adapters."""
 
+import logging
 import warnings
 from typing import Any
 
@@ -54,5 +55,5 @@ def tokenize(name: str, text: Tensor) -> Tensor:
 def _load(kind: str, name: str, **options: object) -> Any:
     import transformers
 
-    transformers.logging.set_verbosity(transformers.logging.ERROR)
+    transformers.logging.set_verbosity(logging.ERROR)
     return getattr(transformers, kind).from_pretrained(name, **options)

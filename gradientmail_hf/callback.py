@@ -346,7 +346,7 @@ class GradientMailCallback(TrainerCallback):
         has_merged = not is_skipped and self._step(self._node_session, state)
         if self._job is not None:
             self._job.finish_step()
-        if has_merged:
+        if has_merged or (self._job is None and state.global_step >= state.max_steps):
             self._begin_next_stage_if_needed(state, kwargs)
         if self._job is not None:
             self._job.wait_for_step(control)

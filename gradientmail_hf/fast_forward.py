@@ -71,7 +71,7 @@ def skip_to_end(trainer: Trainer, loader: object, control: TrainerControl) -> No
     averages = {name: counters.get(name, 0) + skipped for name in ("_globalstep_last_logged", "_initial_global_step")}
     fast_forward_trainer(trainer, loader, state.max_steps)
     counters.update(averages)
-    DefaultFlowCallback().on_step_end(trainer.args, state, control)  # type: ignore[no-untyped-call]  # unannotated
+    DefaultFlowCallback().on_step_end(trainer.args, state, control)
 
 
 def resume_trainer(trainer: Trainer, loader: object, step: int) -> FastForward:

@@ -93,7 +93,8 @@ def test_two_nodes_resume_from_the_same_checkpoint(tmp_path):
     assert first == names[0] != names[1]
 
 
-def test_adapters_that_are_added_later_are_merged(tmp_path):
+@pytest.mark.parametrize("sync_every", [2, 100])
+def test_adapters_that_are_added_later_are_merged(tmp_path, sync_every):
     class AddAdapter(TrainerCallback):
         def on_step_end(self, args, state, control, **kwargs):
             if state.global_step == 3:
@@ -102,7 +103,8 @@ def test_adapters_that_are_added_later_are_merged(tmp_path):
                 added = [parameter for parameter in model.parameters() if parameter not in known]
                 kwargs["optimizer"].param_groups[0]["params"].extend(added)
 
-    trainer = fit(tmp_path, [make_callback(tmp_path), AddAdapter()])
+    callback = GradientMailCallback(tmp_path / "run", DiLoCo(sync_every=sync_every), node="a", callbacks=[])
+    trainer = fit(tmp_path, [callback, AddAdapter()])
     assert trainer.state.global_step == 8
     merged = download_model(tmp_path / "run").tensors
     [name] = [name for name in merged if "lora_A" in name]

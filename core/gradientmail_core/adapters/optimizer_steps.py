@@ -24,7 +24,8 @@ def call_after_steps(optimizer: object, callback: Callable[[], object]) -> None:
 
         from gradientmail_core.adapters.torch_deepspeed import call_after_engine_steps
 
-        callback = torch.compiler.disable(callback)  # a compiled step would trace into the session
+        # A compiled step would trace into the session.
+        callback = torch.compiler.disable(callback)  # type: ignore[no-untyped-call]
         if call_after_engine_steps(optimizer, callback):
             return
     wrapped = getattr(optimizer, "optimizer", optimizer)

@@ -84,7 +84,7 @@ class WriteWatch:
         """Return whether the model was changed after a read or write that no step has followed."""
         for name, sample in self._sample(list(self._after)):
             now, then = to_host(sample), to_host(self._after[name])
-            if now.shape == then.shape and not np.array_equal(*map(_to_array, (now, then.to(now.dtype))), True):
+            if now.shape == then.shape and not np.array_equal(_to_array(now), _to_array(then.to(now.dtype)), True):
                 return True
         return False
 
