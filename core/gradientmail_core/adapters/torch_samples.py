@@ -20,7 +20,7 @@ def sample_weights(module: nn.Module) -> dict[str, NDArray[np.float64]]:
         for name, parameter in module.named_parameters()
         if parameter.requires_grad
         and not (is_divided(parameter) or parameter.is_meta)
-        and not isinstance(parameter, nn.parameter.UninitializedTensorMixin)
+        and not isinstance(parameter, nn.parameter.UninitializedParameter)
     }
     # An odd distance doesn't stay in one column.
     return {name: to_host(one[:: one.numel() // SAMPLES | 1], copy=True).double().numpy() for name, one in flat.items()}
