@@ -4,6 +4,7 @@
 needs of one fragment, such as its last snapshot, and copies parameters from and to the model.
 """
 
+import math
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 
@@ -57,11 +58,15 @@ class AlignmentPolicy:
     alignment: Alignment = field(default_factory=Overwrite)
     rebase: bool = False
     outer: OuterOptimizer = field(default_factory=Nesterov)
+    max_rebases: float = MAX_REBASES
 
     @classmethod
-    def from_settings(cls, settings: DiLoCo) -> "AlignmentPolicy":
+    def from_settings(cls, settings: DiLoCo, *, splits_work: bool = False) -> "AlignmentPolicy":
         """Return the policy that a node's settings describe."""
-        return cls(settings.alignment, settings.stale == "rebase", settings.outer.for_round(settings.first_interval))
+        outer = settings.outer.for_round(settings.first_interval)
+        if splits_work:  # dropped steps would be trained again, and could miss their merges again and again
+            return cls(settings.alignment, True, outer, math.inf)
+        return cls(settings.alignment, settings.stale == "rebase", outer)
 
     @property
     def needs_outer_state(self) -> bool:
@@ -212,7 +217,7 @@ class Aligner:
         alignment = self._policy.alignment
         if isinstance(alignment, Adaptive):
             self._mode = update_adaptive_state(alignment, self._mode, cosine)
-        rebase = self._policy.rebase and not merged and not drop_work and self._rebases < MAX_REBASES
+        rebase = self._policy.rebase and not merged and not drop_work and self._rebases < self._policy.max_rebases
         rebase = rebase and large_arrays.is_readable(self.base)
         kept, origin = KeptWork.NOTHING, self._find_origin(merged, rebase)
         is_prepared = change is not None and change.origin is origin and not (rebase and self._has_left_snapshot)

@@ -274,14 +274,14 @@ class JobClaims:
             return
         await self._list_nodes()
         gone, count = self._find_newly_gone(), self._run.fragment_count
-        snapshots = [(round, set(nodes)) for round, nodes in self._run_view.snapshot_nodes.items()]
+        # Any snapshot counts: an aggregator keeps its own in memory, and its commit may land after it has crashed.
+        waiting = {round for round, nodes in self._run_view.snapshot_nodes.items() if nodes}
         committed: list[int] = []
         for latest in self._get_commits() if gone else ():
             newer = await find_latest_commit(self._host.mailbox, self._run.id, latest.fragment, count, latest.version)
             committed.append(latest.round if newer is None else newer.record.round)
         for holder in gone:
             # A snapshot for a later round than the next one is no snapshot of this run.
-            waiting = {round for round, nodes in snapshots if holder.node in nodes}
             self._last_rounds[holder.process] = {
                 round % count: round + count if round + count in waiting else round for round in committed
             }

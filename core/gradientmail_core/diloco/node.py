@@ -205,7 +205,7 @@ class Node(NodeBase[Learner]):
             commits,
             in_flight=settings.in_flight,
             overlap_steps=settings.overlap_steps,
-            policy=AlignmentPolicy.from_settings(settings),
+            policy=AlignmentPolicy.from_settings(settings, splits_work=self._run.splits_work),
             publish=lambda snapshot: loop.call_soon(lambda: self.publish(snapshot)),
             on_aligned=self._report_alignment,
             now=self._host.clock.now,

@@ -148,7 +148,7 @@ def compute_grace(settings: DiLoCo, estimates: Estimates, step_seconds: float, *
     round to the next (Decoupled DiLoCo's adaptive grace, arXiv 2604.21428). If rounds follow each other faster than
     :data:`MIN_GRACE_SECONDS`, it is that long: on a busy machine, steps of milliseconds vary by far more.
 
-    In a shared job, the rounds of other fragments don't shorten it: steps that miss their merges are trained again.
+    In a shared job, the rounds of other fragments don't shorten it: every node should be in every merge.
     """
     if settings.grace_seconds is not None:
         return settings.grace_seconds

@@ -239,7 +239,7 @@ class SimulatedNode:
             commits,
             in_flight=self.settings.in_flight,
             overlap_steps=self.settings.overlap_steps,
-            policy=AlignmentPolicy.from_settings(self.settings),
+            policy=AlignmentPolicy.from_settings(self.settings, splits_work=self.job is not None),
             publish=self._on_publish,
             on_aligned=self._on_applied,
             on_tokens_accounted=self._emit,

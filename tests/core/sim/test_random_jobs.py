@@ -10,13 +10,14 @@ def find_violation(seeds):
 
 
 def test_jobs_survive_faults():
-    assert find_violation(range(6)) is None
+    """In 21, two nodes always miss each other's rounds. In 35, a commit lands after its node has crashed."""
+    assert find_violation([*range(4), 21, 35]) is None
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_many_jobs_survive_faults():
-    assert find_violation(range(6, 200)) is None
+    assert find_violation(range(4, 200)) is None
 
 
 def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
