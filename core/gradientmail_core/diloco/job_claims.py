@@ -37,6 +37,9 @@ CLAIM_SMOOTHING = 0.3
 CREATOR_POLL_SECONDS = 0.5
 RECONNECT_INTERVALS = 3
 """After an outage, other nodes get so many heartbeat intervals to show that they are up before they lose steps."""
+LATE_COMMIT_SECONDS = 15.0
+"""A commit that was on its way when its process died has landed after so long, if at all. A restart under the same
+name has to wait for that, because it takes the steps of the earlier process without waiting for its lease."""
 
 Process = tuple[str, str]
 
@@ -55,6 +58,8 @@ class JobClaims:
         get_commits: Callable[[], Sequence[LatestCommit]],
         list_nodes: Callable[[], Awaitable[None]],
         start_task: Callable[[Coroutine[object, object, None]], "asyncio.Task[None]"],
+        *,
+        follows_crash: bool = False,
     ) -> None:
         self._run, self._run_view, self._host = run, run_view, run_view.host
         self._get_commits, self._list_nodes, self._start_task = get_commits, list_nodes, start_task
@@ -62,6 +67,7 @@ class JobClaims:
         self._assignment = Assignment(run.id, "", Job(0), NO_STEPS, NO_STEPS)
         self._assignments = 0
         self._read_at = self._connected_at = self._host.clock.now()
+        self._settled_at = self._read_at + (LATE_COMMIT_SECONDS if follows_crash else 0.0)
         self._first_seen: dict[Process, float] = {}
         self._last_rounds: dict[Process, Mapping[int, int]] = {}
         """For processes that are gone, the last round of each fragment that may merge something of them."""
@@ -79,6 +85,9 @@ class JobClaims:
         clock, is_creator = self._host.clock, self._run.manifest.node == self._host.node
         self._start_task(self._watch_connection())
         await self._read()
+        if any(one.node == self._host.node for one in self._split_holders(self._assignment)[1]):
+            await clock.sleep(max(self._settled_at - clock.now(), 0.0))
+            await self._read()
         # The run began with the parameters of its creator, so only that node knows which steps they contain.
         give_up_at = clock.now() + self._host.timeouts.lease
         while earlier and not is_creator and not self._assignment.nonce and clock.now() < give_up_at:

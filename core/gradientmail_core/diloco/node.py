@@ -391,6 +391,7 @@ class Node(NodeBase[Learner]):
             lambda: [fragment.state.latest for fragment in self.fragments],
             self._heartbeats.list_nodes,
             self._start_task,
+            follows_crash=self._heartbeats.follows_crash,
         )
 
     def begin_rest(self) -> None:

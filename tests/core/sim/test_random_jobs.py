@@ -10,8 +10,8 @@ def find_violation(seeds):
 
 
 def test_jobs_survive_faults():
-    """In 21, two nodes always miss each other's rounds. In 35, a commit lands after its node has crashed."""
-    assert find_violation([*range(4), 21, 35]) is None
+    """In 21, two nodes always miss each other's rounds. In 35 and 72, a commit lands after a crash."""
+    assert find_violation([*range(4), 21, 35, 72]) is None
 
 
 @pytest.mark.soak
