@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, replace
 
 from gradientmail_core.algorithms.diloco import parse_diloco
 from gradientmail_core.diloco.budget import estimate_merge_cost
+from gradientmail_core.diloco.job_ledger import intersect
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.inspect.run_reader import (
@@ -17,8 +18,11 @@ from gradientmail_core.inspect.run_reader import (
 )
 from gradientmail_core.mailbox.prices import Prices, find_prices
 from gradientmail_core.protocol.create_once import bounded_get
+from gradientmail_core.protocol.job import find_newer_assignment
 from gradientmail_core.protocol.keys import NodeState
 from gradientmail_core.protocol.liveness import LEARNING_STATES, MAX_HEARTBEAT_BYTES, TRAINING_STATES, parse_framework
+from gradientmail_core.protocol.records import JOB_FORMAT
+from gradientmail_core.protocol.step_sets import NO_STEPS
 
 MAX_FRAMEWORKS_READ = 32  # one request each
 
@@ -82,6 +86,7 @@ class RunStatus:
         stored: Stored bytes by kind of object.
         store: The store's provider; empty if the store is your own.
         dollars: The list price of all merges, if they had as many nodes as the recent ones.
+        job: With ``split_work``, the steps that all nodes together have merged, and those of the whole job.
     """
 
     run: str
@@ -96,6 +101,7 @@ class RunStatus:
     stored: Mapping[str, int]
     store: str = ""
     dollars: float = 0.0
+    job: tuple[int, int] | None = None
 
     @property
     def summary(self) -> str:
@@ -104,6 +110,11 @@ class RunStatus:
         ages = [each.age for each in self.fragments if each.version == newest and each.age is not None]
         when = f", {format_age(min(ages))}" if newest and ages else ""
         progress = f"{self.unit} {newest}{when}" if newest else "nothing merged yet"
+        if self.job is not None:
+            done, steps = self.job
+            progress = f"{done:,} of the job's {steps:,} steps are merged{when}"
+            if done == steps:
+                return f"Finished: {progress}"
         alive = [node for node in self.nodes if node.is_alive]
         if training := [node for node in alive if node.state in TRAINING_STATES]:
             return f"Training: {_format_node_count(training)}; {progress}"
@@ -137,7 +148,19 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
         stored=count_bytes_by_kind(run),
         store=prices.store,
         dollars=_estimate_dollars(run, prices),
+        job=await _count_job_steps(host, run),
     )
+
+
+async def _count_job_steps(host: Host, run: RunContents) -> tuple[int, int] | None:
+    manifest = run.definition.manifest
+    if manifest.format != JOB_FORMAT:
+        return None
+    _, assignment = await find_newer_assignment(host.mailbox, manifest.run, 0)
+    if assignment is None:
+        return None
+    merged = intersect((chain.records[0].job_steps if chain.records else None) or NO_STEPS for chain in run.chains)
+    return assignment.job.steps - len(assignment.wanted - merged), assignment.job.steps
 
 
 def _estimate_dollars(run: RunContents, prices: Prices) -> float:

@@ -1,0 +1,19 @@
+"""What ``gradientmail status`` says about a shared job."""
+
+import pytest
+
+from gradientmail_core import Session
+from gradientmail_core.cli.main import run_command
+from gradientmail_core.sim.node import ToyModel
+
+
+@pytest.mark.parametrize(("trained", "start"), [(12, "Finished"), (7, "No node is training")])
+def test_status_counts_the_steps_of_the_job(trained, start, tmp_path, capsys):
+    with Session(ToyModel(), mailbox=tmp_path, split_work=True, callbacks=()) as session:
+        for step in session.split(range(12)):
+            session.step()
+            if step + 1 == trained < 12:
+                break
+    run_command(["status", str(tmp_path)])
+    output = capsys.readouterr().out
+    assert start in output and f"{trained} of the job's 12 steps are merged" in output
