@@ -69,6 +69,7 @@ class JobClaims:
         self._read_at = self._connected_at = self._host.clock.now()
         self._settled_at = self._read_at + (LATE_COMMIT_SECONDS if follows_crash else 0.0)
         self._first_seen: dict[Process, float] = {}
+        self._replaced_at: dict[Process, float] = {}
         self._last_rounds: dict[Process, Mapping[int, int]] = {}
         """For processes that are gone, the last round of each fragment that may merge something of them."""
         self._claiming: asyncio.Task[None] | None = None
@@ -253,7 +254,9 @@ class JobClaims:
         if now - self._note_connection() < RECONNECT_INTERVALS * timeouts.heartbeat_interval:
             return True
         if heartbeat is None or heartbeat.incarnation != holder.incarnation:
-            return now - self._first_seen.get(holder.process, now) < timeouts.lease
+            is_settled = now - self._replaced_at.setdefault(holder.process, now) >= LATE_COMMIT_SECONDS
+            return now - self._first_seen.get(holder.process, now) < timeouts.lease or not is_settled
+        self._replaced_at.pop(holder.process, None)
         if heartbeat.state in PAUSED_STATES or heartbeat.state in ("j", "d"):
             return nodes.may_be_alive(holder.node, now)
         return holder.node in nodes.live_learners()
@@ -284,7 +287,10 @@ class JobClaims:
         await self._list_nodes()
         gone, count = self._find_newly_gone(), self._run.fragment_count
         # Any snapshot counts: an aggregator keeps its own in memory, and its commit may land after it has crashed.
-        waiting = {round for round, nodes in self._run_view.snapshot_nodes.items() if nodes}
+        # But only another node would merge one that an earlier process of this node has left.
+        is_alone = {self._host.node}.issuperset(self._run_view.nodes.live_aggregators())
+        ignored = {self._host.node} if is_alone else set()
+        waiting = {round for round, nodes in self._run_view.snapshot_nodes.items() if nodes - ignored}
         committed: list[int] = []
         for latest in self._get_commits() if gone else ():
             newer = await find_latest_commit(self._host.mailbox, self._run.id, latest.fragment, count, latest.version)

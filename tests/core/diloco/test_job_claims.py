@@ -2,6 +2,7 @@ import asyncio
 
 import pytest
 
+from gradientmail_core.diloco.job_claims import LATE_COMMIT_SECONDS
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import JobStepsFreed
 from gradientmail_core.protocol.job import Job
@@ -41,7 +42,7 @@ async def test_restarted_node_does_not_wait_for_its_own_lease(loop):
     await cluster.start("a").task
 
     assert set(cluster.steps) == set(range(60))
-    assert loop.time() < 70
+    assert loop.time() < 70 + LATE_COMMIT_SECONDS
 
 
 async def test_preempted_node_repeats_nothing(loop):

@@ -10,8 +10,11 @@ def find_violation(seeds):
 
 
 def test_jobs_survive_faults():
-    """In 21, two nodes always miss each other's rounds. In 35 and 72, a commit lands after a crash."""
-    assert find_violation([*range(4), 21, 35, 72]) is None
+    """In 21, two nodes always miss each other's rounds. In 35 and 72, a commit lands after a crash.
+
+    In 470, a lone node is restarted, and finds its earlier snapshot and no free step.
+    """
+    assert find_violation([*range(4), 21, 35, 72, 470]) is None
 
 
 @pytest.mark.soak
@@ -25,7 +28,7 @@ def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
     monkeypatch.setattr(
         job_ledger, "add_commit", lambda *both, **_: add_commit(*both, keeps_published=True, keeps_rest=True)
     )
-    assert "lacks the steps" in find_violation(range(30))
+    assert any("lacks the steps" in text for seed in range(30) for text in run_seed(seed, "split_work").violations)
 
 
 def test_merged_step_that_is_trained_again_is_found(monkeypatch):
