@@ -19,6 +19,7 @@ from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import SessionEnded
 from gradientmail_core.mailbox.base import CreateGuarantee
@@ -106,11 +107,13 @@ class NodeBase(ABC, Generic[L]):
         frozen: str | None,
         layouts: Sequence[FragmentLayout],
         parameters: Sequence[FlatArray],
+        model: JoiningModel | None = None,
     ) -> object:
         """Load the newest merged parameters of the run. If ``found`` is None, create it with ``parameters``.
 
-        ``frozen`` is the fingerprint of the model's frozen parameters. Raises :class:`SchemaMismatch`,
-        :class:`RunMismatch` or :class:`ConfigurationError` if the run has another model or other settings.
+        ``frozen`` is the fingerprint of the model's frozen parameters, and ``model`` its description. Raises
+        :class:`SchemaMismatch`, :class:`RunMismatch` or :class:`ConfigurationError` if the run has another model or
+        other settings.
         """
 
     async def wait_for_nodes(self) -> None:
@@ -120,6 +123,11 @@ class NodeBase(ABC, Generic[L]):
         await self._heartbeats.send("t")
         if self.batch_share is not None:
             self._start_task(self._watch_joining_nodes())
+
+    async def wait_for_new_sessions(self, earlier: frozenset[str]) -> None:
+        """Before a second training, wait until ``min_nodes`` nodes are there besides the ``earlier`` incarnations."""
+        if self._min_nodes > 1:
+            await self._heartbeats.wait_for_nodes(self._min_nodes, earlier)
 
     async def _watch_joining_nodes(self) -> None:
         while self.run_view.nodes.has_joining_node():

@@ -22,6 +22,7 @@ from typing import Any, Self, SupportsFloat, TypeVar, cast
 from gradientmail_core import large_arrays
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
 from gradientmail_core.adapters.optimizer_steps import call_after_steps
+from gradientmail_core.adapters.own_order import OwnOrder
 from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
@@ -54,6 +55,7 @@ from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retrying import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
+from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.keys import check_node_id
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import OWN_STORE_SPEED, PayloadUploader
@@ -66,6 +68,7 @@ from gradientmail_core.session.arguments import (
 )
 from gradientmail_core.session.background import BackgroundLoop, call_at_exit, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
+from gradientmail_core.session.description import describe_joining
 from gradientmail_core.session.download import resolve_mailbox
 from gradientmail_core.session.environment import find_ignored_variables, resolve_split_work
 from gradientmail_core.session.handover import SessionHandover
@@ -76,14 +79,14 @@ from gradientmail_core.session.patterns import SessionPatterns, load_unit_number
 from gradientmail_core.session.preemption import WATCHER
 from gradientmail_core.session.protection import name_node, protect_mailbox
 from gradientmail_core.session.remote_checkpoint import Checkpointable, RemoteCheckpointer
-from gradientmail_core.session.replacing import note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.replacing import find_finished, note_finished, note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.statistics import SessionStatistics
 from gradientmail_core.sinks.reporter import Reporter
 from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import FlatArray, Model, backup_parameters
-from gradientmail_core.tensors.schema import FragmentLayout
+from gradientmail_core.tensors.schema import FragmentLayout, leaves_out_outside
 from gradientmail_core.units import parse_seconds
 
 T = TypeVar("T")
@@ -137,9 +140,9 @@ class Session:
       :meth:`step`.
     * ``syncer``: the name of the node that creates the run and aggregates all its rounds, the same on every node. Only
       stores without conditional writes need it.
-    * ``own_order``: draw other random numbers than every other node, so that nodes with the same seed don't train on
-      the same batches. The first node keeps the program's seed. Has no effect on generators of your own; for these, see
-      :meth:`data_seed`.
+    * ``own_order``: read other batches than every other node, even with the same seed. A ``DataLoader`` that shuffles
+      gets another order. A loop that draws its batches itself gets other random numbers after its first step; for
+      generators of your own, see :meth:`data_seed`. The first node reads as without a run.
     * ``ranks``: split the data into this many parts. Each node holds one of them (:attr:`rank`), and :meth:`join` waits
       until one is free.
     * ``remote_checkpoint``: your trainer's state, such as a ``TorchCheckpoint``. It is saved to the mailbox every
@@ -219,7 +222,7 @@ class Session:
             logger.warning("%s", sentence)
         self.node, self._is_invited = name_node(check_node_id(node) if node is not None else default_node(), secret)
         """This node's name in the run."""
-        self._model = adapt_model(model)
+        self._model = adapt_model(model, trains=True)
         self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
         algorithm = with_budget(algorithm or DiLoCo(), max_cost)
         self._algorithm = algorithm = choose_algorithm(algorithm, self._model.schema, splits_work=split_work)
@@ -254,7 +257,7 @@ class Session:
             syncer=check_node_id(syncer) if syncer is not None else None,
         )
         self._close_timeout = lease_timeout + 30.0 if close_timeout is None else close_timeout
-        self._own_order = own_order
+        self._own_order, self._order = own_order, OwnOrder()
         self._ranks = ranks
         self._checkpointer = (
             RemoteCheckpointer(remote_checkpoint, 1000 if remote_checkpoint_every is None else remote_checkpoint_every)
@@ -263,6 +266,7 @@ class Session:
         )
         self._handover: SessionHandover | None = None
         self._has_loaded_state = False
+        self._first_processes = frozenset[str]()
         self._earlier_order: int | None = None
         self._sigterm = sigterm
         self._grace = read_grace(os.environ) if grace is None else parse_seconds(grace, "grace")
@@ -308,7 +312,8 @@ class Session:
         replace_earlier_sessions(self, self._model)
         large_arrays.leave_room_for_checkpoints(sum(math.prod(tensor.shape) for tensor in self._model.schema.tensors))
         started_at = time.monotonic()
-        layouts = self._algorithm.partition.layouts(self._model.schema, self._algorithm.fragments)
+        schema = self._model.schema
+        layouts = self._algorithm.partition.layouts(schema, self._algorithm.fragments)
         self._loop = loop = BackgroundLoop()
         call_at_exit(self._leave_at_exit)
         try:
@@ -323,10 +328,23 @@ class Session:
                 raise ConfigurationError(
                     f"The name {self.node} is that of an invited member.", "Give this machine another name: node=..."
                 )
+            if found is not None and leaves_out_outside(schema, manifest_schema(found.manifest)):
+                logger.warning(
+                    "The optimizer trains tensors outside the model. They are not merged, because this run was created "
+                    "without them. A run in another mailbox would merge them."
+                )
+                schema = schema.inside_model()
+                layouts = self._algorithm.partition.layouts(schema, self._algorithm.fragments)
             parameters = self._read_parameters(layouts) if found is None else []
-            schema, frozen = self._model.schema, self._model.frozen_fingerprint
-            self._wait_for(engine.join(found, schema, frozen, layouts, parameters))
+            frozen = self._model.frozen_fingerprint
+            own = describe_joining(self._model, self.node, is_resumed=self._has_loaded_state)
+            self._wait_for(engine.join(found, schema, frozen, layouts, parameters, own))
+            if (processes := find_finished(self._model, engine.run_id)) is not None:
+                self._wait_for(engine.wait_for_new_sessions(processes))
             self._wait_for(engine.wait_for_nodes())
+            self._first_processes = frozenset(
+                key.incarnation for key in engine.run_view.nodes.known.heartbeats.values()
+            )
             if self._checkpointer is not None:
                 self._checkpointer.open_store(self._host, engine.run_id)
                 if not self._has_loaded_state:
@@ -339,6 +357,7 @@ class Session:
                 self._earlier_order = handover.data_order
                 handover.continue_training()
             self._learner = engine.start_training(self._model, loop, self._wakeup.set)
+            getattr(self._model, "note_joined", bool)()
             if handover is not None:
                 handover.start_saving(engine.run_id)
             TERMINATION.begin_session(self._estimate_leaving)
@@ -348,8 +367,8 @@ class Session:
                 self._patterns.take_rank(self._ranks)
             if self._host.splits_work:
                 self._job = self._make_job(loop, started_at)
-            elif self._own_order and not self._statistics.has_resumed:
-                shift_random_seeds(self.data_seed(0))
+            elif self._own_order:
+                self._order.begin(self.data_seed(0), is_resumed=self._statistics.has_resumed)
         except BaseException as error:
             self.abort(f"{type(error).__name__} while joining")
             raise
@@ -425,9 +444,12 @@ class Session:
             if within is not None and not is_interrupted:
                 self._finish_handover(started_at + within - LEASE_RELEASE_SECONDS - time.monotonic())
             if not is_preempted:
+                self._update_model(getattr(self._model, "end_training", lambda: None))
                 self._update_model(learner.load_newest)
             if keep_unreported is not None:
                 self._update_model(keep_unreported)
+            if within is None:
+                note_finished(self._model, engine.run_id, self._first_processes)
         except BaseException as error:
             self.abort(f"{type(error).__name__} while closing")
             raise
@@ -535,6 +557,7 @@ class Session:
             self._is_aligning = True  # so nothing is published, even after SIGTERM
             self.abort(error.cause)
             raise
+        self._order.note_step()
         if self._job is not None:
             self._job.count_step()
         self._is_aligning = True
@@ -821,6 +844,11 @@ class Session:
         return self._ended
 
     @property
+    def was_alone(self) -> bool:
+        """True if this node has heard of no other one in the run."""
+        return self._engine.run_view.nodes.known.heartbeats.keys() <= {self.node}
+
+    @property
     def is_waiting(self) -> bool:
         """True while the session waits for the store or for other nodes.
 
@@ -1016,6 +1044,7 @@ class Session:
     def _shut_down(self) -> None:
         self._ended = True
         self._patterns = None
+        self._order.end()
         if self._learner is not None:
             TERMINATION.end_session(self._estimate_leaving)
             if self._job is not None and self._job.is_open:
