@@ -56,4 +56,6 @@ def _load(kind: str, name: str, **options: object) -> Any:
     import transformers
 
     transformers.logging.set_verbosity(logging.ERROR)
+    if options.get("local_files_only"):  # only a download takes long enough for a progress bar
+        transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
     return getattr(transformers, kind).from_pretrained(name, **options)

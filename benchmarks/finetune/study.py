@@ -1,10 +1,13 @@
 """Which trials the benchmark consists of. They depend on the learning rate, so that is tuned first."""
 
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
+from statistics import fmean
 from typing import Final
 
 from benchmarks.finetune.rows import Rows, Trial
+from benchmarks.finetune.speed_up import collect_curve
 from benchmarks.finetune.tasks import Task
 
 SEEDS: Final = (0, 1, 2)
@@ -22,14 +25,21 @@ def list_trials(task: Task, rows: Rows) -> list[Trial]:
     if rate := _find_next_rate(task, rows):
         return [Trial(task.name, "alone", task.steps, rate)]
     alone = Trial(task.name, "alone", task.steps, _choose_rate(_collect_losses(task, rows)))
-    return [*_list_one_machine(alone), *_list_ours(alone), *_list_others(alone)]
+    return [*_list_one_machine(alone, rows), *_list_ours(alone), *_list_others(alone)]
 
 
-def _list_one_machine(alone: Trial) -> Iterator[Trial]:
+def _list_one_machine(alone: Trial, rows: Rows) -> Iterator[Trial]:
     yield alone
     yield from (replace(alone, seed=seed, timing="clock") for seed in SEEDS[1:])
     yield from (replace(alone, steps=alone.steps // 2, seed=seed) for seed in SEEDS)
     yield from (replace(alone, steps=alone.steps // part) for part in (4, 8))
+    # A loss below that of one machine's job has a speed-up only if one machine has reached it, too.
+    losses = defaultdict[Trial, list[float]](list)
+    for trial, result in rows.items():
+        if trial.task == alone.task and trial.nodes > 1:
+            losses[replace(trial, seed=0)].append(result.loss)
+    if any(fmean(seeds) < collect_curve(alone.task, alone.rate, rows)[alone.steps] for seeds in losses.values()):
+        yield replace(alone, steps=2 * alone.steps)
 
 
 def _list_ours(alone: Trial) -> Iterator[Trial]:

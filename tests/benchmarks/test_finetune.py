@@ -50,6 +50,12 @@ def test_steps_for_a_loss_are_never_extrapolated(loss, expected):
     assert find_steps_for_loss({10: 3.0, 40: 2.0, 80: 2.2, 160: 1.0, 320: 1.1}, loss) == expected
 
 
+def test_one_machine_trains_longer_if_several_beat_it():
+    longer = replace(ALONE, steps=2 * LORA.steps)
+    assert longer not in list_trials(LORA, {**ROWS, replace(TWO, seed=1): replace(RESULT, loss=0.9)})
+    assert longer in list_trials(LORA, {**ROWS, TWO: replace(RESULT, loss=0.9)})
+
+
 def test_link_follows_the_clocked_step():
     assert compute_bits_per_second(TWO, ROWS) == pytest.approx(100e6)
     clocked = {**ROWS, replace(ALONE, seed=1, timing="clock"): replace(RESULT, step_seconds=0.25)}
