@@ -205,7 +205,7 @@ class Node(NodeBase[Learner]):
             commits,
             in_flight=settings.in_flight,
             overlap_steps=settings.overlap_steps,
-            policy=AlignmentPolicy.from_settings(settings),
+            policy=AlignmentPolicy.from_settings(settings, splits_work=self._run.splits_work),
             publish=lambda snapshot: loop.call_soon(lambda: self.publish(snapshot)),
             on_aligned=self._report_alignment,
             now=self._host.clock.now,
@@ -391,6 +391,7 @@ class Node(NodeBase[Learner]):
             lambda: [fragment.state.latest for fragment in self.fragments],
             self._heartbeats.list_nodes,
             self._start_task,
+            follows_crash=self._heartbeats.follows_crash,
         )
 
     def begin_rest(self) -> None:
