@@ -191,7 +191,8 @@ class Heartbeats:
             key for key in own if key.incarnation == host.incarnation and oldest_kept <= key.number < self._number
         )
         for key in own:
-            if key.number < oldest_kept:
+            # If a listing missed the last heartbeat of an earlier process, this one has used its number again.
+            if key.number < oldest_kept or (key.number == oldest_kept < self._number - 1 and key not in self._written):
                 await host.mailbox.delete(key.path)
 
     async def delete_expired_leases(self) -> None:
