@@ -11,10 +11,12 @@ from torch.optim import Optimizer
 def find_optimizers(module: nn.Module) -> list[Optimizer]:
     """Return the optimizers of this process that hold a parameter of ``module``."""
     wrapper = getattr(sys.modules.get("schedulefree"), "ScheduleFreeWrapper", Optimizer)  # no subclass
-    kinds = {id(kind) for kind in (*_subclasses(Optimizer), wrapper)}
+    classes = (*_subclasses(Optimizer), wrapper)
+    kinds = {id(kind) for kind in classes}
     own = {id(parameter) for parameter in module.parameters()}
     # isinstance() would run the code of objects that override __class__.
-    found = [item for item in gc.get_objects() if id(type(item)) in kinds and hasattr(item, "param_groups")]
+    # gc.get_objects() would also hold tuples that other threads are still filling, which makes these threads fail.
+    found = [item for item in gc.get_referrers(*classes) if id(type(item)) in kinds and hasattr(item, "param_groups")]
     return [one for one in found if any(id(parameter) in own for parameter in _parameters([one]))]
 
 

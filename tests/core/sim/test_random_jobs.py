@@ -28,6 +28,7 @@ def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
     monkeypatch.setattr(
         job_ledger, "add_commit", lambda *both, **_: add_commit(*both, keeps_published=True, keeps_rest=True)
     )
+    monkeypatch.setattr(job_ledger, "drop_unmerged", lambda ledger: ledger)
     assert any("lacks the steps" in text for seed in range(30) for text in run_seed(seed, "split_work").violations)
 
 
