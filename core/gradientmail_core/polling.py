@@ -1,0 +1,29 @@
+"""When to ask the store again for something that isn't there yet.
+
+One rule holds everywhere: pause for a share of the time that has been waited so far. An object is then found at most
+that share later than it could be, and the number of requests grows with the logarithm of the wait.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+
+@dataclass(frozen=True, slots=True)
+class Polling:
+    """Pauses of ``share`` times the time waited, and at least ``floor`` seconds."""
+
+    share: float
+    floor: float
+
+    def pause(self, waited: float, ceiling: float = math.inf) -> float:
+        """Return the seconds until the next request, at most ``ceiling``, after so many were ``waited``."""
+        return min(max(self.share * waited, self.floor), ceiling)
+
+
+PAID: Final = Polling(share=0.25, floor=0.2)
+"""The store charges for each request. A minute of waiting takes about 25 of them."""
+PAUSED: Final = Polling(share=0.25, floor=0.02)
+"""Training stands still meanwhile, which costs more than requests. The floor is about a round trip to a bucket."""
+FREE: Final = Polling(share=0.1, floor=0.004)
+"""Requests cost only processor time. A directory answers in microseconds, and small models merge in milliseconds."""

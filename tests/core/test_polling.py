@@ -1,0 +1,26 @@
+import pytest
+
+from gradientmail_core.polling import FREE, PAID, PAUSED
+
+
+def poll_times(polling, seconds):
+    times = [0.0]
+    while times[-1] < seconds:
+        times.append(times[-1] + polling.pause(times[-1]))
+    return times
+
+
+@pytest.mark.parametrize("polling", [FREE, PAID, PAUSED])
+@pytest.mark.parametrize("seconds", [0.01, 1.0, 3600.0])
+def test_an_object_is_found_at_most_a_share_later(polling, seconds):
+    assert poll_times(polling, seconds)[-1] <= seconds + max(polling.share * seconds, polling.floor)
+
+
+def test_requests_grow_with_the_logarithm_of_the_wait():
+    assert len(poll_times(PAID, 60)) == 25
+    assert len(poll_times(PAID, 3600)) == 43
+
+
+def test_the_ceiling_wins():
+    assert PAID.pause(1000.0, ceiling=20.0) == 20.0
+    assert PAID.pause(0.0, ceiling=0.1) == 0.1
