@@ -14,6 +14,7 @@ import time
 import tracemalloc
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
+from functools import partial
 from itertools import accumulate
 from pathlib import Path
 
@@ -22,14 +23,20 @@ import numpy as np
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import Contribution
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge
-from gradientmail_core.algorithms.reduction import piece_squares
-from gradientmail_core.diloco.versions import apply_change, digest_parameters
-from gradientmail_core.tensors.codecs import get_codec
+from gradientmail_core.algorithms.reduction import encoded_squares
+from gradientmail_core.diloco.alignment import subtract_like_model, subtract_part
+from gradientmail_core.diloco.versions import apply_change
+from gradientmail_core.tensors.changes import encode_change
+from gradientmail_core.tensors.codecs import F32, Codec, get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment
-from gradientmail_core.tensors.kernels import is_finite, subtract, thread_count
+from gradientmail_core.tensors.error_feedback import FeedbackEncoder, allocate_residual, compute_residual
+from gradientmail_core.tensors.kernels import add, checksum, thread_count
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 Shapes = list[tuple[int, ...]]
+
+FOLLOWER = "load change"
+"""The only part that the aggregator doesn't compute: it has the new parameters already."""
 
 
 def list_shapes(words: int, width: int, hidden: int, layers: int) -> Shapes:
@@ -55,47 +62,44 @@ class Row:
     megabytes: float
 
 
-def list_parts(layout: FragmentLayout) -> Iterator[tuple[str, Callable[[], object]]]:
-    """Yield what one node computes in a round that it aggregates."""
+def list_parts(layout: FragmentLayout, codec: Codec) -> Iterator[tuple[str, Callable[[], object]]]:
+    """Yield what a node computes in a round that it aggregates, and then what the other node does with the commit."""
     settings = DiLoCo().for_size(layout.size)
-    wire, commit, state, master = map(
-        get_codec, (settings.delta_codec, str(settings.commit_codec), settings.momentum_dtype, settings.master_dtype)
-    )
     noise = np.random.default_rng(0).standard_normal(2**20 + 7, np.float32)
     parameters, delta, earlier, stepped, momentum = (np.resize(np.roll(noise, n), layout.size) for n in range(5))
-    deltas = [encode_fragment(wire, values) for values in (delta, earlier)]
-    change, stored = encode_fragment(commit, delta), encode_fragment(state, earlier)
-    shares = [Contribution(str(n), 1.0, each.read, piece_squares(each.read, layout)) for n, each in enumerate(deltas)]
+    deltas = [encode_fragment(codec, values) for values in (delta, earlier)]
+    shares = [Contribution(str(n), 1.0, each.read, encoded_squares(each, layout)) for n, each in enumerate(deltas)]
     outer = settings.outer.for_round(5, merge=MeasuredMerge(layout, 1.5))
+    residual = compute_residual(delta, partial(codec.decode, deltas[0].parts), "BF16")
+
+    def encode_delta() -> InMemoryFragment:
+        encoder = FeedbackEncoder(codec, residual, allocate_residual(layout.size, "BF16"))
+        return encoder.encode(layout.size, partial(subtract_part, parameters, earlier, ()))
 
     def digest_payloads(*payloads: InMemoryFragment) -> list[bytes]:
         return [hashlib.sha256(part.data).digest() for payload in payloads for part in payload.parts]
 
-    def round_state() -> None:
-        state.encode(momentum, stored.parts)
-        stored.read(0, layout.size, momentum)
+    def update_model() -> None:
+        subtract_like_model(parameters, stepped, (), out=stepped)
+        add(momentum, stepped, momentum)
 
-    def round_change() -> None:
-        subtract(stepped, parameters, stepped)
-        commit.encode(stepped, change.parts)
-        apply_change(parameters, change, master, stepped)
-
-    yield "encode delta", lambda: wire.encode(delta, deltas[0].parts)
-    yield "check 2 deltas", lambda: [piece_squares(each.read, layout) for each in deltas]
+    yield "encode delta", encode_delta
+    yield "check 2 deltas", lambda: [encoded_squares(each, layout) for each in deltas]
     yield "merge 2 deltas", lambda: settings.merge(shares, layout, delta)
     yield "outer step", lambda: outer.step(parameters, delta, (earlier,), 2, 2, CommittedState(stepped, (momentum,)))
-    yield "round state", round_state
-    yield "round change", round_change
-    yield "check results", lambda: is_finite(stepped) and is_finite(momentum)
-    yield "digests", lambda: (digest_payloads(*deltas, change, stored), digest_parameters(stepped, master))
+    yield "encode change", lambda: encode_change(codec, parameters, stepped, residual)
+    # Its own snapshot when it is written and when it is checked, the other one, and the change.
+    yield "digests", lambda: (digest_payloads(*deltas, *deltas), checksum(stepped))
+    yield "update model", update_model
+    yield FOLLOWER, lambda: checksum(apply_change(parameters, deltas[0], F32(), stepped))
 
 
-def measure(shapes: Shapes, repeat: int) -> Iterator[Row]:
+def measure(shapes: Shapes, repeat: int, codec: Codec) -> Iterator[Row]:
     """Measure all parts for a model that is one fragment."""
     offsets = accumulate(map(math.prod, shapes), initial=0)
     layout = FragmentLayout(0, tuple(map(Piece, map(str, range(len(shapes))), shapes, offsets)))
     source, target = np.ones((2, layout.size), np.float32)
-    for name, work in list_parts(layout):
+    for name, work in list_parts(layout, codec):
         tracemalloc.start()
         work()
         _, peak = tracemalloc.get_traced_memory()
@@ -115,15 +119,18 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", choices=MODELS, default="minilm")
+    parser.add_argument("--codec", type=get_codec, default="INT2", help="of deltas and changes")
+    parser.add_argument("--peer", help="path of a Python in whose environment gradientmail 0.0.2 is installed")
     parser.add_argument("--json", type=Path)
     parser.add_argument("--repeat", type=int, default=3)
     options = parser.parse_args()
     parameters, rows = sum(map(math.prod, MODELS[options.model])), []
     print(f"{parameters:,} parameters, {thread_count()} threads\n{'part':16}{'ns':>8}{'copies':>8}{'MB':>8}")
-    for row in measure(MODELS[options.model], options.repeat):
+    for row in measure(MODELS[options.model], options.repeat, options.codec):
         print(f"{row.name:16}{row.ns_per_parameter:8.2f}{row.copy_ratio:8.1f}{row.megabytes:8.1f}", flush=True)
         rows.append(row)
-    print(f"{'all':16}{sum(row.ns_per_parameter for row in rows):8.2f}{sum(row.copy_ratio for row in rows):8.1f}")
+    own = [row for row in rows if row.name != FOLLOWER]
+    print(f"{'aggregator':16}{sum(row.ns_per_parameter for row in own):8.2f}{sum(row.copy_ratio for row in own):8.1f}")
     if options.json:
         figures = {"parameters": parameters, "threads": thread_count(), "rows": list(map(asdict, rows))}
         options.json.write_text(json.dumps(figures, indent=1) + "\n", encoding="utf-8")

@@ -51,6 +51,7 @@ __all__ = [
 ]
 
 _ALWAYS_MEAN_ROLES = ("buffer",)
+_MIN_EVEN_RATIO = 0.1  # below this, the rounding errors of the longer delta would show in the cosine
 
 
 class Merge(Protocol):
@@ -84,9 +85,13 @@ class WeightedMean(NamedAlgorithm):
         self, contributions: Sequence[Contribution], layout: FragmentLayout, out: FlatArray | None = None
     ) -> MergeResult:
         measured = measure_contributions(contributions, layout)
+        coefficients, norms = _mean_coefficients(measured, self.clip), measured.norms_in_order_of(contributions)
+        if _is_even_pair(measured, coefficients):
+            delta, squares = weighted_sum(measured, coefficients, out)
+            return MergeResult(delta, cosine_from_sum(measured, coefficients, squares), norms, squares)
         cosine = CosineAccumulator(measured)
-        delta, squares = weighted_sum(measured, _mean_coefficients(measured, self.clip), out, cosine)
-        return MergeResult(delta, cosine.mean(), measured.norms_in_order_of(contributions), squares)
+        delta, squares = weighted_sum(measured, coefficients, out, cosine)
+        return MergeResult(delta, cosine.mean(), norms, squares)
 
 
 @dataclass(frozen=True)
@@ -202,6 +207,14 @@ def _mean_coefficients(measured: MeasuredContributions, clip: float | None) -> P
     """Return the coefficient of each contribution in the weighted mean, for every piece."""
     shares = [weight * factor for weight, factor in zip(measured.weights, _clip_factors(measured, clip), strict=True)]
     return np.repeat(np.array(shares)[:, np.newaxis], len(measured.layout.pieces), axis=1)
+
+
+def _is_even_pair(measured: MeasuredContributions, coefficients: PieceTable) -> bool:
+    """Return whether there are two deltas of similar weight and length. The length of their sum tells their cosine."""
+    if len(measured.norms) != 2 or not coefficients.size:
+        return False
+    shorter, longer = sorted(coefficients[:, 0] * measured.norms)
+    return bool(shorter >= _MIN_EVEN_RATIO * longer)
 
 
 def _directions(measured: MeasuredContributions, lengths: PieceTable) -> PieceTable:

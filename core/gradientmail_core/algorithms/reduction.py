@@ -11,6 +11,7 @@ are used that every CPU rounds alike.
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TypeAlias, cast
 
 import numpy as np
@@ -18,6 +19,8 @@ from numpy.typing import NDArray
 
 from gradientmail_core import large_arrays
 from gradientmail_core.tensors import kernels
+from gradientmail_core.tensors.codec_integer import INT2, sum_int2_squares
+from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
 from gradientmail_core.tensors.kernels import BLOCK, SPAN
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
@@ -35,6 +38,9 @@ MIN_NORM = 1e-30
 
 LANES = 2048
 """Squares are added up in this many columns, which fit into a core's first-level cache."""
+
+_COUNTED_GROUPS = 4096
+"""The codes of so many groups of INT2 fit into a core's cache."""
 
 _MIN_PAIR_WEIGHT = 1e-5
 """If all pairs together have a smaller relative weight, rounding errors hide their cosine."""
@@ -88,6 +94,7 @@ SpanSegments: TypeAlias = tuple[Segment, ...]
 """The segments of a span, in order."""
 
 
+@lru_cache(maxsize=1024)
 def split_spans(layout: FragmentLayout) -> tuple[SpanSegments, ...]:
     """Return the segments of each span."""
     spans: list[list[Segment]] = [[] for _ in range(-(-layout.size // SPAN))]
@@ -157,6 +164,34 @@ def piece_squares(read: ReadSpan, layout: FragmentLayout) -> PieceTotals:
 
     kernels.for_spans(layout.size, span)
     return _sum_by_piece(partial, spans, len(layout.pieces))
+
+
+def encoded_squares(delta: InMemoryFragment, layout: FragmentLayout) -> PieceTotals:
+    """Return :func:`piece_squares` of an encoded delta. Of INT2, only the groups in which a piece ends are decoded."""
+    if delta.codec != INT2:
+        return piece_squares(delta.read, layout)
+    size, whole = INT2.group, layout.size // INT2.group
+    groups = np.empty(whole)
+    for start in range(0, whole, _COUNTED_GROUPS):
+        stop = min(start + _COUNTED_GROUPS, whole)
+        groups[start:stop] = sum_int2_squares(delta.parts, start, stop)
+
+    @lru_cache(maxsize=1)
+    def read_group(start: int) -> FlatArray:
+        stop = min(start + size, layout.size)
+        return delta.read(start, stop, np.empty(stop - start, np.float32))
+
+    totals = np.zeros(len(layout.pieces))
+    for number, piece in enumerate(layout.pieces):
+        start, stop = piece.offset, piece.offset + piece.elements
+        first = min(start + -start % size, stop)
+        last = max(stop - stop % size, first)
+        totals[number] = groups[first // size : last // size].sum()
+        for begin, end in ((start, first), (last, stop)):
+            if begin < end:
+                with np.errstate(invalid="ignore"):
+                    totals[number] += _exact_sum(read_group(begin - begin % size)[begin % size :][: end - begin])
+    return totals
 
 
 def fragment_norm(squares: PieceTotals) -> float:
@@ -386,17 +421,17 @@ def _accumulate(
     unit: FlatArray | None,
 ) -> None:
     """Write the weighted sum of some ``segments`` of a span to ``out``, and pass the values on to ``cosine``."""
-    scratch, term = _scratch("merge.values", out.size), _scratch("merge.term", out.size)
+    term = _scratch("merge.values", out.size)
     for number, contribution in enumerate(measured.contributions):
-        values = contribution.read(start, start + out.size, scratch)
+        values = contribution.read(start, start + out.size, term)
+        if cosine is not None:
+            cosine.add(number, values, unit, _scratch("merge.squares", out.size))
         for segment in segments:
             total = out[segment.place]
             scaled = term[segment.place] if number else total
             np.multiply(values[segment.place], factors[number, segment.piece], out=scaled)
             if number:
                 np.add(total, scaled, out=total)
-        if cosine is not None:
-            cosine.add(number, values, unit, term)
 
 
 def _store_square_sums(values: FlatArray, segments: SpanSegments, partial: NDArray[np.float64]) -> None:

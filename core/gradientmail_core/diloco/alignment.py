@@ -354,6 +354,9 @@ def subtract_like_model(a: FlatArray, b: ModelArray, spans: tuple[RoundedSpan, .
     """
 
     def block(start: int, stop: int) -> None:
+        if not spans and out.dtype == b.dtype == np.float32:
+            np.subtract(a[start:stop], b[start:stop], out=out[start:stop])
+            return
         difference = scratch("left", stop - start, np.float32)
         subtract_part(a, b, spans, start, difference)
         if out.dtype == np.uint16:
@@ -367,10 +370,13 @@ def subtract_like_model(a: FlatArray, b: ModelArray, spans: tuple[RoundedSpan, .
 def subtract_part(a: FlatArray, b: ModelArray, spans: tuple[RoundedSpan, ...], start: int, out: FlatArray) -> None:
     """Compute a part of what :func:`subtract_like_model` does, from ``start`` on, in a separate fp32 array."""
     stop = start + out.size
-    np.copyto(out, a[start:stop])
-    round_like_model(out, start, spans)
+    left = a[start:stop]
+    if spans:
+        np.copyto(out, left)
+        round_like_model(out, start, spans)
+        left = out
     right = widen(b, start, stop, scratch("right", out.size, np.float32))
     if spans and b.dtype == np.float32:
         right = right.copy()
         round_like_model(right, start, spans)
-    np.subtract(out, right, out=out)
+    np.subtract(left, right, out=out)

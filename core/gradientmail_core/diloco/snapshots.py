@@ -12,7 +12,8 @@ from functools import partial
 
 import numpy as np
 
-from gradientmail_core.algorithms.merge import fragment_norm, piece_squares
+from gradientmail_core.algorithms.merge import fragment_norm
+from gradientmail_core.algorithms.reduction import encoded_squares
 from gradientmail_core.algorithms.spool import Spool
 from gradientmail_core.diloco.alignment import compute_delta, subtract_part
 from gradientmail_core.diloco.latest_commit import LatestCommit
@@ -28,9 +29,11 @@ from gradientmail_core.tensors.compression import decompress_if_needed
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment, InMemoryFragment
 from gradientmail_core.tensors.error_feedback import (
     ErrorFeedback,
+    FeedbackEncoder,
     Residual,
     add_pending,
     add_residual,
+    allocate_residual,
     compute_residual,
     reset_feedback,
     resolve_pending,
@@ -113,6 +116,13 @@ def encode_snapshot(
     if feedback is None:
         values = compute_delta(*operands) if buffer_spans(layout) else partial(subtract_part, *operands)
         body = encode_payload(layout, codec, values, make_metadata)
+    elif not buffer_spans(layout) and run.settings.feedback_decay is not None:
+        earlier = use_codec(feedback, codec.name).current
+        residual = allocate_residual(layout.size, run.settings.residual_format)
+        encoder = FeedbackEncoder(codec, earlier, residual, run.settings.feedback_decay)
+        body = encode_payload(
+            layout, codec, encoder.encode(layout.size, partial(subtract_part, *operands)), make_metadata
+        )
     else:
         delta = compute_delta(*operands)
         if run.settings.feedback_decay is not None:
@@ -151,7 +161,7 @@ def check_snapshot(
         return Refusal(node, "", "", "run")
     reason = _find_refusal_reason(record, payload, node, latest)
     delta = InMemoryFragment(codec, payload.parts)
-    squares = np.zeros(0) if reason else piece_squares(delta.read, layout)
+    squares = np.zeros(0) if reason else encoded_squares(delta, layout)
     norm = fragment_norm(squares)
     if reason is None and not np.isfinite(norm):
         reason = "nonfinite"

@@ -155,11 +155,10 @@ def pack_codes(codes: Uint8Array, bits: int, packed: Uint8Array) -> None:
         np.copyto(packed, joined, casting="unsafe")
     else:
         fours = padded[: packed.size * 4].view(np.uint32)
-        twos = scratch("packed twos", fours.size, np.uint32)
-        joined_fours = scratch("packed fours", fours.size, np.uint32)
-        np.bitwise_or(fours, np.right_shift(fours, 6, out=twos), out=twos)
-        np.bitwise_or(twos, np.right_shift(twos, 12, out=joined_fours), out=joined_fours)
-        np.copyto(packed, joined_fours, casting="unsafe")
+        # The product has the four codes side by side in its highest byte.
+        fours *= np.uint32(1 << 24 | 1 << 18 | 1 << 12 | 1 << 6)
+        fours >>= np.uint32(24)
+        np.copyto(packed, fours, casting="unsafe")
 
 
 def unpack_values(table: NDArray[np.float32], packed: Uint8Array, out: FlatArray) -> None:
@@ -173,7 +172,7 @@ def unpack_values(table: NDArray[np.float32], packed: Uint8Array, out: FlatArray
         out[whole * per_byte :] = table[packed[whole], : out.size - whole * per_byte]
 
 
-def build_byte_table(levels: Sequence[float], bits: int) -> NDArray[np.float32]:
+def build_byte_table(levels: Sequence[float] | FlatArray, bits: int) -> NDArray[np.float32]:
     """Return the table for :func:`unpack_values`, given the value of each code."""
     byte = np.arange(256)[:, None]
     codes = (byte >> np.arange(0, 8, bits)) & (2**bits - 1)

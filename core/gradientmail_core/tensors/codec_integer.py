@@ -4,11 +4,13 @@ INT8 and INT4 are uniform and symmetric: ``q = round(x / s)`` with ``|q| <= Q``,
 a bfloat16, rounded up, because a half-precision scale would lose small deltas. With ``amax``, the largest magnitude in
 the group, ``s <= amax/Q·(1 + 2^-7)``, and the error is at most ``s/2``.
 
-INT2 has four levels for each group, ``±low`` and ``±high``, found with Lloyd's algorithm: each level is the mean of the
-magnitudes closest to it. For normally distributed values the error is 0.342 of the norm. For any values
-``‖x − x̂‖² <= ‖x‖²``, up to the rounding of the levels; error feedback needs that to converge.
+INT2 has four levels for each group, ``±low`` and ``±high``: the means of the magnitudes below and above a border. For
+normally distributed values the error is 0.342 of the norm. For any values ``‖x − x̂‖² = ‖x‖² − ‖x̂‖²``, up to the
+rounding of the levels; error feedback needs that to converge. The last bits of its sums depend on the CPU, so another
+one may encode differently. All decode alike.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -18,7 +20,6 @@ from gradientmail_core.tensors.codec_base import Uint8Array
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.codec_groups import (
     INFINITE,
-    MAGNITUDE,
     GroupedCodec,
     Rows,
     build_byte_table,
@@ -35,7 +36,12 @@ ROUNDING = np.float32(1.5 * 2**23)
 """Adding this to a float below 2^22 leaves the nearest integer in the low bits, ties to even."""
 
 BF16_NAN = 0x7FC0
-LLOYD_PASSES = 3
+SIGN = np.uint32(0x80000000)
+BORDER_SHARE = np.float32(0.79)
+"""The best border between INT2's levels, as a share of ``Σx² / Σ|x|``: 0.78 for normal values, 0.80 for Laplace's
+distribution. Outliers raise that quotient until they have the high level for themselves."""
+SAFE_SUMS = 2.0**-40, 2.0**60
+"""If a group's magnitudes have such a sum, fp32 can hold their squares."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,33 +100,57 @@ class FourLevelCoder:
     scales_per_group: int = 2
 
     def encode(self, rows: Rows, scales: Uint8Array, packed: Uint8Array) -> None:
-        """Find the levels of each group, and encode each value by its sign and the nearer level."""
-        unit = _powers_of_two(largest_magnitudes(rows))
-        with np.errstate(invalid="ignore", over="ignore", under="ignore"):
-            magnitudes = scratch("scaled", rows.size, np.float32).reshape(rows.shape)
-            np.multiply(rows, 1 / unit[:, None], out=magnitudes)
-            np.bitwise_and(magnitudes.view(np.uint32), MAGNITUDE, out=magnitudes.view(np.uint32))
-            levels = _find_levels(magnitudes)
-            high_half = np.greater(magnitudes, (levels[:, :1] + levels[:, 1:]) / 2, out=_flags(rows))
-            scaled = levels * unit[:, None]
-        round_to_bf16(scaled.reshape(-1), scales.view(np.uint16))
+        """Find the levels of each group, and encode each value by its sign and its side of the border."""
+        is_high = scratch("flags", rows.size, np.bool_)
+        with np.errstate(all="ignore"):
+            levels = _find_levels(rows, is_high.reshape(rows.shape))
+        round_to_bf16(levels.reshape(-1), scales.view(np.uint16))
         codes = code_scratch(rows)
-        np.signbit(rows.reshape(-1), out=codes.view(np.bool_))
+        np.less(rows.reshape(-1), 0.0, out=codes.view(np.bool_))
         np.add(codes, codes, out=codes)
-        np.bitwise_or(codes, high_half.reshape(-1).view(np.uint8), out=codes)
+        np.bitwise_or(codes, is_high.view(np.uint8), out=codes)
         pack_codes(codes, 2, packed)
 
     def decode(self, packed: Uint8Array, scales: Uint8Array, rows: Rows) -> None:
         """Look up the sign and level of each value."""
-        # Of the two terms that are added, one is always zero, so the sum is exact.
         levels = _read_scales(scales).reshape(-1, 2)
-        high = scratch("high", rows.size, np.float32).reshape(rows.shape)
-        unpack_values(LOW_SIGNS, packed, rows.reshape(-1))
-        unpack_values(HIGH_SIGNS, packed, high.reshape(-1))
-        with np.errstate(invalid="ignore"):
-            np.multiply(rows, levels[:, :1], out=rows)
-            np.multiply(high, levels[:, 1:], out=high)
-            np.add(rows, high, out=rows)
+        patterns, bits = levels.view(np.uint32), rows.view(np.uint32)
+        if patterns.max() >= INFINITE:  # a level is negative or not finite
+            _multiply_levels(packed, levels, rows)
+            return
+        # The table has the sign bit, and all other bits if the level is high. Those select where it differs from low.
+        unpack_values(SELECTORS, packed, rows.reshape(-1))
+        bits &= patterns[:, :1] ^ patterns[:, 1:] | SIGN
+        bits ^= patterns[:, :1]
+        if not patterns.all():
+            rows += np.float32(0.0)  # a level of zero has no sign
+
+
+def sum_int2_squares(parts: Sequence[Uint8Array], start: int, stop: int) -> NDArray[np.float64]:
+    """Return the sums of squares of the whole groups ``start`` to ``stop`` in INT2, without decoding them."""
+    words = INT2.group // 32
+    # Count the high levels: in each half of a byte, in each byte, in each word, and in each group.
+    counts = parts[1][8 * words * start : 8 * words * stop].view(np.uint64) & np.uint64(0x5555555555555555)
+    for shift, mask in ((2, 0x3333333333333333), (4, 0x0F0F0F0F0F0F0F0F)):
+        counts = (counts & np.uint64(mask)) + (counts >> np.uint64(shift) & np.uint64(mask))
+    counts *= np.uint64(0x0101010101010101)
+    counts >>= np.uint64(56)
+    high = np.einsum("ij->i", counts.view(np.int64).reshape(-1, words))
+    with np.errstate(invalid="ignore"):
+        squares = np.square(_read_scales(parts[0][4 * start : 4 * stop]), dtype=np.float64)
+        sums: NDArray[np.float64] = squares[::2] * (INT2.group - high) + squares[1::2] * high
+    return sums
+
+
+def _multiply_levels(packed: Uint8Array, levels: NDArray[np.float32], rows: Rows) -> None:
+    """Decode INT2 with any levels. Of the two terms that are added, one is always zero, so the sum is exact."""
+    high = scratch("scaled", rows.size, np.float32).reshape(rows.shape)
+    unpack_values(LOW_SIGNS, packed, rows.reshape(-1))
+    unpack_values(HIGH_SIGNS, packed, high.reshape(-1))
+    with np.errstate(invalid="ignore"):
+        np.multiply(rows, levels[:, :1], out=rows)
+        np.multiply(high, levels[:, 1:], out=high)
+        np.add(rows, high, out=rows)
 
 
 def _unpack_halves(packed: Uint8Array) -> NDArray[np.int8]:
@@ -135,24 +165,28 @@ def _unpack_halves(packed: Uint8Array) -> NDArray[np.int8]:
     return integers
 
 
-def _find_levels(magnitudes: Rows) -> NDArray[np.float32]:
-    """Return the levels ``low`` and ``high`` of each group, of shape (groups, 2)."""
-    width = np.float32(magnitudes.shape[1])
-    total = np.einsum("ij->i", magnitudes)  # three times as fast as np.sum for such short rows
-    border = total / width
-    flags, above = _flags(magnitudes), scratch("part", magnitudes.size, np.float32).reshape(magnitudes.shape)
-    low = high = border
-    for _ in range(LLOYD_PASSES):
-        np.copyto(above, np.greater(magnitudes, border[:, None], out=flags).view(np.uint8))
-        count, sum_above = np.einsum("ij->i", above), np.einsum("ij,ij->i", magnitudes, above)
-        high = np.where(count > 0, sum_above / np.maximum(count, 1), border)
-        low = (total - sum_above) / np.maximum(width - count, 1)
-        border = (low + high) / 2
-    return np.stack([low, high], axis=1)
+def _find_levels(rows: Rows, is_high: NDArray[np.bool_]) -> NDArray[np.float32]:
+    """Return the levels ``low`` and ``high`` of each group, of shape (groups, 2), and fill ``is_high``."""
+    width, ones = np.float32(rows.shape[1]), np.ones((1, rows.shape[1]), np.float32)
+    magnitudes = np.abs(rows, out=scratch("scaled", rows.size, np.float32).reshape(rows.shape))
+    total, unit = _dot_rows(magnitudes, ones), None
+    if total.max() > SAFE_SUMS[1] or ((total < SAFE_SUMS[0]) & (total > 0)).any() or np.isnan(total).any():
+        unit = _powers_of_two(np.maximum.reduce(magnitudes.view(np.uint32), axis=1))[:, None]
+        magnitudes *= 1 / unit
+        total = _dot_rows(magnitudes, ones)
+    border = np.fmax(BORDER_SHARE * _dot_rows(magnitudes, magnitudes) / total, total / width)
+    above = scratch("part", rows.size, np.float32).reshape(rows.shape)
+    np.copyto(above, np.greater(magnitudes, border[:, None], out=is_high))
+    count, sum_above = _dot_rows(above, ones), _dot_rows(magnitudes, above)
+    levels = np.empty((len(rows), 2), np.float32)
+    np.divide(np.maximum(total - sum_above, 0), np.maximum(width - count, 1), out=levels[:, 0])
+    np.divide(sum_above, np.maximum(count, 1), out=levels[:, 1])
+    return levels if unit is None else levels * unit
 
 
-def _flags(rows: Rows) -> NDArray[np.bool_]:
-    return scratch("flags", rows.size, np.bool_).reshape(rows.shape)
+def _dot_rows(a: Rows, b: Rows) -> NDArray[np.float32]:
+    products: NDArray[np.float32] = np.matmul(a[:, None, :], b[:, :, None]).reshape(-1)
+    return products
 
 
 def _powers_of_two(largest: NDArray[np.uint32]) -> NDArray[np.float32]:
@@ -171,6 +205,7 @@ def _read_scales(scales: Uint8Array) -> NDArray[np.float32]:
 
 LOW_SIGNS = build_byte_table([1, 0, -1, 0], 2)
 HIGH_SIGNS = build_byte_table([0, 1, 0, -1], 2)
+SELECTORS = build_byte_table(np.array([0, 0x7FFFFFFF, 0x80000000, 0xFFFFFFFF], np.uint32).view(np.float32), 2)
 
 INT8 = GroupedCodec("INT8", UniformCoder(bits=8, largest=127, code_dtype="I8"), group=256)
 INT4 = GroupedCodec("INT4", UniformCoder(bits=4, largest=7, code_dtype="U8"), group=256)

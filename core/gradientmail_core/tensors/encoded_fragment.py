@@ -58,10 +58,15 @@ def encode_computed(codec: Codec, size: int, compute: ComputeValues, out: Sequen
     def encode_span(start: int, stop: int) -> None:
         values = scratch("computed", stop - start, np.float32)
         compute(start, values)
-        ends = zip(out, codec.parts(start), codec.parts(stop), strict=True)
-        codec.encode(values, [part[before.nbytes : after.nbytes] for part, before, after in ends])
+        codec.encode(values, view_span(codec, out, start, stop))
 
     for_spans(size, encode_span)
+
+
+def view_span(codec: Codec, parts: Sequence[Uint8Array], start: int, stop: int) -> list[Uint8Array]:
+    """Return the bytes of each part that encode a span. This doesn't work for a codec that keeps buffers exact."""
+    ends = zip(parts, codec.parts(start), codec.parts(stop), strict=True)
+    return [part[before.nbytes : after.nbytes] for part, before, after in ends]
 
 
 def is_plain_fp32(codec: Codec) -> bool:

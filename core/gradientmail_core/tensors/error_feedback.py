@@ -15,15 +15,18 @@ The residual is reset to zero when it no longer fits:
 * The codec changes.
 """
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
+from gradientmail_core import large_arrays
+from gradientmail_core.tensors.codec_base import Codec, Uint8Array
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
-from gradientmail_core.tensors.kernels import for_blocks, scratch
+from gradientmail_core.tensors.encoded_fragment import ComputeValues, InMemoryFragment, view_span
+from gradientmail_core.tensors.kernels import for_blocks, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 
 ResidualDtype: TypeAlias = Literal["F32", "BF16"]
@@ -108,6 +111,56 @@ def compute_residual(values: FlatArray, decode: Decode, dtype: ResidualDtype = "
 
     for_blocks(values.size, block)
     return Residual(exact if dtype == "F32" else patterns)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class FeedbackEncoder:
+    """Encodes spans with the ``earlier`` residual added, and fills ``residual`` while they are in the cache.
+
+    This doesn't work for a codec that keeps buffers exact.
+    """
+
+    codec: Codec
+    earlier: Residual
+    residual: Residual
+    decay: float = 1.0
+
+    def encode(self, size: int, compute: ComputeValues) -> InMemoryFragment:
+        """Encode a fragment whose values never exist as a whole."""
+        parts = [large_arrays.empty_bytes(part.nbytes) for part in self.codec.parts(size)]
+
+        def encode_span(start: int, stop: int) -> None:
+            values = scratch("computed", stop - start, np.float32)
+            compute(start, values)
+            self.encode_span(start, values, parts)
+
+        for_spans(size, encode_span)
+        return InMemoryFragment(self.codec, parts)
+
+    def encode_span(self, start: int, values: FlatArray, parts: Sequence[Uint8Array]) -> FlatArray:
+        """Encode ``values``, which are overwritten, into the fragment's ``parts``; return them as they are decoded."""
+        stop, spare = start + values.size, scratch("decoded", values.size, np.float32)
+        if self.earlier.values is not None:
+            _read_residual(self.earlier, start, stop, spare)
+            values += spare if self.decay == 1.0 else np.multiply(spare, np.float32(self.decay), out=spare)
+        encoded = view_span(self.codec, parts, start, stop)
+        self.codec.encode(values, encoded)
+        self.codec.decode(encoded, 0, values.size, spare)
+        kept = self.residual.values
+        if kept is not None and kept.dtype == np.float32:
+            np.subtract(values, spare, out=kept[start:stop])
+        elif kept is not None:
+            # Ties and NaN need no care here, which saves most of the time that rounding to bfloat16 takes.
+            bits = np.subtract(values, spare, out=values).view(np.uint32)
+            bits += np.uint32(0x8000)
+            bits >>= np.uint32(16)
+            np.copyto(kept[start:stop], bits, casting="unsafe")
+        return spare
+
+
+def allocate_residual(size: int, dtype: ResidualDtype) -> Residual:
+    """Return an uninitialized residual."""
+    return Residual(large_arrays.empty(size) if dtype == "F32" else large_arrays.empty_bytes(2 * size).view(np.uint16))
 
 
 def _read_residual(residual: Residual, start: int, stop: int, out: FlatArray) -> None:

@@ -3,14 +3,15 @@
 Arrays are processed in blocks that fit into a CPU core's cache, on several threads. numpy releases the interpreter lock
 during each operation, so the threads run in parallel.
 
-The functions here give the same bytes on every CPU and with any number of threads. Block borders are therefore fixed,
-sums are computed in fp64 and added in the order of the blocks, and neither BLAS nor transcendental functions are used,
-because these differ between CPUs.
+Except for :func:`dot`, the functions here give the same bytes on every CPU and with any number of threads. Block
+borders are therefore fixed, sums are computed in fp64 and added in the order of the blocks, and neither BLAS nor
+transcendental functions are used, because these differ between CPUs.
 
 The environment variable ``GRADIENTMAIL_THREADS`` sets the number of threads. The default is the number of CPUs
 available to the process, but at most eight, because a few threads already use all memory bandwidth.
 """
 
+import hashlib
 import itertools
 import os
 import threading
@@ -36,7 +37,15 @@ That is faster than blocks although it exceeds a core's cache: the CPU can prefe
 often for the interpreter lock.
 """
 
+MAX_PRODUCT = 64**3
+MAX_DOT = 8192
+"""The most multiplications in a product of matrices, and of vectors. For more, OpenBLAS starts threads of its own.
+
+They would slow down the training. Limiting them instead would also limit the trainer, if it uses the same BLAS.
+"""
+
 CACHE_LINE = 64  # scratch arrays start at one, because vector instructions that span two are slower
+CHECKSUM_COLUMNS = 512  # part of the stored format
 MAX_THREADS = 8
 INLINE_BLOCKS, INLINE_SPANS = 16, 4  # up to a million elements, waking other threads takes longer than the work
 
@@ -208,16 +217,34 @@ def sum_of_squares(values: FlatArray) -> float:
     return sum_blocks(values.size, sum_block)
 
 
-def dot_in_blocks(a: FlatArray, b: FlatArray) -> float:
-    """Return the inner product, computed in fp64."""
+def checksum(values: FlatArray) -> str:
+    """Return 64 hex digits that depend on every bit of the values, in a tenth of the time of their sha256.
 
-    def sum_block(start: int, stop: int) -> float:
-        left, right = scratch("left", stop - start, np.float64), scratch("right", stop - start, np.float64)
-        np.copyto(left, a[start:stop])
-        np.copyto(right, b[start:stop])
-        return float(np.add.reduce(np.multiply(left, right, out=left)))
+    This finds accidents, not forgeries. Each span is seen as a table, and the sums of its rows and columns are hashed.
+    """
+    digests = [b""] * -(-values.size // SPAN)
 
-    return sum_blocks(a.size, sum_block)
+    def hash_span(start: int, stop: int) -> None:
+        whole = stop - (stop - start) % (2 * CHECKSUM_COLUMNS)
+        table = values[start:whole].view(np.uint64).reshape(-1, CHECKSUM_COLUMNS)
+        sums = np.einsum("ij->i", table).tobytes() + np.add.reduce(table, axis=0).tobytes()
+        digests[start // SPAN] = hashlib.sha256(sums + values[whole:stop].tobytes()).digest()
+
+    for_spans(values.size, hash_span)
+    return hashlib.sha256(b"".join(digests)).hexdigest()
+
+
+def dot(a: NDArray[np.float32], b: NDArray[np.float32]) -> float:
+    """Return the inner product of two arrays of one shape, on this thread.
+
+    BLAS computes it in fp32, so its last bits depend on the CPU.
+    """
+    a, b = a.reshape(-1), b.reshape(-1)
+    whole = a.size // MAX_DOT * MAX_DOT
+    total = float(np.dot(a[whole:], b[whole:])) if whole < a.size else 0.0
+    if whole:
+        total += sum(np.matmul(a[:whole].reshape(-1, 1, MAX_DOT), b[:whole].reshape(-1, MAX_DOT, 1)).ravel().tolist())
+    return total
 
 
 def _discard(_: object) -> None:

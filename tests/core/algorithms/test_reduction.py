@@ -12,12 +12,15 @@ from hypothesis import strategies as st
 
 from gradientmail_core.algorithms.merge import Contribution, Median, Merge, Rda
 from gradientmail_core.algorithms.reduction import (
+    encoded_squares,
     fragment_norm,
     measure_contributions,
     piece_squares,
     sorting_network,
     split_spans,
 )
+from gradientmail_core.tensors.codecs import get_codec
+from gradientmail_core.tensors.encoded_fragment import encode_fragment
 from gradientmail_core.tensors.kernels import BLOCK, SPAN, thread_count
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
@@ -140,3 +143,23 @@ def test_merge_needs_little_memory(merge: Merge, rows: int) -> None:
         tracemalloc.stop()
     scratch = thread_count() * (rows * BLOCK + 6 * SPAN) * 4
     assert peak <= 4 * size + scratch + 2**20
+
+
+@pytest.mark.parametrize("name", ["INT2", "INT4"])
+@pytest.mark.parametrize("sizes", [[], [3], [256, 0, 512], [1, 2, 300, 0, 209, 255, 2**20 + 700, 5]], ids=str)
+def test_squares_of_encoded_deltas_are_those_of_their_values(name, sizes):
+    layout = make_layout(sizes)
+    values = np.random.default_rng(0).standard_normal(layout.size, np.float32)
+    values[256:512] = 1.0  # every level is the high one, or the low one
+    values[512:768] = np.resize(np.float32([0.0] + [2.0] * 255), values[512:768].size)
+    delta = encode_fragment(get_codec(name), values)
+    assert encoded_squares(delta, layout) == pytest.approx(piece_squares(delta.read, layout), rel=1e-5)
+
+
+@pytest.mark.parametrize("place", [0, 300, 600, 999])
+@pytest.mark.parametrize("fault", [np.nan, np.inf])
+def test_encoded_delta_that_is_not_finite_has_no_finite_norm(place, fault):
+    values = np.ones(1000, np.float32)
+    values[place] = fault
+    delta = encode_fragment(get_codec("INT2"), values)
+    assert not np.isfinite(fragment_norm(encoded_squares(delta, make_layout([290, 710]))))

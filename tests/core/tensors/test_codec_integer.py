@@ -4,7 +4,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradientmail_core.tensors.codec_integer import INT2, INT4, INT8
-from tests.core.tensors.encoding import round_trip
+from tests.core.tensors.encoding import decode, round_trip
 
 
 @pytest.mark.parametrize(("codec", "largest"), [(INT8, 127), (INT4, 7)], ids=["INT8", "INT4"])
@@ -66,3 +66,32 @@ def test_int2_error_for_normal_values():
     values = np.random.default_rng(0).standard_normal(2**16, dtype=np.float32)
     out, _ = round_trip(INT2, values)
     assert np.linalg.norm(out - values) < 0.345 * np.linalg.norm(values)
+
+
+@pytest.mark.parametrize("freedom", [2, 3, 10])
+def test_int2_error_for_heavy_tails_is_near_the_best_possible(freedom):
+    values = np.random.default_rng(0).standard_t(freedom, 2**16).astype(np.float32)
+    sums, low = np.sort(np.abs(values).reshape(-1, 256)).cumsum(axis=1, dtype=float), np.arange(1, 256)
+    kept = (sums[:, :-1] ** 2 / low + (sums[:, -1:] - sums[:, :-1]) ** 2 / (256 - low)).max(axis=1).sum()
+    best = np.sqrt(np.square(values, dtype=float).sum() - kept)
+    assert np.linalg.norm(round_trip(INT2, values)[0] - values) < 1.2 * best
+
+
+def test_int2_remainder_stays_small_if_outliers_repeat():
+    values = np.random.default_rng(0).standard_t(2, 2**12).astype(np.float32)
+    remainder = np.zeros_like(values)
+    for _ in range(300):
+        remainder += values
+        remainder -= round_trip(INT2, remainder)[0]
+        assert np.linalg.norm(remainder) < 1.5 * np.linalg.norm(values)
+
+
+@pytest.mark.parametrize("patterns", [[0x3F80, 0x4049, 0x0001, 0x7F7F], [0, 0, 0x3F80], [0x8000, 0xBF80, 0, 0x7F80]])
+def test_int2_decodes_to_the_bytes_that_runs_have_committed(patterns):
+    rng, size = np.random.default_rng(0), 40 * 256 + 7
+    scales, packed = rng.choice(patterns, 82).astype(np.uint16), rng.integers(0, 256, -(-size // 4), np.uint8)
+    low, high = (scales.astype(np.uint32) << 16).view(np.float32).reshape(-1, 2)[np.arange(size) // 256].T
+    codes = (packed[:, None] >> np.arange(0, 8, 2) & 3).ravel()[:size]
+    with np.errstate(invalid="ignore"):
+        expected = np.float32([1, 0, -1, 0])[codes] * low + np.float32([0, 1, 0, -1])[codes] * high
+    assert decode(INT2, [scales.view(np.uint8), packed], 0, size).tobytes() == expected.tobytes()

@@ -1,0 +1,36 @@
+import numpy as np
+import pytest
+
+from gradientmail_core.diloco.versions import apply_change
+from gradientmail_core.tensors.changes import encode_change
+from gradientmail_core.tensors.codecs import F32, get_codec
+from gradientmail_core.tensors.error_feedback import Residual, add_residual
+from gradientmail_core.tensors.kernels import SPAN
+
+
+@pytest.mark.parametrize("name", ["INT2", "INT4", "INT8", "BF16", "TOPK(412/4096,F4)"])
+@pytest.mark.parametrize(("dtype", "tolerance"), [("F32", 1e-5), ("BF16", 0.04)])
+def test_readers_get_the_same_bytes_and_nothing_is_lost(name, dtype, tolerance):
+    parameters, *steps = np.random.default_rng(0).standard_normal((4, SPAN + 4099), np.float32)
+    expected, remainder = parameters + sum(steps), Residual()
+    for step in steps:
+        stepped = parameters + step
+        result = encode_change(get_codec(name), parameters, stepped, remainder, dtype)
+        assert apply_change(parameters, result.change, F32()).tobytes() == stepped.tobytes()
+        parameters, remainder = stepped, result.remainder
+    add_residual(parameters, remainder, parameters)
+    assert np.abs(parameters - expected).max() < tolerance
+
+
+def test_earlier_remainder_stays_intact_and_none_has_to_be_kept():
+    previous, stepped, earlier = np.random.default_rng(0).standard_normal((3, 1000), np.float32)
+    before = earlier.copy()
+    result = encode_change(get_codec("INT2"), previous, stepped, Residual(earlier), None)
+    assert result.remainder.values is None and np.array_equal(earlier, before)
+
+
+@pytest.mark.parametrize("fault", [np.nan, np.inf])
+def test_change_that_is_not_finite_is_refused(fault):
+    previous, stepped = np.ones((2, 1000), np.float32)
+    stepped[700] = fault
+    assert encode_change(get_codec("INT2"), previous, stepped, Residual()) is None
