@@ -2,10 +2,12 @@
 
 import ast
 import gc
+import graphlib
 import subprocess
 import sys
 from pathlib import Path
 
+import grimp
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -27,6 +29,16 @@ def test_import_contracts_hold() -> None:
     lint = "from importlinter.cli import lint_imports; raise SystemExit(lint_imports(no_cache=True))"
     run = subprocess.run([sys.executable, "-c", lint], cwd=ROOT, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout[run.stdout.find("Contracts") :] + run.stderr
+
+
+def test_no_import_circle() -> None:
+    """Imports inside functions, and those for type checks, count too."""
+    graph = grimp.build_graph(
+        "gradientmail_core", "gradientmail_hf", "gradientmail_lightning", "gradientmail_mlx", cache_dir=None
+    )
+    imported = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+    assert "gradientmail_core.adapters.torch_distributed" in imported["gradientmail_core.session.distributed_session"]
+    graphlib.TopologicalSorter(imported).prepare()  # its error names the circle
 
 
 @pytest.fixture(scope="module")

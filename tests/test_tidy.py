@@ -37,6 +37,10 @@ TESTED_ELSEWHERE = {
     f"{CORE}/errors.py": "declarations only; the tests of each module check the errors that it raises",
     f"{CORE}/mailbox/base.py": "a protocol; tests/core/mailbox/test_contract.py checks every mailbox",
     f"{CORE}/mailbox/store_info.py": "a protocol; the tests of bucket_info.py and directory.py check mailboxes",
+    f"{CORE}/session/joining.py": "tests/core/session/test_session.py joins real runs",
+    f"{CORE}/session/resuming.py": "test_handover.py and test_remote_checkpoint.py of the session resume real runs",
+    f"{CORE}/session/summary.py": "tests/core/session/test_session.py reads the metrics and summaries of real runs",
+    f"{CORE}/session/wiring.py": "every test of a session or a syncer uses it",
     f"{CORE}/tensors/codec_base.py": "a protocol; tests/core/tensors/test_codecs.py checks every codec",
     f"{CORE}/tensors/model.py": "a protocol; tests/core/adapters checks every adapter",
 }

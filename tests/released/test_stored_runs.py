@@ -33,7 +33,7 @@ def train_on(case, mailbox, nodes):
             starts[node] = session.global_step, state, len(optimizer.state)
             has_joined.release()
             all_joined.wait()
-            session._wait_for(session._engine._heartbeats.list_nodes())  # which a node does only every few seconds
+            session._waiting.run(session._engine._heartbeats.list_nodes())  # which a node does every few seconds
             all_joined.wait()
 
         try:

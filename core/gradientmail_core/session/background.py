@@ -19,8 +19,8 @@ from gradientmail_core.errors import SessionClosed
 
 T = TypeVar("T")
 
-JOIN_THREAD_SECONDS = 5.0
-CANCEL_SECONDS = 2.0
+STOP_SECONDS = 2.0
+"""Cancelled tasks end at once. One that doesn't, as in a library that is stuck, must not keep the program alive."""
 
 logger = logging.getLogger("gradientmail")
 
@@ -84,7 +84,7 @@ class BackgroundLoop:
         for task in others:
             task.cancel()
         if others:
-            await asyncio.wait(others, timeout=CANCEL_SECONDS)
+            await asyncio.wait(others, timeout=STOP_SECONDS)
 
     def stop(self) -> None:
         """Cancel all coroutines and end the thread. Safe to call twice."""
@@ -92,7 +92,7 @@ class BackgroundLoop:
             return
         self.run(self._cancel_all())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(JOIN_THREAD_SECONDS)
+        self._thread.join(STOP_SECONDS)
         if not self._thread.is_alive():
             self._loop.close()
 

@@ -30,9 +30,9 @@ from gradientmail_core.session.protection import protect_mailbox
 T = TypeVar("T")
 
 NOTICE_SECONDS = 2.0
-CONNECT_TIMEOUT_SECONDS = 10.0
-REQUEST_TIMEOUT_SECONDS = 15.0
-GIVE_UP_SECONDS = 30.0
+"""A command usually answers sooner, so its user begins to wonder."""
+ANSWER_SECONDS = 15.0
+"""Enough to find credentials and to connect on a slow network. A store that has answered before gets two attempts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +71,7 @@ async def run_connected(
     """
     store, clock = open_mailbox(url, must_exist=True), SystemClock()
     meter, rng = MeteredMailbox(store), random.Random(secrets.randbits(64))
-    policy = RetryPolicy(
-        deadline=REQUEST_TIMEOUT_SECONDS, report_after=GIVE_UP_SECONDS, connect_timeout=CONNECT_TIMEOUT_SECONDS
-    )
+    policy = RetryPolicy(deadline=ANSWER_SECONDS, report_after=2 * ANSWER_SECONDS, connect_timeout=ANSWER_SECONDS)
     protected = protect_mailbox(meter, None, clock, lambda event: None)
     followed = protected if is_converting else follow_conversion(protected)
     mailbox = RetryingMailbox(followed, clock, rng, _FailWhenStalled(store.url), policy)

@@ -11,11 +11,9 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import HandoverSkipped, HandoverTaken
 from gradientmail_core.session.background import BackgroundLoop
-from gradientmail_core.session.preemption import WATCHER
+from gradientmail_core.session.preemption import POLL_SECONDS, WATCHER
 from gradientmail_core.session.sigterm import TERMINATION
 from gradientmail_core.tensors.model import Model
-
-CHECK_SECONDS = 30.0
 
 
 class SessionHandover:
@@ -65,7 +63,7 @@ class SessionHandover:
 
         async def keep_up_to_date() -> None:
             while not WATCHER.expects_preemption:
-                await self._host.clock.sleep(CHECK_SECONDS)
+                await self._host.clock.sleep(POLL_SECONDS)
             await writer.keep_up_to_date(TERMINATION.grace)
 
         self._loop.spawn(keep_up_to_date())

@@ -6,18 +6,20 @@ from typing import Protocol, TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.job_share import JobShare
+from gradientmail_core.diloco.learner import Learner
+from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import JobSummary, NodeWaiting
 from gradientmail_core.protocol.job import Job, agree_on_order
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.algorithms import Algorithm
+from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.statistics import SessionStatistics
+from gradientmail_core.session.waiting import next_report
+from gradientmail_core.session.wiring import Parts
 
 T = TypeVar("T")
-
-FIRST_REPORT_SECONDS = 30.0
-"""The last merge of a usual run takes less, and needs no explanation."""
 
 
 class RunOnLoop(Protocol):
@@ -90,14 +92,14 @@ class SessionJob:
 
     def wait_for_step(self) -> int | None:
         """Return a step for this node. If there is none, wait for one, or for the end of the job: then None."""
-        started_at, report_after = time.monotonic(), FIRST_REPORT_SECONDS
+        started_at, report_after = time.monotonic(), next_report(0.0)
         while (step := self._run(self.share.take())) is None:
             self._rest()
             if self.share.is_complete:
                 break
             self._wait_for_news()
             if (waited := time.monotonic() - started_at) >= report_after:
-                missing, report_after = self.share.job.steps - len(self.share.done), 2 * waited
+                missing, report_after = self.share.job.steps - len(self.share.done), next_report(waited)
                 self._host.emit(
                     NodeWaiting(
                         f"no step is left for this node; waiting {waited:.0f} s until the last {missing:,} are merged. "
@@ -147,3 +149,15 @@ class SessionJob:
     def _read_training_clock(self) -> float:
         """Return a time in seconds that stands still while training waits for the run."""
         return time.monotonic() - self._statistics.stall_seconds
+
+
+def make_job(
+    parts: Parts, joined: Joined, run: RunOnLoop, wait_for_news: Callable[[], None], started_at: float
+) -> SessionJob:
+    """Return the part in the shared job of a session that has just joined."""
+    engine, learner, waiting = parts.engine, joined.learner, joined.waiting
+    assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
+    share = JobShare(engine, learner, waiting.loop.call_soon)
+    return SessionJob(
+        share, engine.host, run, lambda: waiting.update_model(share.rest), wait_for_news, parts.statistics, started_at
+    )

@@ -31,15 +31,13 @@ METADATA_HOST: Final = "169.254.169.254"
 FIRMWARE: Final = Path("/sys/class/dmi/id")
 FILE_VARIABLE: Final = "GRADIENTMAIL_PREEMPTION_FILE"
 POLL_SECONDS: Final = 5.0
-REQUEST_SECONDS: Final = 2.0
+"""What Amazon advises. A request that takes longer has failed: the next one is due."""
 MAX_FAILURES: Final = 3
-"""Until it is known whether this is a spot machine. In some containers, the address never answers."""
-SILENT_POLLS: Final = 12
-"""On a spot machine, before the user is warned: a minute or more."""
+"""Single requests get lost. After so many in a row, a notice could be missed; in some containers, none is answered."""
 AZURE_START_SECONDS: Final = 150.0
 """The first request for events switches the service on, which may take two minutes."""
-GOOGLE_SECONDS: Final = 30.0
-AZURE_SECONDS: Final = 30.0
+NOTICE_SECONDS: Final = 30.0
+"""What Google and Azure promise."""
 
 _FAULTS: Final = (OSError, ValueError, KeyError, TypeError)
 
@@ -86,7 +84,7 @@ class Metadata:
         self, path: str, headers: Mapping[str, str], method: str = "GET", seconds: float | None = None
     ) -> str | None:
         """Return the answer; None if there is nothing at ``path``. Raises OSError if the address doesn't answer."""
-        connection = HTTPConnection(self._host, timeout=seconds or REQUEST_SECONDS)
+        connection = HTTPConnection(self._host, timeout=seconds or POLL_SECONDS)
         try:
             connection.request(method, path, headers=dict(headers))
             response = connection.getresponse()
@@ -141,7 +139,7 @@ class Google(Metadata):
             return None
         # The notice may have come right after the last request.
         late = 0.0 if self._was_safe_at is None else time.monotonic() - self._was_safe_at
-        return GOOGLE_SECONDS - min(late, POLL_SECONDS + REQUEST_SECONDS)
+        return NOTICE_SECONDS - min(late, 2 * POLL_SECONDS)
 
     def _read(self, name: str) -> str:
         return (self._request(f"/computeMetadata/v1/instance/{name}", {"Metadata-Flavor": "Google"}) or "").strip()
@@ -166,7 +164,7 @@ class Azure(Metadata):
         for event in answer.get("Events", ()):
             if event["EventType"] == "Preempt" and self._name in event["Resources"]:
                 begins = event.get("NotBefore")
-                return _seconds_until(parsedate_to_datetime(begins)) if begins else AZURE_SECONDS
+                return _seconds_until(parsedate_to_datetime(begins)) if begins else NOTICE_SECONDS
         return None
 
     def _read(self, path: str, seconds: float | None = None) -> dict[str, Any]:
@@ -225,7 +223,7 @@ class Watcher:
                 seconds, failures = source.seconds_left(), 0
             except _FAULTS as problem:
                 seconds, failures = None, failures + 1
-                if failures == SILENT_POLLS:
+                if failures == MAX_FAILURES:
                     logger.warning("The cloud doesn't say whether this spot machine will be taken away: %s", problem)
             if seconds is not None:
                 return announce_preemption(seconds)

@@ -27,6 +27,7 @@ RUN_CONTENTS: Final = Contents(
     unprotected_run=MANIFEST,
 )
 MAX_NODE_LENGTH = 64
+"""What the keys of the protocol allow."""
 
 _PATH: Final = re.compile(r"[/~.]|[\w./-]+\.[A-Za-z]{2,8}\Z")
 """A text that names a file, as ``/run/secrets/run-1``, ``./run-1`` and ``keys/run-1.secret`` do."""

@@ -2,22 +2,21 @@
 
 The node itself runs on a background thread with an event loop of its own, so a session also works in a notebook, which
 already runs a loop. Only the training thread touches the model.
+
+This file has the public methods and their order. ``wiring``, ``joining``, ``resuming``, ``waiting``, ``leaving`` and
+``summary`` do the work, and know nothing of the session.
 """
 
 import logging
-import math
 import os
-import random
-import secrets
 import signal
 import sys
-import threading
 import time
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from types import TracebackType
-from typing import Any, Self, SupportsFloat, TypeVar, cast
+from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core import large_arrays
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
@@ -27,38 +26,22 @@ from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import SystemClock
-from gradientmail_core.diloco.job_share import JobShare
-from gradientmail_core.diloco.learner import Learner
-from gradientmail_core.diloco.node import Node
-from gradientmail_core.engine.learner_interface import MAX_POISONED, LearnerInterface
-from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, NodeBase
+from gradientmail_core.engine.learner_interface import MAX_POISONED
+from gradientmail_core.engine.leaving import Leaving
 from gradientmail_core.engine.roles import check_training_role
-from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, SessionFailed
 from gradientmail_core.events import (
     Callback,
     Event,
     FragmentAligned,
-    NodeInterrupted,
-    NodePreempted,
-    NodeWaiting,
-    OldRunContinued,
-    SessionSummary,
     WorkRepeated,
-    combine_callbacks,
-    join_names,
 )
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
-from gradientmail_core.mailbox.prices import OWN_STORE, find_prices
-from gradientmail_core.mailbox.protected import ProtectedMailbox
-from gradientmail_core.mailbox.retrying import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
-from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.keys import check_node_id
 from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.protocol.payload_uploader import OWN_STORE_SPEED, PayloadUploader
 from gradientmail_core.session.algorithms import Algorithm, choose_algorithm, create_node, with_budget
 from gradientmail_core.session.arguments import (
     check_numbers,
@@ -68,42 +51,34 @@ from gradientmail_core.session.arguments import (
 )
 from gradientmail_core.session.background import BackgroundLoop, call_at_exit, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
-from gradientmail_core.session.description import describe_joining
 from gradientmail_core.session.download import resolve_mailbox
 from gradientmail_core.session.environment import find_ignored_variables, resolve_split_work
-from gradientmail_core.session.handover import SessionHandover
-from gradientmail_core.session.job import SessionJob, check_splitting
-from gradientmail_core.session.migration.converted_mailbox import follow_conversion
-from gradientmail_core.session.old_run import EarlierNodes, find_earlier_nodes
-from gradientmail_core.session.patterns import SessionPatterns, load_unit_number
+from gradientmail_core.session.job import SessionJob, check_splitting, make_job
+from gradientmail_core.session.joining import Joined, join_run
+from gradientmail_core.session.leaving import choose_for_abort, choose_for_close, estimate_notice, finish, hurry
+from gradientmail_core.session.patterns import load_unit_number
 from gradientmail_core.session.preemption import WATCHER
-from gradientmail_core.session.protection import name_node, protect_mailbox
-from gradientmail_core.session.remote_checkpoint import Checkpointable, RemoteCheckpointer
-from gradientmail_core.session.replacing import find_finished, note_finished, note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.protection import name_node
+from gradientmail_core.session.remote_checkpoint import Checkpointable
+from gradientmail_core.session.replacing import note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.resuming import Resuming, make_checkpointer
 from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.statistics import SessionStatistics
+from gradientmail_core.session.summary import collect_metrics, summarize
+from gradientmail_core.session.waiting import Waiting
+from gradientmail_core.session.wiring import Parts, make_host
 from gradientmail_core.sinks.reporter import Reporter
 from gradientmail_core.tensors.kernels import stop_threads
-from gradientmail_core.tensors.model import FlatArray, Model, backup_parameters
-from gradientmail_core.tensors.schema import FragmentLayout, leaves_out_outside
+from gradientmail_core.tensors.model import Model, backup_parameters
 from gradientmail_core.units import parse_seconds
 
 T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
 
-WAIT_SLICE_SECONDS = 0.05
-WAIT_REPORT_SECONDS = 10.0
 LOSS_INTERVAL_SECONDS = 0.2
-MIN_PROGRESS_BYTES = 2**14
-"""Heartbeats and records are smaller, so only payloads count as progress."""
-LEAVING_MARGIN = 1.5
-"""How many times as long as estimated leaving may take."""
-INTERRUPTED_LEAVE_SECONDS = 5.0
-"""How long a node may publish its last steps after Ctrl-C."""
-MAX_LEAVE_SECONDS = 15.0
-"""The part of ``close_timeout`` that is kept for leaving, after the wait for the rounds in progress."""
+"""Reading a loss waits for the GPU, which slows down steps that are much shorter than this."""
 
 
 class Session:
@@ -163,12 +138,13 @@ class Session:
     * ``encrypt``: also encrypt everything in the mailbox. Needs a secret.
     """
 
+    _for_several_processes: ClassVar["type[Session]"]
+    """The subclass for a node of several processes, which enters itself here."""
+
     def __new__(cls, model: object, **options: object) -> Self:
         """A session for this process, or one that all processes of the node share."""
         if cls is Session and has_other_processes(model):
-            from gradientmail_core.session.distributed_session import DistributedSession
-
-            return cast(Self, super().__new__(DistributedSession))
+            return cast(Self, super().__new__(cls._for_several_processes))
         return super().__new__(cls)
 
     def __init__(
@@ -197,16 +173,7 @@ class Session:
         encrypt: bool = False,
     ) -> None:
         check_numbers(min_nodes, lease_timeout, progress_timeout)
-        if remote_checkpoint is not None and node is None:
-            raise ConfigurationError(
-                "A remote checkpoint needs a fixed node name.",
-                "Give node=..., the same at every start, or leave remote_checkpoint out.",
-            )
-        if remote_checkpoint is None and remote_checkpoint_every is not None:
-            raise ConfigurationError(
-                f"remote_checkpoint_every={remote_checkpoint_every} saves nothing without remote_checkpoint.",
-                "Pass the state to save too, such as remote_checkpoint=TorchCheckpoint(model, optimizer).",
-            )
+        checkpointer = make_checkpointer(remote_checkpoint, remote_checkpoint_every, node)
         split_work = resolve_split_work(split_work, os.environ)
         if split_work:
             check_splitting(algorithm or DiLoCo(), role, ranks)
@@ -220,69 +187,47 @@ class Session:
         }
         for sentence in find_ignored_variables(rename_variables(os.environ), algorithm or DiLoCo(), arguments):
             logger.warning("%s", sentence)
-        self.node, self._is_invited = name_node(check_node_id(node) if node is not None else default_node(), secret)
+        self.node, is_invited = name_node(check_node_id(node) if node is not None else default_node(), secret)
         """This node's name in the run."""
         self._model = adapt_model(model, trains=True)
         self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
         algorithm = with_budget(algorithm or DiLoCo(), max_cost)
-        self._algorithm = algorithm = choose_algorithm(algorithm, self._model.schema, splits_work=split_work)
-        self._meter = MeteredMailbox(resolve_mailbox(mailbox))
+        algorithm = choose_algorithm(algorithm, self._model.schema, splits_work=split_work)
+        meter, statistics = MeteredMailbox(resolve_mailbox(mailbox)), SessionStatistics(self.node)
         self._clock = SystemClock()
-        self._statistics = SessionStatistics(self.node)
-        callbacks = (Reporter(),) if callbacks is None else callbacks
-        entropy = random.Random(secrets.randbits(64))
-        emit = _serialize_calls(combine_callbacks((self._statistics.add_event, *callbacks, self._note_merge)))
-        store = follow_conversion(protect_mailbox(self._meter, secret, self._clock, emit, encrypt=encrypt))
-        prices = find_prices(self._meter.url)
-        self._host = Host(
-            node=self.node,
-            incarnation=secrets.token_hex(8),
-            mailbox=RetryingMailbox(store, self._clock, entropy, emit, RetryPolicy(connect_timeout=CONNECT_SECONDS)),
-            signer=store if isinstance(store, ProtectedMailbox) else None,
-            clock=self._clock,
-            random=entropy,
-            timeouts=Timeouts(lease_timeout, progress_timeout),
-            emit=emit,
+        self._host = make_host(
+            self.node,
+            meter,
+            self._clock,
+            Timeouts(lease_timeout, progress_timeout),
+            (statistics.add_event, *((Reporter(),) if callbacks is None else callbacks), self._note_merge),
+            secret=secret,
+            encrypt=encrypt,
             framework=framework_of(self._model),
-            has_free_requests=prices == OWN_STORE,
-            prices=prices,
             splits_work=split_work,
-            uploader=PayloadUploader(OWN_STORE_SPEED if prices == OWN_STORE else None),
         )
-        self._engine: NodeBase[LearnerInterface] = create_node(
+        self._engine = create_node(
             algorithm,
             self._host,
             min_nodes=min_nodes,
-            role="learner" if self._is_invited else check_training_role(role),
+            role="learner" if is_invited else check_training_role(role),
             syncer=check_node_id(syncer) if syncer is not None else None,
         )
+        self._parts = Parts(self._model, algorithm, self._host, self._engine, meter, statistics, is_invited)
+        self._resuming = Resuming(self._parts, checkpointer, self.state_dict)
         self._close_timeout = lease_timeout + 30.0 if close_timeout is None else close_timeout
         self._own_order, self._order = own_order, OwnOrder()
         self._ranks = ranks
-        self._checkpointer = (
-            RemoteCheckpointer(remote_checkpoint, 1000 if remote_checkpoint_every is None else remote_checkpoint_every)
-            if remote_checkpoint is not None
-            else None
-        )
-        self._handover: SessionHandover | None = None
-        self._has_loaded_state = False
-        self._first_processes = frozenset[str]()
-        self._earlier_order: int | None = None
-        self._sigterm = sigterm
+        self._sigterm, self._ends_on_sigterm = sigterm, False
         self._grace = read_grace(os.environ) if grace is None else parse_seconds(grace, "grace")
-        self._ends_on_sigterm = False
-        self._loop: BackgroundLoop | None = None
-        self._learner: LearnerInterface | None = None
-        self._patterns: SessionPatterns | None = None
+        self._waiting: Waiting | None = None
+        self._joined: Joined | None = None
         self._job: SessionJob | None = None
+        self._leaving: Leaving | None = None
         self._may_repeat_work = not split_work and ranks is None and algorithm.global_batch_size is None
-        self._wakeup = threading.Event()
         self._pause_depth = 0
-        self._waiting = False
-        self._progressed_at = 0.0
         self._reads_loss_at = 0.0
-        self._ended = self._is_hurried = self._is_aligning = False
-        self._is_forked_copy = False
+        self._ended = self._is_forked_copy = False
         _SESSIONS.add(self)
 
     # -- joining and leaving -------------------------------------------------------------------------------
@@ -307,68 +252,25 @@ class Session:
         Raises :class:`SchemaMismatch` if the run has another model, :class:`RunMismatch` if it has other settings, and
         :class:`MailboxError` if the store can't be used.
         """
-        if self._ended or self._learner is not None:
+        if self._ended or self._joined is not None:
             raise SessionClosed("This session was already used.", "Make a new Session.")
         replace_earlier_sessions(self, self._model)
-        large_arrays.leave_room_for_checkpoints(sum(math.prod(tensor.shape) for tensor in self._model.schema.tensors))
         started_at = time.monotonic()
-        schema = self._model.schema
-        layouts = self._algorithm.partition.layouts(schema, self._algorithm.fragments)
-        self._loop = loop = BackgroundLoop()
+        self._waiting = Waiting(self._parts, BackgroundLoop(), self._raise_failure)
         call_at_exit(self._leave_at_exit)
         try:
             self._ends_on_sigterm = self._sigterm and OPEN_SESSIONS.begin()
             if self._sigterm:
                 TERMINATION.grace = self._grace
                 WATCHER.start()
-            engine = self._engine
-            earlier = self._wait_for(find_earlier_nodes(self._host))
-            found = self._wait_for(engine.find_run())
-            if not (self._is_invited or self._host.can_commit(self.node)):
-                raise ConfigurationError(
-                    f"The name {self.node} is that of an invited member.", "Give this machine another name: node=..."
-                )
-            if found is not None and leaves_out_outside(schema, manifest_schema(found.manifest)):
-                logger.warning(
-                    "The optimizer trains tensors outside the model. They are not merged, because this run was created "
-                    "without them. A run in another mailbox would merge them."
-                )
-                schema = schema.inside_model()
-                layouts = self._algorithm.partition.layouts(schema, self._algorithm.fragments)
-            parameters = self._read_parameters(layouts) if found is None else []
-            frozen = self._model.frozen_fingerprint
-            own = describe_joining(self._model, self.node, is_resumed=self._has_loaded_state)
-            self._wait_for(engine.join(found, schema, frozen, layouts, parameters, own))
-            if (processes := find_finished(self._model, engine.run_id)) is not None:
-                self._wait_for(engine.wait_for_new_sessions(processes))
-            self._wait_for(engine.wait_for_nodes())
-            self._first_processes = frozenset(
-                key.incarnation for key in engine.run_view.nodes.known.heartbeats.values()
-            )
-            if self._checkpointer is not None:
-                self._checkpointer.open_store(self._host, engine.run_id)
-                if not self._has_loaded_state:
-                    self._checkpointer.restore(loop, self._host, self._load_state)
-            self._wait_for(engine.resume_from_checkpoint())
-            handover = None if self._is_invited else SessionHandover(self._host, loop, self._model)
-            self._handover = handover
-            if handover is not None and self._checkpointer is None and not self._has_loaded_state:
-                self._wait_for(handover.take(engine.run_id))
-                self._earlier_order = handover.data_order
-                handover.continue_training()
-            self._learner = engine.start_training(self._model, loop, self._wakeup.set)
-            getattr(self._model, "note_joined", bool)()
-            if handover is not None:
-                handover.start_saving(engine.run_id)
-            TERMINATION.begin_session(self._estimate_leaving)
-            self._report_old_run(earlier)
-            self._patterns = SessionPatterns(self._host, engine, loop, self._pause_and_wait)
+            self._joined = joined = join_run(self._parts, self._waiting, self._resuming, self._pause_and_wait)
+            TERMINATION.begin_session(self._estimate_notice)
             if self._ranks is not None:
-                self._patterns.take_rank(self._ranks)
+                joined.patterns.take_rank(self._ranks)
             if self._host.splits_work:
-                self._job = self._make_job(loop, started_at)
+                self._job = make_job(self._parts, joined, self._run_for_job, self._wait_for_job, started_at)
             elif self._own_order:
-                self._order.begin(self.data_seed(0), is_resumed=self._statistics.has_resumed)
+                self._order.begin(self.data_seed(0), is_resumed=self._parts.statistics.has_resumed)
         except BaseException as error:
             self.abort(f"{type(error).__name__} while joining")
             raise
@@ -398,76 +300,14 @@ class Session:
         model then holds the newest merged parameters that this node received. If no other node can aggregate, this one
         first stays until the others have finished.
         """
-        if self._ended or self._loop is None or self._learner is None:
+        if self._ended or self._joined is None:
             self._ended = True
             return
         self._raise_failure()
         is_terminated = TERMINATION.is_requested
-        self._leave(TERMINATION.seconds_left if within is None and is_terminated else within)
+        self._leave(choose_for_close(self._clock.now(), within))
         if is_terminated:
             TERMINATION.exit()
-
-    def _leave(self, within: float | None, *, is_interrupted: bool = False) -> None:
-        loop, learner, engine = self._loop, self._learner, self._engine
-        assert loop is not None and learner is not None, "the run was joined"
-        is_preempted, started_at = False, time.monotonic()
-        try:
-            keep_unreported = self._save_unreported_training(learner) if within is None else None
-            if within is None:
-                self._aggregate_for_others(learner)
-            else:
-                self._is_hurried = True
-                self._close_timeout = min(self._close_timeout, within)
-                if is_interrupted:
-                    self._host.emit(NodeInterrupted(self.node, within))
-                else:
-                    TERMINATION.begin_leaving()
-                    self._host.emit(NodePreempted(self.node, within))
-                    self._begin_handover()
-                is_preempted = loop.call(engine.hurry)
-            # One time limit holds for all the waits together, so that a store that is down can't use up each of them.
-            reserve = min(MAX_LEAVE_SECONDS, self._close_timeout / 10)
-            self._update_model(lambda: learner.finish(is_preempted=is_preempted))
-            loop.call_soon(engine.prepare_to_leave)
-
-            def is_done(learner: LearnerInterface) -> bool:
-                return not learner.outstanding or (is_preempted and loop.call(lambda: engine.has_published_all))
-
-            self._wait_until(is_done, self._close_timeout - reserve)
-            deadline = self._progressed_at + self._close_timeout - LEASE_RELEASE_SECONDS
-            shortest = min(self._close_timeout, 10.0) / 4
-            if self._patterns is not None:
-                self._patterns.release(max((deadline - time.monotonic()) / 4, shortest))
-            seconds = max(deadline - time.monotonic(), 0.0)
-            patience = min(max(seconds, 4 * shortest) / 2, self._host.timeouts.lease)
-            self._wait_for(engine.leave_or_abort(patience, seconds))
-            if within is not None and not is_interrupted:
-                self._finish_handover(started_at + within - LEASE_RELEASE_SECONDS - time.monotonic())
-            if not is_preempted:
-                self._update_model(getattr(self._model, "end_training", lambda: None))
-                self._update_model(learner.load_newest)
-            if keep_unreported is not None:
-                self._update_model(keep_unreported)
-            if within is None:
-                note_finished(self._model, engine.run_id, self._first_processes)
-        except BaseException as error:
-            self.abort(f"{type(error).__name__} while closing")
-            raise
-        self._shut_down()
-
-    def _save_unreported_training(self, learner: LearnerInterface) -> Callable[[], None] | None:
-        """Publish changes that no step has reported. Without any step, return a function that writes them back."""
-        if not getattr(self._model, "has_unreported_changes", bool)():
-            return None
-        if learner.state.local_step:
-            if self._job is None:
-                self._update_model(lambda: learner.step(1))
-            return None
-        logger.warning(
-            "The model has changed, but the session heard of no step. It keeps its own parameters, and the run gets "
-            "nothing. Call session.step() after steps that no optimizer hook reports, as in a CUDA graph."
-        )
-        return backup_parameters(self._model, self._engine.layouts)
 
     def abort(self, reason: str = "aborted") -> None:
         """Leave the run at once and publish nothing more. The model keeps this node's own parameters.
@@ -477,55 +317,49 @@ class Session:
         self._abort(reason, is_interrupted=isinstance(sys.exception(), KeyboardInterrupt))
 
     def _abort(self, reason: str, *, is_interrupted: bool) -> None:
-        if self._ended or self._loop is None:
+        if self._ended or self._waiting is None:
             self._ended = True
             return
-        if self._can_publish and TERMINATION.is_requested:
-            self._leave(TERMINATION.seconds_left)
-            return
-        if self._can_publish and is_interrupted:
+        leaving = choose_for_abort(self._clock.now(), can_publish=self._can_publish, is_interrupted=is_interrupted)
+        if leaving.mode == "preempted":
+            self._leave(leaving)
+        elif leaving.mode == "interrupted":
             # Whatever goes wrong now, the first KeyboardInterrupt ends the program.
             with suppress(Exception, KeyboardInterrupt), control_c_enabled():
-                self._leave(INTERRUPTED_LEAVE_SECONDS, is_interrupted=True)
-            return
-        self._ended = True
-        if self._patterns is not None:
-            self._patterns.stop()
+                self._leave(leaving)
+        else:
+            self._leaving, self._ended = leaving, True
+            if self._joined is not None:
+                self._joined.patterns.stop()
+            try:
+                self._waiting.loop.run(self._engine.abort(reason))
+            finally:
+                self._shut_down()
+
+    def _leave(self, leaving: Leaving) -> None:
+        assert self._joined is not None, "the run was joined"
+        self._leaving = leaving
         try:
-            self._loop.run(self._engine.abort(reason))
-        finally:
-            self._shut_down()
+            if leaving.is_hurried:
+                hurry(self._parts, self._joined, self._resuming, leaving, self._close_timeout)
+            else:
+                finish(self._parts, self._joined, self._close_timeout, self.pause)
+        except BaseException as error:
+            self.abort(f"{type(error).__name__} while closing")
+            raise
+        self._shut_down()
 
-    def _begin_handover(self) -> None:
-        """Save the node's position for its replacement; with ``remote_checkpoint``, prepare to save everything."""
-        if self._checkpointer is not None and self._loop is not None:
-            self._checkpointer.capture(self._host, self.global_step, self.state_dict)
-        elif self._handover is not None:
-            self._handover.begin(self.global_step, self._patterns.data_order if self._patterns is not None else None)
-
-    def _finish_handover(self, seconds: float) -> None:
-        """Save as much as possible in so many seconds."""
-        if self._checkpointer is not None:
-            self._wait_for(self._checkpointer.write_captured(self._host, seconds))
-        elif self._handover is not None:
-            self._wait_for(self._handover.finish(seconds))
-
-    def _estimate_leaving(self) -> float:
-        """Return how many seconds this session needs to publish everything and to hand over."""
-        speed = self._host.uploader.bytes_per_second
-        if speed is None:
-            return 0.0
-        delta_bytes = 2 * sum(math.prod(tensor.shape) for tensor in self._model.schema.tensors)
-        state_seconds = self._handover.estimate_seconds() if self._handover is not None else 0.0
-        return LEAVING_MARGIN * (delta_bytes / speed + state_seconds)
+    def _estimate_notice(self) -> float:
+        return estimate_notice(self._parts, self._resuming)
 
     @property
     def _can_publish(self) -> bool:
         """Whether the model holds what this node has trained, and the node can still publish it."""
         return (
-            self._learner is not None
+            self._joined is not None
             and self._engine.failure is None
-            and not (self._is_hurried or self._is_aligning or getattr(self._model, "is_sharded", False))
+            and not (self._leaving is not None and self._leaving.is_hurried)
+            and not (self._joined.waiting.is_model_torn or getattr(self._model, "is_sharded", False))
         )
 
     # -- training ------------------------------------------------------------------------------------------
@@ -544,40 +378,38 @@ class Session:
         """
         if samples.__class__ is not int or samples < 0:
             samples = parse_sample_count(samples)
-        learner, engine = self._learner, self._engine
-        if learner is None or self._ended:
+        joined, engine = self._joined, self._engine
+        if joined is None or self._ended:
             if self._is_forked_copy:
                 raise make_fork_error()
             raise SessionClosed("step() outside a joined session.", "Use it between join() and close().")
         if self._pause_depth:
             raise SessionClosed("step() while the session is paused.", "Train outside pause() and global_model().")
+        learner, waiting = joined.learner, joined.waiting
         try:
             self._check_step()
         except ConfigurationError as error:
-            self._is_aligning = True  # so nothing is published, even after SIGTERM
+            waiting.is_model_torn = True  # so nothing is published, even after SIGTERM
             self.abort(error.cause)
             raise
         self._order.note_step()
         if self._job is not None:
             self._job.count_step()
-        self._is_aligning = True
+        waiting.is_model_torn = True
         changed = learner.step(samples)
-        self._is_aligning = False
-        if self._handover is not None and self._handover.is_pending:
-            self._handover.continue_training()
+        waiting.is_model_torn = False
+        self._resuming.load_pending()
         if engine.failure is not None:
             self._raise_failure()
         if engine.is_elected_syncer:
-            changed = self._pause_while_syncer(learner) or changed
+            changed = waiting.while_syncer(learner) or changed
         if learner.blocked:
-            changed = self._wait_until(lambda learner: not learner.blocked, None) or changed
+            changed = waiting.for_merges(learner, lambda: not learner.blocked)[0] or changed
             learner.reset_step_timer()
         if learner.poisoned:
             self._fail_poisoned()
-        if self._checkpointer is not None and self._loop is not None:
-            self._checkpointer.save_if_due(self._loop, self._host, learner.state.local_step, self.state_dict)
-        if self._patterns is not None:
-            self._patterns.check_rank()
+        self._resuming.save_if_due(waiting, learner.state.local_step)
+        joined.patterns.check_rank()
         if TERMINATION.is_requested:
             self.close()
         return changed
@@ -604,7 +436,8 @@ class Session:
 
         The node keeps aggregating for the others.
         """
-        learner, loop = self._require_joined()
+        joined = self._require_joined()
+        learner, loop = joined.learner, joined.waiting.loop
         self._pause_depth += 1
         if self._pause_depth == 1:
             loop.call_soon(self._engine.pause_training)
@@ -617,6 +450,11 @@ class Session:
                 loop.call_soon(self._engine.resume_training)
 
     @contextmanager
+    def _pause_and_wait(self) -> Iterator[None]:
+        with self.pause(), self._require_joined().waiting.marked():
+            yield
+
+    @contextmanager
     def global_model(self) -> Iterator[int | None]:
         """Inside this context the model holds the newest merged parameters. Use it to evaluate or to export.
 
@@ -627,10 +465,11 @@ class Session:
         the first merge the model keeps its own parameters, and the context gives None. The session is paused meanwhile.
         After :meth:`close` the model holds the merged parameters anyway.
         """
-        if self._ended and self._learner is not None:
+        if self._ended and self._joined is not None:
             yield self.global_step
             return
-        learner, loop = self._require_joined()
+        joined = self._require_joined()
+        learner, waiting = joined.learner, joined.waiting
         with self.pause():
             if not any(self.versions) and not learner.pending_commits():
                 logger.warning("Nothing was merged yet: the model keeps this node's own parameters.")
@@ -638,7 +477,7 @@ class Session:
                 return
             layouts = self._engine.layouts
             if not all(map(large_arrays.is_readable, learner.merged_parameters())):
-                loop.run(self._engine.restore_parameters())
+                waiting.loop.run(self._engine.restore_parameters())
             write_back = backup_parameters(self._model, layouts)
             try:
                 for layout, values in zip(layouts, learner.merged_parameters(), strict=True):
@@ -646,7 +485,7 @@ class Session:
                         self._model.write(layout, values)
                 yield self.global_step
             finally:
-                self._update_model(write_back)
+                waiting.update_model(write_back)
 
     # -- checkpoints ---------------------------------------------------------------------------------------
 
@@ -655,9 +494,8 @@ class Session:
 
         It is small, unless error feedback is on: its residuals are as large as the trained parameters.
         """
-        _, loop = self._require_joined()
-        order = self._patterns.data_order if self._patterns is not None else None
-        return {**loop.run(self._engine.state_dict()), "data_order": order}
+        joined = self._require_joined()
+        return {**joined.waiting.loop.run(self._engine.state_dict()), "data_order": joined.patterns.data_order}
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
         """Continue from a checkpoint. Call it before :meth:`join`, after you have restored the model and the optimizer.
@@ -665,15 +503,9 @@ class Session:
         Parts of the model that other nodes have merged since then start from the merged parameters. Raises
         :class:`ConfigurationError` if ``state`` is not what :meth:`state_dict` returned.
         """
-        if self._learner is not None or self._ended:
+        if self._joined is not None or self._ended:
             raise SessionClosed("load_state_dict() after join().", "Load the state first, then join.")
-        self._load_state(state)
-        self._has_loaded_state = True
-
-    def _load_state(self, state: Mapping[str, object] | None) -> None:
-        self._engine.load_state_dict(state)
-        order = state.get("data_order") if state is not None else None
-        self._earlier_order = order if isinstance(order, int) and order >= 0 else None
+        self._resuming.load_own_checkpoint(state)
 
     # -- shared work ---------------------------------------------------------------------------------------
 
@@ -713,7 +545,7 @@ class Session:
     @property
     def mailbox_url(self) -> str:
         """The address of the run."""
-        return self._meter.url
+        return self._parts.meter.url
 
     @property
     def splits_work(self) -> bool:
@@ -727,30 +559,20 @@ class Session:
             raise ConfigurationError("This session doesn't share a job.", "Give Session(..., split_work=True).")
         return self._job
 
-    def _make_job(self, loop: BackgroundLoop, started_at: float) -> SessionJob:
-        engine, learner = self._engine, self._learner
-        assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
-        share = JobShare(engine, learner, loop.call_soon)
+    def _run_for_job(self, work: Coroutine[object, None, T]) -> T:
+        if not self.is_joined:
+            work.close()
+        result = self._require_joined().waiting.run(work)
+        self._raise_failure()
+        return result
 
-        def run(work: Coroutine[object, None, T]) -> T:
-            if not self.is_joined:
-                work.close()
-            self._require_joined()
-            result = self._wait_for(work)
-            self._raise_failure()
-            return result
-
-        def wait_for_news() -> None:
-            if learner.poisoned:
-                self._fail_poisoned()
-            if TERMINATION.is_requested:
-                self.close()
-            self._wait_for_news(learner)
-
-        def rest() -> None:
-            self._update_model(share.rest)
-
-        return SessionJob(share, engine.host, run, rest, wait_for_news, self._statistics, started_at)
+    def _wait_for_job(self) -> None:
+        joined = self._require_joined()
+        if joined.learner.poisoned:
+            self._fail_poisoned()
+        if TERMINATION.is_requested:
+            self.close()
+        joined.waiting.for_news(joined.learner)
 
     def _note_merge(self, event: Event) -> None:
         """Say once how to finish sooner, if several nodes train and nothing divides the data among them."""
@@ -777,7 +599,7 @@ class Session:
         run needs its own ``name``, for example one for each epoch.
         """
         self._may_repeat_work = False
-        return self._require_patterns().shared_queue(units, load, name=name, block=block, ahead=ahead)
+        return self._require_joined().patterns.shared_queue(units, load, name=name, block=block, ahead=ahead)
 
     def shared_passes(self, units: int, *, name: str = "data", block: int = 1) -> SharedPasses:
         """Share ``units`` pieces of data among all nodes, epoch after epoch. Data loaders with workers use this.
@@ -785,19 +607,19 @@ class Session:
         Nodes share with each other if they give the same ``units``, ``name`` and ``block``.
         """
         self._may_repeat_work = False
-        return self._require_patterns().shared_passes(units, name=f"{name}-{units}x{block}", block=block)
+        return self._require_joined().patterns.shared_passes(units, name=f"{name}-{units}x{block}", block=block)
 
     def barrier(self, name: str, count: int, timeout: float | None = None) -> None:
         """Wait until ``count`` nodes, this one included, have called this with the same ``name``.
 
         Every barrier of a run needs its own name. Raises :class:`WaitTimeout` after ``timeout`` seconds.
         """
-        self._require_patterns().barrier(name, count, timeout)
+        self._require_joined().patterns.barrier(name, count, timeout)
 
     @property
     def rank(self) -> int | None:
         """The part of the data that this node holds, from 0 to ``ranks`` - 1. None without ``ranks``."""
-        return self._patterns.rank if self._patterns is not None else None
+        return self._joined.patterns.rank if self._joined is not None and not self._ended else None
 
     def data_seed(self, seed: int) -> int:
         """Return a seed for shuffling this node's data, so that no two nodes read it in the same order.
@@ -807,14 +629,15 @@ class Session:
         The seeds depend only on ``seed`` and on the number of nodes, so a run can be repeated. A node that trains alone
         gets ``seed`` itself.
         """
-        patterns = self._require_patterns()
-        return node_seed(self._wait_for(patterns.choose_data_order(self.global_step, self._earlier_order)), seed)
+        joined = self._require_joined()
+        order = joined.waiting.run(joined.patterns.choose_data_order(self.global_step, self._resuming.data_order))
+        return node_seed(order, seed)
 
     def take_rank(self) -> int:
         """Take another rank after :class:`RankLost`. Waits until one is free."""
         if self._ranks is None:
             raise ConfigurationError("This session has no ranks.", "Give Session(..., ranks=N).")
-        return self._require_patterns().take_rank(self._ranks)
+        return self._require_joined().patterns.take_rank(self._ranks)
 
     # -- status --------------------------------------------------------------------------------------------
 
@@ -836,7 +659,7 @@ class Session:
     @property
     def is_joined(self) -> bool:
         """True between :meth:`join` and the end of the session."""
-        return self._learner is not None and not self._ended
+        return self._joined is not None and not self._ended
 
     @property
     def has_ended(self) -> bool:
@@ -854,12 +677,12 @@ class Session:
 
         A signal handler may raise an exception then; the model is never half written at that moment.
         """
-        return self._waiting
+        return self._waiting is not None and self._waiting.is_waiting
 
     @property
     def global_step(self) -> int:
         """Optimizer steps of the run so far, as far as this node knows."""
-        return self._learner.state.global_step if self._learner is not None else 0
+        return self._joined.learner.state.global_step if self._joined is not None else 0
 
     @property
     def rounds_seen(self) -> int:
@@ -869,7 +692,7 @@ class Session:
     @property
     def versions(self) -> tuple[int, ...]:
         """For each fragment, the version of the merged parameters that the model has received last."""
-        return self._learner.versions if self._learner is not None else ()
+        return self._joined.learner.versions if self._joined is not None else ()
 
     def expect_last_step(self, step: int | None) -> None:
         """Tell the session at which step training ends, or None if that is open.
@@ -895,129 +718,16 @@ class Session:
     @property
     def token_accounting(self) -> TokenAccounting:
         """Where this node's tokens (or samples) went: merged, still on their way, or dropped, and why."""
-        fragments = self._learner.fragment_tokens if self._learner is not None else ()
+        fragments = self._joined.learner.fragment_tokens if self._joined is not None else ()
         totals = self._engine.run_view.node_totals
-        return TokenAccounting(self.node, fragments, self._statistics.decisions, totals.merged, totals.refused)
+        return TokenAccounting(self.node, fragments, self._parts.statistics.decisions, totals.merged, totals.refused)
 
     def metrics(self) -> dict[str, float]:
         """Return numbers for a progress bar or a logger, by name.
 
         ``participants`` and ``cosine`` are those of the newest round that was written into the model.
         """
-        usage = self._meter.usage
-        return {
-            "round": float(self.rounds_seen),
-            "live_nodes": float(self._engine.live_trainers if self._learner is not None else 0),
-            "merged_tokens": float(self.merged_tokens),
-            "merged_rounds": float(self._statistics.merged_rounds),
-            "bytes_up": float(usage.bytes_up),
-            "bytes_down": float(usage.bytes_down),
-            "requests": float(usage.requests),
-            "stall_seconds": self._statistics.stall_seconds,
-            "global_step": float(self.global_step),
-            **self._statistics.describe_newest_round(),
-        }
-
-    # -- waiting -------------------------------------------------------------------------------------------
-
-    def _wait_for(self, work: Coroutine[object, None, T]) -> T:
-        """Run ``work`` on the node's loop and return its result."""
-        assert self._loop is not None
-        with self._marked_as_waiting():
-            return self._loop.run(work)
-
-    def _wait_until(self, is_done: Callable[[LearnerInterface], bool], timeout: float | None) -> bool:
-        """Wait for merged parameters until ``is_done(learner)``, or until there is no progress for ``timeout`` seconds.
-
-        Payloads on their way are progress, too: with a large model, the first merge may take long. Then the other nodes
-        may need as long as this one. Returns True if parameters were written into the model.
-        """
-        learner = self._learner
-        assert learner is not None
-        started = self._progressed_at = time.monotonic()
-        report_at = started + WAIT_REPORT_SECONDS
-        transferred = self._meter.transferred_bytes
-        changed = self._update_model(learner.align)
-        while not is_done(learner):
-            has_news = self._wait_for_news(learner)
-            now = time.monotonic()
-            has_transferred = self._meter.transferred_bytes >= transferred + MIN_PROGRESS_BYTES
-            if has_news or (has_transferred and not self._is_hurried):
-                changed, self._progressed_at = changed or has_news, now
-                transferred = self._meter.transferred_bytes
-            if timeout is not None:
-                longest = timeout if self._is_hurried else max(timeout, self._progressed_at - started)
-                if now - self._progressed_at > longest:
-                    reason = f"no progress for {longest:.0f} s: leaving without the rounds in progress"
-                    self._host.emit(NodeWaiting(reason))
-                    break
-            if now >= report_at and learner.outstanding:
-                self._report_wait(learner, now - started)
-                report_at = now + 2 * (now - started)
-        self._statistics.stall_seconds += time.monotonic() - started
-        return changed
-
-    def _aggregate_for_others(self, learner: LearnerInterface) -> None:
-        """After the last step, stay until the nodes have finished for which only this one can aggregate."""
-        if not (others := self._engine.dependent_nodes):
-            return
-        learner.publish_trained()
-        self._host.emit(
-            NodeWaiting(f"finished training; waiting for {join_names(others)}, because no other node can aggregate")
-        )
-        with self.pause():
-            while self._engine.dependent_nodes:
-                self._wait_for_news(learner)
-
-    def _pause_while_syncer(self, learner: LearnerInterface) -> bool:
-        """Pause training while this node aggregates for all others. True if parameters were written into the model."""
-        learner.publish_trained()
-        changed = False
-        while self._engine.is_elected_syncer:
-            changed = self._wait_for_news(learner) or changed
-        learner.reset_step_timer()
-        return changed
-
-    def _wait_for_news(self, learner: LearnerInterface) -> bool:
-        """Wait a moment for the node and process what it delivers. True if parameters were written into the model."""
-        with self._marked_as_waiting():
-            self._wakeup.wait(WAIT_SLICE_SECONDS)
-        self._wakeup.clear()
-        self._raise_failure()
-        return self._update_model(learner.align)
-
-    def _update_model(self, update: Callable[[], T]) -> T:
-        """Call ``update``, which may write into the model. If it is interrupted, the model is never published."""
-        self._is_aligning = True
-        result = update()
-        self._is_aligning = False
-        return result
-
-    @contextmanager
-    def _marked_as_waiting(self) -> Iterator[None]:
-        self._waiting = True
-        try:
-            with TERMINATION.interruptible_wait():
-                yield
-        finally:
-            self._waiting = False
-
-    @contextmanager
-    def _pause_and_wait(self) -> Iterator[None]:
-        with self.pause(), self._marked_as_waiting():
-            yield
-
-    def _report_old_run(self, earlier: EarlierNodes) -> None:
-        """Say so if this node continues the run of an earlier training, unless it resumed from a checkpoint."""
-        if self.rounds_seen and not earlier.is_training and not self._statistics.has_resumed:
-            url = self._host.mailbox.url
-            self._host.emit(OldRunContinued(url, self.global_step, earlier.names, earlier.idle_seconds))
-
-    def _report_wait(self, learner: LearnerInterface, seconds: float) -> None:
-        others = [name for name in self._engine.run_view.nodes.live_learners() if name != self.node]
-        nodes = f"training with {join_names(others)}" if others else "no other node is training"
-        fragments = join_names([str(number) for number in learner.outstanding])
-        self._host.emit(NodeWaiting(f"waiting {seconds:.0f} s for the merge of fragment {fragments}; {nodes}"))
+        return collect_metrics(self._parts, self._joined.learner if self._joined is not None else None)
 
     # -- failures and the end ------------------------------------------------------------------------------
 
@@ -1043,45 +753,24 @@ class Session:
 
     def _shut_down(self) -> None:
         self._ended = True
-        self._patterns = None
         self._order.end()
-        if self._learner is not None:
-            TERMINATION.end_session(self._estimate_leaving)
-            if self._job is not None and self._job.is_open:
-                self._host.emit(self._job.summarize())
-            self._host.emit(self._summarize(self._learner))
+        if self._joined is not None:
+            TERMINATION.end_session(self._estimate_notice)
+            job = self._job if self._job is not None and self._job.is_open else None
+            if job is not None:
+                self._host.emit(job.summarize())
+            is_complete = job is not None and job.share.is_complete
+            self._host.emit(summarize(self._parts, self._joined.learner, is_job_complete=is_complete))
         ends_on_sigterm, self._ends_on_sigterm = self._ends_on_sigterm, False
         if ends_on_sigterm:
             OPEN_SESSIONS.end()
-        if self._loop is not None:
+        if self._waiting is not None:
             try:
-                self._loop.run(self._host.mailbox.close())
+                self._waiting.loop.run(self._host.mailbox.close())
             finally:
-                self._loop.stop()
+                self._waiting.loop.stop()
         stop_threads()
         self._clock.close()
-
-    def _summarize(self, learner: LearnerInterface) -> SessionSummary:
-        statistics, usage, prices = self._statistics, self._meter.usage, self._host.prices
-        is_complete = self._job is not None and self._job.is_open and self._job.share.is_complete
-        training = () if is_complete else self._engine.run_view.nodes.live_learners()
-        return SessionSummary(
-            node=self.node,
-            url=self._host.mailbox.url,
-            steps=learner.state.local_step,
-            merges=statistics.merges,
-            shared_merges=statistics.shared_merges,
-            lone_merges=statistics.lone_merges,
-            waited_seconds=statistics.stall_seconds,
-            bytes_up=usage.bytes_up,
-            bytes_down=usage.bytes_down,
-            dollars=prices.cost(usage.puts + usage.creates + usage.lists, usage.gets, usage.bytes_down),
-            store=prices.store,
-            tokens_of_others=max(statistics.tokens_of_others, 0) // len(learner.versions),
-            other_nodes=tuple(name for name in statistics.other_nodes if name != self.node),
-            refusals=tuple(statistics.refusals),
-            still_training=tuple(name for name in training if name != self.node),
-        )
 
     def _leave_at_exit(self) -> None:
         """Leave the run when the program ends before :meth:`close`.
@@ -1095,36 +784,19 @@ class Session:
         was_terminated = self._ends_on_sigterm and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
         stop_mirroring: Callable[[], bool] = getattr(self._model, "stop_mirroring", lambda: True)
         is_complete = stop_mirroring()
-        if was_terminated or hasattr(sys, "last_value") or self._is_aligning or not is_complete:
+        is_torn = self._waiting is not None and self._waiting.is_model_torn
+        if was_terminated or hasattr(sys, "last_value") or is_torn or not is_complete:
             is_interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
             self._abort("the program ended before close()", is_interrupted=is_interrupted)
         else:
             self.close()
 
-    # -- parts ---------------------------------------------------------------------------------------------
-
-    def _read_parameters(self, layouts: Sequence[FragmentLayout]) -> list[FlatArray]:
-        """Return the model's own parameters, for a run that this node creates."""
-        parameters = []
-        for layout in layouts:
-            values = large_arrays.empty(layout.size)
-            self._model.read(layout, values)
-            parameters.append(values)
-        return parameters
-
-    def _require_joined(self) -> tuple[LearnerInterface, BackgroundLoop]:
+    def _require_joined(self) -> Joined:
         if self._is_forked_copy:
             raise make_fork_error()
-        if self._learner is None or self._loop is None or self._ended:
+        if self._joined is None or self._ended:
             raise SessionClosed("The session is not joined.", "Use this between join() and close().")
-        return self._learner, self._loop
-
-    def _require_patterns(self) -> SessionPatterns:
-        if self._is_forked_copy:
-            raise make_fork_error()
-        if self._patterns is None:
-            raise SessionClosed("The session is not joined.", "Use this between join() and close().")
-        return self._patterns
+        return self._joined
 
 
 _SESSIONS: "weakref.WeakSet[Session]" = weakref.WeakSet()
@@ -1138,14 +810,3 @@ def _end_forked_copies() -> None:
 if hasattr(os, "register_at_fork"):
     # The threads of a session don't exist in a forked process, which would wait for them forever when it exits.
     os.register_at_fork(after_in_child=_end_forked_copies)
-
-
-def _serialize_calls(emit: Callback) -> Callback:
-    """Return a callback that several threads may call, and that passes events to ``emit`` one at a time."""
-    lock = threading.RLock()
-
-    def emit_locked(event: Event) -> None:
-        with lock:
-            emit(event)
-
-    return emit_locked

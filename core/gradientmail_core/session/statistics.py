@@ -14,6 +14,7 @@ from gradientmail_core.events import (
 )
 
 MAX_DECISIONS_KEPT = 1000
+"""Bounds the memory of a long run. The totals of the token accounting don't depend on it."""
 
 
 class SessionStatistics:

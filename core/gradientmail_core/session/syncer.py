@@ -5,27 +5,18 @@ the other nodes aggregate again.
 """
 
 import asyncio
-import random
-import secrets
 from collections.abc import Coroutine, Sequence
 
 from gradientmail_core.clock import Clock, SystemClock
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.join import FoundRun, find_run
 from gradientmail_core.engine.run import Host
-from gradientmail_core.events import Callback, NodeWaiting, combine_callbacks, log_event
+from gradientmail_core.events import Callback, NodeWaiting, log_event
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.mailbox.prices import OWN_STORE, find_prices
-from gradientmail_core.mailbox.protected import ProtectedMailbox
-from gradientmail_core.mailbox.retrying import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.protocol.payload_uploader import OWN_STORE_SPEED, PayloadUploader
-from gradientmail_core.session.migration.converted_mailbox import follow_conversion
-from gradientmail_core.session.protection import protect_mailbox
-
-POLL_SECONDS = 2.0
-REPORT_SECONDS = 60.0
+from gradientmail_core.session.waiting import next_report
+from gradientmail_core.session.wiring import make_host
 
 
 async def run_syncer(
@@ -42,25 +33,7 @@ async def run_syncer(
     If there is no run yet, this waits for a training node to create it. Raises the error that ends the node, such as
     :class:`MailboxDenied` or :class:`RunMismatch`.
     """
-    timeouts, clock, emit = timeouts or Timeouts(), clock or SystemClock(), combine_callbacks(callbacks)
-    rng = random.Random(secrets.randbits(64))
-    store = follow_conversion(protect_mailbox(mailbox, None, clock, emit))
-    retrying = RetryingMailbox(store, clock, rng, emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
-    signer = store if isinstance(store, ProtectedMailbox) else None
-    prices = find_prices(retrying.url)
-    host = Host(
-        node,
-        secrets.token_hex(8),
-        retrying,
-        clock,
-        rng,
-        timeouts,
-        emit,
-        signer=signer,
-        has_free_requests=prices == OWN_STORE,
-        prices=prices,
-        uploader=PayloadUploader(OWN_STORE_SPEED if prices == OWN_STORE else None),
-    )
+    host = make_host(node, mailbox, clock or SystemClock(), timeouts or Timeouts(), callbacks)
     syncer = Node(host, None, role="syncer")
     try:
         if await _finish_unless_stopped(_join_run(host, syncer, stopping), stopping):
@@ -102,11 +75,11 @@ async def _join_run(host: Host, syncer: Node, stopping: asyncio.Event) -> None:
 
 async def _wait_for_run(host: Host) -> FoundRun:
     """Return the run once a training node has created it."""
-    report_at = host.clock.now()
+    started_at, report_after = host.clock.now(), 0.0
     while True:
-        if host.clock.now() >= report_at:
+        if (waited := host.clock.now() - started_at) >= report_after:
             host.emit(NodeWaiting(f"there is no run at {host.mailbox.url} yet: waiting for a node that trains"))
-            report_at = host.clock.now() + REPORT_SECONDS
-        await host.clock.sleep(POLL_SECONDS)
+            report_after = next_report(waited)
+        await host.clock.sleep(host.timeouts.heartbeat_interval)  # as soon as a syncer would notice a new node
         if (found := await find_run(host)) is not None:
             return found

@@ -26,7 +26,7 @@ def test_silent_store_is_named_and_then_an_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(connection, "NOTICE_SECONDS", 0.1)
-    monkeypatch.setattr(connection, "CONNECT_TIMEOUT_SECONDS", 0.5)
+    monkeypatch.setattr(connection, "ANSWER_SECONDS", 0.5)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
     with pytest.raises(MailboxUnavailable, match="Could not connect to s3://bucket/run") as caught:
@@ -36,8 +36,7 @@ def test_silent_store_is_named_and_then_an_error(
 
 
 def test_error_does_not_wait_for_a_silent_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connection, "CONNECT_TIMEOUT_SECONDS", 0.5)
-    monkeypatch.setattr(connection, "REQUEST_TIMEOUT_SECONDS", 1.0)
+    monkeypatch.setattr(connection, "ANSWER_SECONDS", 0.5)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
     started_at = time.monotonic()

@@ -163,7 +163,7 @@ def notices(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """What the watcher announces. Requests time out sooner than usual."""
     announced: list[float] = []
     monkeypatch.setattr(preemption, "announce_preemption", announced.append)
-    monkeypatch.setattr(preemption, "REQUEST_SECONDS", 0.2)
+    monkeypatch.setattr(preemption, "POLL_SECONDS", 0.2)
     return announced
 
 

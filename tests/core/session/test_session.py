@@ -23,7 +23,7 @@ from gradientmail_core.events import NodeWaiting, RemoteCheckpointSaved, RoundCo
 from gradientmail_core.mailbox import directory, retrying
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.protocol.keys import HeartbeatKey
-from gradientmail_core.session import session as session_module
+from gradientmail_core.session import waiting, wiring
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
@@ -162,7 +162,7 @@ class SlowMailbox(gm.MemoryMailbox):
         self._connection = asyncio.Lock()
 
     async def put(self, key: str, body: Any) -> None:
-        if memoryview(body).nbytes >= session_module.MIN_PROGRESS_BYTES:
+        if memoryview(body).nbytes >= waiting.MIN_PROGRESS_BYTES:
             async with self._connection:
                 await asyncio.sleep(0.25)
         await super().put(key, body)
@@ -520,8 +520,8 @@ class KillableSession(gm.Session):
     """A session that can end as after SIGKILL, without writing anything more."""
 
     def kill(self) -> None:
-        assert self._loop is not None and self._engine is not None
-        self._loop.run(self._engine.stop())
+        assert self._waiting is not None and self._engine is not None
+        self._waiting.loop.run(self._engine.stop())
         self._shut_down()
 
 
@@ -885,7 +885,7 @@ def test_all_waits_of_close_share_one_time_limit(monkeypatch: pytest.MonkeyPatch
 
 
 def test_dead_endpoint_is_an_error_with_its_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session_module, "CONNECT_SECONDS", 0.5)
+    monkeypatch.setattr(wiring, "CONNECT_SECONDS", 0.5)
 
     class DeadMailbox(gm.MemoryMailbox):
         async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:

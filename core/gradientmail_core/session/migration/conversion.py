@@ -40,7 +40,6 @@ MovedCommits: TypeAlias = dict[str, tuple[int, str]]
 
 SHARED_WORK: Final = ("units/", "ranks/", "barriers/")
 PARALLEL_RECORDS: Final = 32  # records are small, so their time is the store's latency
-WATCH_SECONDS: Final = 1.0
 MAX_VOID_ROUNDS: Final = 100_000  # enough for 40 million steps at the old default interval; more is a false record
 
 
@@ -106,7 +105,7 @@ async def _wait_until_stopped(source: Host, now: float) -> None:
         seconds = source.timeouts.lease - age
         source.emit(NodeWaiting(f"Waiting {seconds:.0f} s to be sure that {join_names(list(alive))} stopped."))
     while (left := until - source.clock.now()) > 0:
-        await source.clock.sleep(min(left, WATCH_SECONDS))
+        await source.clock.sleep(min(left, source.timeouts.heartbeat_interval))
         if set(await list_objects(source.mailbox, LIVE)) != listed:
             raise _make_training_error(source)
 

@@ -1,0 +1,82 @@
+"""Puts a node together: the layers around its mailbox, and who gets its events."""
+
+import os
+import random
+import secrets
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from gradientmail_core.clock import Clock
+from gradientmail_core.engine.learner_interface import LearnerInterface
+from gradientmail_core.engine.node_base import NodeBase
+from gradientmail_core.engine.run import Host
+from gradientmail_core.events import Callback, Event, combine_callbacks
+from gradientmail_core.mailbox import Mailbox, MeteredMailbox
+from gradientmail_core.mailbox.prices import OWN_STORE, find_prices
+from gradientmail_core.mailbox.protected import ProtectedMailbox
+from gradientmail_core.mailbox.retrying import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.protocol.liveness import Timeouts
+from gradientmail_core.protocol.payload_uploader import OWN_STORE_SPEED, PayloadUploader
+from gradientmail_core.session.algorithms import Algorithm
+from gradientmail_core.session.migration.converted_mailbox import follow_conversion
+from gradientmail_core.session.protection import protect_mailbox
+from gradientmail_core.session.statistics import SessionStatistics
+from gradientmail_core.tensors.model import Model
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """What a session consists of before it joins. ``is_invited``: the node has an invitation, not the run's secret."""
+
+    model: Model
+    algorithm: Algorithm
+    host: Host
+    engine: NodeBase[LearnerInterface]
+    meter: MeteredMailbox
+    statistics: SessionStatistics
+    is_invited: bool
+
+
+def make_host(
+    node: str,
+    mailbox: Mailbox,
+    clock: Clock,
+    timeouts: Timeouts,
+    callbacks: Sequence[Callback],
+    *,
+    secret: str | os.PathLike[str] | None = None,
+    encrypt: bool = False,
+    framework: str = "",
+    splits_work: bool = False,
+) -> Host:
+    """Return this process's place in the run. Its requests are repeated, follow a migration, and are protected."""
+    emit, entropy = _serialize_calls(combine_callbacks(callbacks)), random.Random(secrets.randbits(64))
+    store = follow_conversion(protect_mailbox(mailbox, secret, clock, emit, encrypt=encrypt))
+    prices = find_prices(mailbox.url)
+    return Host(
+        node=node,
+        incarnation=secrets.token_hex(8),
+        mailbox=RetryingMailbox(store, clock, entropy, emit, RetryPolicy(connect_timeout=CONNECT_SECONDS)),
+        signer=store if isinstance(store, ProtectedMailbox) else None,
+        clock=clock,
+        random=entropy,
+        timeouts=timeouts,
+        emit=emit,
+        framework=framework,
+        has_free_requests=prices == OWN_STORE,
+        prices=prices,
+        splits_work=splits_work,
+        uploader=PayloadUploader(OWN_STORE_SPEED if prices == OWN_STORE else None),
+    )
+
+
+def _serialize_calls(emit: Callback) -> Callback:
+    """Return a callback that several threads may call, and that passes events to ``emit`` one at a time."""
+    lock = threading.RLock()
+
+    def emit_locked(event: Event) -> None:
+        with lock:
+            emit(event)
+
+    return emit_locked
