@@ -127,6 +127,25 @@ async def test_waits_for_nodes_and_reports_it(place: Place, run_view: RunView, h
     assert run_view.nodes.active_nodes() == ["a", "b"]
 
 
+async def test_refused_node_is_named_and_not_waited_for_long(place: Place, heartbeats: Heartbeats) -> None:
+    await put_heartbeat(place, "b", state="x")
+    await heartbeats.list_nodes()  # b was refused while this node was still joining
+    waiting = asyncio.ensure_future(heartbeats.wait_for_nodes(2))
+    await asyncio.sleep(15.0)
+    assert not waiting.done() and "probably refused: b." in str(place.events(NodeWaiting)[0])
+    await asyncio.sleep(7.0)
+    assert waiting.done() and str(place.events(NodeWaiting)[-1]).startswith("starting without b, although min_nodes")
+
+
+async def test_node_that_left_before_the_start_is_only_named(place: Place, heartbeats: Heartbeats) -> None:
+    await put_heartbeat(place, "b", state="x")
+    heartbeats.continue_from([parse_live_key(key) for key in place.listed(HEARTBEATS)])
+    waiting = asyncio.ensure_future(heartbeats.wait_for_nodes(2))
+    await asyncio.sleep(40.0)
+    assert not waiting.done() and "probably refused: b." in str(place.events(NodeWaiting)[0])
+    waiting.cancel()
+
+
 async def test_paused_node_is_up_but_not_waited_for(place: Place, run_view: RunView, heartbeats: Heartbeats) -> None:
     await heartbeats.send("t")
     await put_heartbeat(place, "b", state="e")
