@@ -7,16 +7,14 @@ from collections.abc import Iterable, Iterator
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from gradientmail_core.adapters.instances import find_instances
+
 
 def find_optimizers(module: nn.Module) -> list[Optimizer]:
     """Return the optimizers of this process that hold a parameter of ``module``."""
     wrapper = getattr(sys.modules.get("schedulefree"), "ScheduleFreeWrapper", Optimizer)  # no subclass
-    classes = (*_subclasses(Optimizer), wrapper)
-    kinds = {id(kind) for kind in classes}
     own = {id(parameter) for parameter in module.parameters()}
-    # isinstance() would run the code of objects that override __class__.
-    # gc.get_objects() would also hold tuples that other threads are still filling, which makes these threads fail.
-    found = [item for item in gc.get_referrers(*classes) if id(type(item)) in kinds and hasattr(item, "param_groups")]
+    found = [one for one in find_instances(Optimizer, wrapper) if hasattr(one, "param_groups")]
     return [one for one in found if any(id(parameter) in own for parameter in _parameters([one]))]
 
 
@@ -43,10 +41,3 @@ def find_outside(module: nn.Module, optimizers: Iterable[Optimizer]) -> list[Ten
 
 def _parameters(optimizers: Iterable[Optimizer]) -> Iterator[Tensor]:
     return (parameter for one in optimizers for group in one.param_groups for parameter in group["params"])
-
-
-def _subclasses(kind: type) -> Iterator[type]:
-    yield kind
-    children: list[type] = type.__subclasses__(kind)
-    for child in children:
-        yield from _subclasses(child)

@@ -1,6 +1,5 @@
 """Keeps PyTorch's learning rate schedulers at the position of a shared job, which jumps and may stand still."""
 
-import gc
 import math
 import warnings
 from collections.abc import Callable, Sequence
@@ -8,6 +7,8 @@ from fractions import Fraction
 
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from gradientmail_core.adapters.instances import find_instances
 
 
 class SavedSchedule:
@@ -110,7 +111,6 @@ class ScriptSchedules:
 
 def find_schedulers() -> list[LRScheduler]:
     """Return the schedulers of this process, without those that another one steps."""
-    # An optimizer doesn't know its schedulers. isinstance() would make lazy modules load.
-    found = [one for one in gc.get_objects() if issubclass(type(one), LRScheduler) and hasattr(one, "last_epoch")]
+    found = [one for one in find_instances(LRScheduler) if hasattr(one, "last_epoch")]
     inner = {id(part) for one in found for part in getattr(one, "_schedulers", ())}
     return [one for one in found if id(one) not in inner]
