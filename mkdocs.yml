@@ -122,7 +122,6 @@ nav:
       - performance/defaults.md
       - performance/speed.md
       - performance/memory.md
-      - performance/settings.md
       - performance/gossip.md
       - features.md
       - compatibility.md

@@ -1,9 +1,8 @@
 """Writes the measured results into the documents.
 
 A document marks the place with ``<!-- figures: NAME -->`` and ``<!-- end -->``. The text between them comes from
-``docs/results/NAME.json``, which a benchmark or ``make demo JSON=...`` wrote, from the study
-``benchmarks/quality/logs/NAME.jsonl``, or from ``benchmarks/finetune/rows.jsonl``.
-A test fails if a document is out of date.
+``docs/results/NAME.json``, which a benchmark or ``make demo JSON=...`` wrote, or from the ``rows.jsonl`` of
+``benchmarks/finetune`` or ``benchmarks/quality``. A test fails if a document is out of date.
 
     python -m docs.update_figures            rewrite the documents
     python -m docs.update_figures --check    exit 1 if one is out of date
@@ -18,13 +17,13 @@ from typing import TypeAlias
 
 from benchmarks.finetune.rows import read_rows
 from benchmarks.finetune.tables import TABLES as FINETUNE_TABLES
+from benchmarks.quality import rows as gossip_rows
 from gradientmail_core.cli.quantities import format_bytes, format_count
 
 Figures: TypeAlias = Mapping[str, object]
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "docs" / "results"
-STUDY_LOGS = ROOT / "benchmarks" / "quality" / "logs"
 PLACEHOLDER = re.compile(r"(?P<open><!-- figures: (?P<name>[a-z_-]+) -->\n).*?(?P<close><!-- end -->)", re.DOTALL)
 NOT_MEASURED = "*Not measured yet.*\n"
 USUAL_LOAD_OF_ROUNDS = 3.0
@@ -77,44 +76,6 @@ def render_kernels(figures: Figures) -> str:
         for row in get_objects(figures, "rows")
     ]
     return markdown_table(["operation", "GB/s", "time, in copies"], rows)
-
-
-def render_table_four(figures: Figures) -> str:
-    """Table 4 of the Streaming DiLoCo paper, with the published and our value in each cell."""
-    targets = figures["targets"]
-    assert isinstance(targets, list)
-    rows = []
-    for row in get_objects(figures, "rows"):
-        published, ours, apart = row["published"], row["ours"], row["apart"]
-        assert isinstance(published, list) and isinstance(ours, list) and isinstance(apart, list)
-        pairs = [
-            f"{one:g} / **{other:.1f}**" if steps else f"{one:g} / {other:.1f}"
-            for one, other, steps in zip(published, ours, apart, strict=True)
-        ]
-        rows.append([f"{row['model']} {row['method']}", *pairs])
-    head = ["published / ours, Gbit/s", *(f"{target:.0%}" for target in targets)]
-    return (
-        f"{markdown_table(head, rows)}\n{figures['equal']} of {figures['cells']} cells are the same point of the grid; "
-        f"the others (bold) are at most {figures['farthest']} step away.\n"
-    )
-
-
-def render_failures(figures: Figures) -> str:
-    """A table of how nodes with frequent failures spend their time, averaged over the seeds."""
-    named = [
-        ("share of node time spent training", "goodput"),
-        ("share of trained tokens merged", "merged_share"),
-        ("rounds committed, of those due", "committed_share"),
-        ("nodes in a round", "participants"),
-        ("a lock-step run's share of time", "lock_step"),
-    ]
-    shown = [
-        [what, format_number(figures, name, 2) if name == "participants" else format_percent(figures, name)]
-        for what, name in named
-        if name in figures
-    ]
-    setup = f"{format_number(figures, 'minutes', 0)} virtual minutes, means over {figures['seeds']} seeds.\n"
-    return f"{markdown_table(['', 'mean'], shown)}\n{setup}"
 
 
 def render_spot(figures: Figures) -> str:
@@ -250,35 +211,6 @@ def utilization_cells(row: Figures) -> tuple[str, str]:
     return f"{format_number(row, 'utilization', 0)} %", mixed
 
 
-def render_thousand_nodes(figures: Figures) -> str:
-    """A sentence on the simulated hour with a thousand nodes."""
-    run, seconds = get_object(figures, "figures"), figures["wall_seconds"]
-    assert isinstance(seconds, int | float)
-    merged = format_percent({"share": _divide(run, "tokens_merged", "tokens_trained")}, "share", 0)
-    asked = format_number({"each": _divide(run, "requests_per_day", "nodes")}, "each", 0)
-    return (
-        f"This took {int(seconds / 60)} min {seconds % 60:.0f} s "
-        f"({format_number(figures, 'cpu_seconds', 0)} s of CPU time; {figures['machine']})\n"
-        f"and at most {format_gib({'peak': _peak_bytes(figures)}, 'peak')} GiB of memory. "
-        f"Nodes crashed and returned {format_number(run, 'faults', 0)} times.\n"
-        f"{format_number(run, 'rounds', 0)} rounds were committed, with {format_number(run, 'participants', 0)} "
-        f"participants on average. Nodes trained for {format_percent(run, 'goodput')} of the time,\n"
-        f"and {merged} of the trained tokens were merged. Each node made {asked} requests per day.\n"
-    )
-
-
-def _divide(figures: Figures, part: str, whole: str) -> float:
-    over, under = figures[part], figures[whole]
-    assert isinstance(over, int | float) and isinstance(under, int | float)
-    return over / under
-
-
-def _peak_bytes(figures: Figures) -> float:
-    kib = figures["peak_rss_kib"]
-    assert isinstance(kib, int | float)
-    return 1024 * kib
-
-
 def format_gib(figures: Figures, name: str) -> str:
     """A number of bytes in GiB."""
     value = figures.get(name)
@@ -305,6 +237,27 @@ def render_prices(figures: Figures) -> str:
     return f"{markdown_table(head, rows)}\n{setup}"
 
 
+def render_defaults(figures: Figures) -> str:
+    """A table of what long runs choose without settings, and a sentence on the worst of them."""
+    rows = get_objects(figures, "rows")
+    shown = [
+        [
+            format_count(float(str(row["parameters"]))),
+            str(row["megabits"]),
+            f"{format_number(row, 'interval', 0)} steps",
+            *(format_number(row, name, 2) for name in ("dollars", "traffic_ratio")),
+        ]
+        for row in rows
+    ]
+    least = {name: min(float(str(row[name])) for row in rows) for name in ("training_share", "merged_share")}
+    return (
+        f"{markdown_table(['parameters', 'Mbit/s', 'merged every', '$ a day', 'traffic'], shown)}\n"
+        f"{figures['nodes']} nodes with {figures['step_seconds']:g} s a step. In the worst row, they train for "
+        f"{format_percent(least, 'training_share')} of the time, and {format_percent(least, 'merged_share')} of their "
+        "tokens are merged.\n"
+    )
+
+
 def render_scripts(figures: Figures) -> str:
     """A table of the held-out losses of other projects' scripts, with one node and with two, and the gain."""
     rows = [
@@ -323,9 +276,6 @@ RENDERERS: dict[str, Callable[[Figures], str]] = {
     "demo": render_demo,
     "spot": render_spot,
     "kernels": render_kernels,
-    "table-four": render_table_four,
-    "goodput": render_failures,
-    "storm": render_failures,
     "peers": render_peers,
     "rounds": render_rounds,
     "memory": render_memory,
@@ -333,53 +283,9 @@ RENDERERS: dict[str, Callable[[Figures], str]] = {
     "merge_overhead": render_merge_overhead,
     "object_stores": render_object_stores,
     "utilization": render_utilization,
-    "thousand": render_thousand_nodes,
     "prices": render_prices,
-    "scripts": render_scripts,
-}
-
-
-def render_codecs(rows: Sequence[Figures]) -> str:
-    """Held-out loss of each delta codec, with and without error feedback."""
-    from benchmarks.quality.tables import codec_table  # brings torch, which the other figures do without
-
-    return codec_table(rows) + "\n"
-
-
-def render_outer(rows: Sequence[Figures]) -> str:
-    """Held-out loss with each outer optimizer, and a summary."""
-    from benchmarks.quality.tables import outer_table
-
-    return outer_table(rows) + "\n"
-
-
-def render_carry(rows: Sequence[Figures]) -> str:
-    """Held-out loss with ``Overwrite`` and with ``Carry``."""
-    from benchmarks.quality.carry import format_table as carry_table
-
-    return carry_table(rows) + "\n"
-
-
-def render_gossip(rows: Sequence[Figures]) -> str:
-    """Held-out loss of the gossip algorithms."""
-    from benchmarks.quality.gossip import format_table as gossip_table
-
-    return gossip_table(rows) + "\n"
-
-
-def render_defaults(rows: Sequence[Figures]) -> str:
-    """What runs choose without settings, the worst first."""
-    from benchmarks.defaults import format_table as defaults_table
-
-    return defaults_table(rows) + "\n"
-
-
-STUDIES: dict[str, Callable[[Sequence[Figures]], str]] = {
-    "codecs": render_codecs,
-    "outer": render_outer,
-    "carry": render_carry,
-    "gossip": render_gossip,
     "defaults": render_defaults,
+    "scripts": render_scripts,
 }
 
 
@@ -387,10 +293,8 @@ def render(name: str) -> str:
     """The text for the place called ``name``."""
     if name in FINETUNE_TABLES:
         return FINETUNE_TABLES[name](read_rows())
-    if name in STUDIES:
-        log = STUDY_LOGS / f"{name}.jsonl"
-        lines = log.read_text(encoding="utf-8").splitlines() if log.exists() else []
-        return STUDIES[name]([json.loads(line) for line in lines]) if lines else NOT_MEASURED
+    if name == "gossip":
+        return gossip_rows.format_table(gossip_rows.read_rows()) + "\n"
     log = RESULTS / f"{name}.json"
     return RENDERERS[name](json.loads(log.read_text(encoding="utf-8"))) if log.exists() else NOT_MEASURED
 

@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import textwrap
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,7 @@ from gradientmail_core.cli.main import build_app
 from tests.demo.outcomes import RESULTS, SETUP
 
 ROOT = Path(__file__).resolve().parent.parent
+MAX_PAGE_LINES = 200
 PAGES = [str(path.relative_to(ROOT)) for path in update_figures.list_documents()]
 
 
@@ -24,6 +26,20 @@ PAGES = [str(path.relative_to(ROOT)) for path in update_figures.list_documents()
 def test_figures_match_logs(page: str) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
     assert text == update_figures.fill_placeholders(text), "run: python -m docs.update_figures"
+
+
+def test_each_result_stands_once() -> None:
+    texts = [(ROOT / page).read_text(encoding="utf-8") for page in PAGES]
+    shown = Counter(place["name"] for text in texts for place in update_figures.PLACEHOLDER.finditer(text))
+    assert [name for name, count in shown.items() if count > 1] == []
+    assert [path.name for path in update_figures.RESULTS.glob("*.json") if path.stem not in shown] == []
+
+
+def test_pages_are_short() -> None:
+    """The generated reference exists only in the built site."""
+    pages = [page for page in PAGES if page.startswith("docs/") and page != "docs/protocol.md"]
+    lengths = {page: len((ROOT / page).read_text(encoding="utf-8").splitlines()) for page in pages}
+    assert len(pages) > 30 and {page: lines for page, lines in lengths.items() if lines > MAX_PAGE_LINES} == {}
 
 
 @pytest.mark.parametrize("page", PAGES)

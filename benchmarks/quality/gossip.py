@@ -1,9 +1,4 @@
-"""Measures how much loss gossip costs compared with DiLoCo, for eight nodes and equal numbers of tokens.
-
-    python -m benchmarks.quality.gossip plan            show how many trials are missing, and how long they will take
-    python -m benchmarks.quality.gossip run [--limit N] run the missing trials; you can stop and resume at any time
-    python -m benchmarks.quality.gossip table           compute the table from the log
-    python -m benchmarks.quality.gossip smoke           try all variants for two short rounds without writing a log
+"""The trials of gossip against DiLoCo, with equal numbers of tokens.
 
 The nodes run the production learner with the demo's model in one loop, and exchange their parameters without a mailbox.
 ``Sync-DP`` is synchronous data parallelism. Losses are those of the mean of the nodes' parameters; the table also shows
@@ -13,20 +8,17 @@ the mean loss of the nodes' own models and the distances between them.
 import dataclasses
 import itertools
 import time
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from statistics import mean
-from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from benchmarks.quality.study import Study
-from benchmarks.quality.tables import paired_difference
-from benchmarks.quality.trial import HELD_OUT_WINDOWS, Node, Trial, load_corpus, text_digest
+from benchmarks.quality.node import Node, Trial, load_corpus, text_digest
+from benchmarks.quality.rows import DILOCO, SYNC_DP
 from demo.corpus import sample_windows
 from demo.model import ByteGPT, held_out_loss
 from gradientmail_core.adapters.torch import TorchModel
@@ -35,7 +27,6 @@ from gradientmail_core.algorithms.mixing import (
     All,
     Decode,
     Mix,
-    Pair,
     choose_partners,
     compute_mean,
 )
@@ -44,60 +35,23 @@ from gradientmail_core.gossip.learner import GossipLearner, MixedGradients, Mixe
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
-STUDY = "gossip"
 SEEDS = (0, 1, 2)
-NODES, STEPS, SYNC_EVERY = 8, 1000, 50
+SYNC_EVERY = 50
 EVALUATIONS = 4
+HELD_OUT_WINDOWS = 256
 PROBED_WINDOWS = 8
-SYNC_DP, DILOCO = "Sync-DP", "DiLoCo"
-SLOW_WARMUP = ", warm-up 10"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GossipTrial:
-    """All settings of a run. ``algorithm`` is None for synchronous data parallelism."""
-
-    variant: str
-    seed: int
-    algorithm: Mapping[str, object] | None
-    nodes: int = NODES
-    steps: int = STEPS
-    width: int = 160
-    layers: int = 4
-    context: int = 64
-    batch: int = 4
-    lr: float = 1e-3
-    lr_warmup: int = 50
-
-    @property
-    def inner(self) -> Trial:
-        """The nodes' model, data and optimizer."""
-        return Trial(
-            study=STUDY, variant=self.variant, nodes=self.nodes, steps=self.steps, seed=self.seed, width=self.width,
-            layers=self.layers, context=self.context, batch=self.batch, lr=self.lr, lr_warmup=self.lr_warmup,
-        )  # fmt: skip
-
-    @property
-    def node_steps(self) -> int:
-        """Number of optimizer steps of all nodes."""
-        return self.nodes * self.steps
-
-    def fields(self) -> dict[str, object]:
-        """All settings as JSON."""
-        return dataclasses.asdict(self)
 
 
 def variants(sync_every: int = SYNC_EVERY) -> dict[str, FactoredGossip | None]:
     """The compared algorithms: the presets, and variants of them.
 
-    DiLoCo is gossip in which every node mixes with all others. Variants with "warm-up 10" have a slower warm-up of the
-    outer momentum than the presets.
+    DiLoCo is gossip in which every node mixes with all others.
     """
     exact: dict[str, object] = {"fragments": 1, "follow": False, "delta_codec": "F32"}
     alone = FactoredGossip.global_m1(sync_every, **exact)
     everything = replace(alone, mix2=All(), outer=Nesterov())
     sensitive = FactoredGossip.global_m1_local_m2(sync_every, **exact)
-    on_all, slowly = replace(sensitive, mix2_on=()), Nesterov(warmup=10.0)
+    on_all = replace(sensitive, mix2_on=())
     return {
         SYNC_DP: None,
         DILOCO: everything,
@@ -106,22 +60,17 @@ def variants(sync_every: int = SYNC_EVERY) -> dict[str, FactoredGossip | None]:
         "GlobalM1LocalM2, three peers on all": on_all,
         "GlobalM1LocalM2, three peers twice on all": replace(on_all, mixes_per_round=2),
         "NoLoCo": FactoredGossip.noloco(sync_every, **exact),
-        DILOCO + SLOW_WARMUP: replace(everything, outer=slowly),
-        "GlobalM1LocalM2, three peers on all" + SLOW_WARMUP: replace(on_all, outer=slowly),
-        "GlobalM1LocalM2" + SLOW_WARMUP: replace(sensitive, outer=slowly),
-        "GlobalM1LocalM2, pairs" + SLOW_WARMUP: replace(sensitive, mix2=Pair(), outer=slowly),
-        "GlobalM1, Nesterov" + SLOW_WARMUP: replace(alone, outer=slowly),
     }
 
 
-def trials() -> Iterator[GossipTrial]:
+def trials() -> Iterator[Trial]:
     """All trials. They are ordered by seed, so that the table is useful before all are finished."""
     for seed, (variant, settings) in itertools.product(SEEDS, variants().items()):
         algorithm = None if settings is None else settings.shared_settings()
-        yield GossipTrial(variant=variant, seed=seed, algorithm=algorithm)
+        yield Trial(variant=variant, seed=seed, algorithm=algorithm)
 
 
-def run(trial: GossipTrial) -> dict[str, object]:
+def run(trial: Trial) -> dict[str, object]:
     """Run the trial and return its row: losses and distances between the nodes, by step."""
     torch.set_num_threads(1)
     started = time.process_time()
@@ -133,22 +82,22 @@ def run(trial: GossipTrial) -> dict[str, object]:
         for name, value in figures.items():
             row[name][str(step)] = round(value, 6)
     cost = {"cpu_seconds": round(time.process_time() - started, 1), "made_with": {"torch": torch.__version__}}
-    return {"trial": trial.fields(), **row, **cost, "text": text_digest()}
+    return {"trial": dataclasses.asdict(trial), **row, **cost, "text": text_digest()}
 
 
-def _evaluation_steps(trial: GossipTrial, every: int) -> frozenset[int]:
+def _evaluation_steps(trial: Trial, every: int) -> frozenset[int]:
     """The steps after which losses are measured: ends of rounds, evenly distributed."""
     ends = range(every, trial.steps + 1, every)
     return frozenset(ends[:: -max(len(ends) // EVALUATIONS, 1)])
 
 
-def _held_out(trial: GossipTrial) -> Sequence[torch.Tensor]:
+def _held_out(trial: Trial) -> Sequence[torch.Tensor]:
     return sample_windows(load_corpus().held_out, trial.context + 1, HELD_OUT_WINDOWS)
 
 
-def _train_synchronously(trial: GossipTrial) -> Iterator[tuple[int, dict[str, float]]]:
+def _train_synchronously(trial: Trial) -> Iterator[tuple[int, dict[str, float]]]:
     """Train one model with the mean gradient of all nodes' batches."""
-    nodes = [Node(trial.inner, number) for number in range(trial.nodes)]
+    nodes = [Node(trial, number) for number in range(trial.nodes)]
     first, held_out = nodes[0], _held_out(trial)
     evaluated = _evaluation_steps(trial, SYNC_EVERY if trial.steps >= SYNC_EVERY else trial.steps)
     for step in range(1, trial.steps + 1):
@@ -161,9 +110,9 @@ def _train_synchronously(trial: GossipTrial) -> Iterator[tuple[int, dict[str, fl
 class _GossipNodes:
     """All nodes and the exchange between them."""
 
-    def __init__(self, trial: GossipTrial, settings: FactoredGossip) -> None:
+    def __init__(self, trial: Trial, settings: FactoredGossip) -> None:
         self.settings = settings
-        self.nodes = [Node(trial.inner, number) for number in range(trial.nodes)]
+        self.nodes = [Node(trial, number) for number in range(trial.nodes)]
         self.names = [node.name for node in self.nodes]
         schema = self.nodes[0].model.schema
         (self.layout,) = settings.partition.layouts(schema, 1)
@@ -246,8 +195,8 @@ class _GossipNodes:
 class _MeanModel:
     """Evaluates the mean of the nodes' parameters."""
 
-    def __init__(self, trial: GossipTrial) -> None:
-        self._module = ByteGPT(trial.inner.size)
+    def __init__(self, trial: Trial) -> None:
+        self._module = ByteGPT(trial.size)
         self._model = TorchModel(self._module)
 
     def loss(self, layout: FragmentLayout, values: FlatArray, held_out: Sequence[torch.Tensor]) -> float:
@@ -256,7 +205,7 @@ class _MeanModel:
         return held_out_loss(self._module, held_out)
 
 
-def _train_gossip(trial: GossipTrial, settings: FactoredGossip) -> Iterator[tuple[int, dict[str, float]]]:
+def _train_gossip(trial: Trial, settings: FactoredGossip) -> Iterator[tuple[int, dict[str, float]]]:
     nodes, mean_model, held_out = _GossipNodes(trial, settings), _MeanModel(trial), _held_out(trial)
     evaluated = _evaluation_steps(trial, settings.sync_every)
     for step in range(settings.sync_every, trial.steps + 1, settings.sync_every):
@@ -290,59 +239,3 @@ def _entropy(probabilities: NDArray[np.float64]) -> NDArray[np.float64]:
 def _probabilities(module: ByteGPT, windows: torch.Tensor) -> NDArray[np.float32]:
     """Probabilities of the next byte (rows, 256)."""
     return np.asarray(module(windows[:, :-1]).softmax(-1).reshape(-1, 256).numpy(), np.float32)
-
-
-def format_table(rows: Iterable[Mapping[str, Any]]) -> str:
-    """Final losses and distances of each variant.
-
-    Variants with a slower warm-up are compared with DiLoCo with the same warm-up.
-    """
-    found: dict[str, dict[int, Mapping[str, Any]]] = defaultdict(dict)
-    for row in rows:
-        found[row["trial"]["variant"]][row["trial"]["seed"]] = row
-    final = {
-        variant: {seed: _final_value(row["losses"]) for seed, row in by_seed.items()}
-        for variant, by_seed in found.items()
-    }
-    lines = [
-        "| variant | held-out loss of the mean | against DiLoCo | of a node | L2 apart | JS apart | seeds |",
-        "|---|--:|--:|--:|--:|--:|--:|",
-    ]
-    for variant, losses in sorted(final.items(), key=lambda item: mean(item[1].values())):
-        base = final.get(DILOCO + SLOW_WARMUP if variant.endswith(SLOW_WARMUP) else DILOCO, losses)
-        gap, share = paired_difference(losses, base), 100 / mean(base[seed] for seed in losses if seed in base)
-        nodes = mean(_final_value(row["node_losses"]) for row in found[variant].values())
-        apart = [[_final_value(row[name]) for row in found[variant].values() if row[name]] for name in ("l2", "js")]
-        distances = [f"{mean(values):.2g}" if values else "" for values in apart]
-        lines.append(
-            f"| {variant} | {mean(losses.values()):.4f} | {share * gap.mean:+.2f} % ± {share * gap.std:.2f} "
-            f"| {nodes:.4f} | {distances[0]} | {distances[1]} | {len(losses)} |"
-        )
-    return "\n".join(lines)
-
-
-def _final_value(series: Mapping[str, float]) -> float:
-    return series[max(series, key=int)]
-
-
-def run_smoke_test() -> list[dict[str, object]]:
-    """Run all variants with a small model for two short rounds."""
-    rows = []
-    for variant, settings in variants(sync_every=5).items():
-        algorithm = None if settings is None else settings.shared_settings()
-        trial = GossipTrial(
-            variant=variant, seed=0, algorithm=algorithm, nodes=4, steps=10, width=32, layers=3, context=32, batch=2
-        )
-        rows.append(run(trial))
-    return rows
-
-
-def describe_result(trial: GossipTrial, row: Mapping[str, Any]) -> str:
-    """The result of a trial in one line."""
-    return f"{trial.variant} seed={trial.seed}: {row['losses']}"
-
-
-if __name__ == "__main__":
-    Study(STUDY, trials, run, describe_result, format_table, {"smoke": lambda: format_table(run_smoke_test())}).main(
-        __doc__
-    )

@@ -1,23 +1,14 @@
-"""The study ``gossip``."""
+"""The comparison of gossip with DiLoCo."""
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
 
-from benchmarks.quality.gossip import (
-    DILOCO,
-    SEEDS,
-    SYNC_DP,
-    GossipTrial,
-    format_table,
-    jensen_shannon_distance,
-    run,
-    trials,
-    variants,
-)
+from benchmarks.quality.gossip import SEEDS, jensen_shannon_distance, run, trials, variants
+from benchmarks.quality.node import Trial
+from benchmarks.quality.rows import DILOCO, SYNC_DP, format_table
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.mixing import All, Nothing, Peers
 from gradientmail_core.algorithms.outer_optimizers import SGD, Nesterov
@@ -41,7 +32,7 @@ def test_table_compares_equal_seeds() -> None:
 def test_trials_are_ordered_by_seed() -> None:
     planned = [(trial.seed, trial.variant) for trial in trials()]
     assert planned == [(seed, variant) for seed in SEEDS for variant in variants()]
-    assert len({str(trial.fields()) for trial in trials()}) == len(planned)
+    assert len({str(trial) for trial in trials()}) == len(planned)
 
 
 def test_variants_match_their_names() -> None:
@@ -54,10 +45,6 @@ def test_variants_match_their_names() -> None:
     twice = settings["GlobalM1LocalM2, three peers twice on all"]
     assert preset.mix2 == twice.mix2 == Peers(3) and preset.mix2_on != () == twice.mix2_on
     assert (preset.mixes_per_round, twice.mixes_per_round) == (1, 2)
-    for name, algorithm in settings.items():
-        assert name.endswith("warm-up 10") == (algorithm.outer == Nesterov(warmup=10.0)), name
-    for before, after in (("DiLoCo, warm-up 10", everything), ("GlobalM1LocalM2, warm-up 10", preset)):
-        assert replace(settings[before], outer=after.outer) == after
 
 
 def test_two_exchanges_reduce_the_distance() -> None:
@@ -65,7 +52,7 @@ def test_two_exchanges_reduce_the_distance() -> None:
         settings = FactoredGossip(
             sync_every=2, fragments=1, mix2=Peers(2), mixes_per_round=rounds, outer=SGD(1.0), follow=False
         )
-        trial = GossipTrial(
+        trial = Trial(
             variant="", seed=0, algorithm=settings.shared_settings(), nodes=6, steps=2, width=32, layers=1, context=32,
             batch=2,
         )  # fmt: skip

@@ -14,7 +14,7 @@ import pytest
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.merge import WeightedMean
-from gradientmail_core.algorithms.mixing import All, Nothing, Pair, Peers, contraction_factor, mixing_matrix
+from gradientmail_core.algorithms.mixing import All, Nothing, Pair, Peers
 from gradientmail_core.algorithms.outer_optimizers import SGD, HeavyBall, Nesterov
 from gradientmail_core.gossip.learner import GossipLearner, MixedGradients, MixedStart, Rejoin
 from gradientmail_core.mailbox import MemoryMailbox
@@ -22,6 +22,7 @@ from gradientmail_core.sim.gossip_node import NoisyQuadratic, SimulatedGossipNod
 from gradientmail_core.sim.node import SimulatedNode
 from gradientmail_core.sim.store import SimulatedStore
 from gradientmail_core.sim.virtual_time import VirtualClock
+from tests.core.algorithms.mixing_theory import contraction_factor, mixing_matrix
 from tests.forked_python import ForkedPython
 from tests.virtual import in_virtual_time
 

@@ -495,8 +495,7 @@ class DiLoCo(RemembersArguments):
     def local_sgd(cls, **settings: object) -> Self:
         """Local SGD (Stich, arXiv 1805.09767), or FedAvg with all clients: average all models every 100 steps.
 
-        In our study (``docs/performance.md``) this mostly ended with a higher loss than Nesterov, but with a lower
-        one when two or four nodes averaged every 20 steps for 3000 steps.
+        ``docs/performance/defaults.md`` says what to expect of it.
         """
         return cls._preset(
             settings, sync_every=100, fragments=1, in_flight=1, overlap_steps=0, follow=False, quorum_size=ALL_LEARNERS,

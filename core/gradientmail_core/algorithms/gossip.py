@@ -179,7 +179,7 @@ class FactoredGossip(RemembersArguments):
 
         The fastest variant of the paper (100 % compute utilization where DiLoCo has 53 %, at 200 Mbit/s and 1.5B
         parameters), and the one with the highest loss: a perplexity of 19.42 after 10B tokens, where DiLoCo has 18.65.
-        ``docs/performance.md`` compares both.
+        ``docs/performance/gossip.md`` compares both.
         """
         return _make_preset(changes, sync_every=sync_every, mix1=All(), mix2=Nothing())
 
@@ -191,7 +191,7 @@ class FactoredGossip(RemembersArguments):
         15.52 after 30B. The sensitive tensors are the embedding, the head and the first two blocks, 43 % of the paper's
         1.5B parameters. It says only that there are "few" partners; three are our choice. ``mix2=Pair()`` needs a third
         of the downloads. ``mix2_on=()`` covers every tensor, and ``mixes_per_round=2`` averages twice; both reduce the
-        loss in our study (``docs/performance.md``).
+        loss in our study (``docs/performance/gossip.md``).
         """
         return _make_preset(
             changes, sync_every=sync_every, mix1=All(), mix2=Peers(3), mix2_on=SENSITIVE_TENSORS, outer=Nesterov()

@@ -27,7 +27,6 @@ from dataclasses import dataclass
 from typing import TypeAlias, assert_never
 
 import numpy as np
-from numpy.typing import NDArray
 
 from gradientmail_core.algorithms.settings import NamedAlgorithm, parse_algorithm
 from gradientmail_core.errors import ConfigurationError
@@ -103,45 +102,6 @@ def choose_partners(mix: Mix, node: str, nodes: Sequence[str], seed: str, stage:
             return tuple(sorted(order[(position + step) % len(order)] for step in range(1, count + 1)))
         case _:
             assert_never(mix)
-
-
-def mixing_weights(node: str, answered: Sequence[str]) -> dict[str, float]:
-    """Return the weights of the vectors in the mean of ``node`` if these partners ``answered``."""
-    members = sorted({node, *answered})
-    return {member: 1.0 / len(members) for member in members}
-
-
-def mixing_matrix(mix: Mix, nodes: Sequence[str], seed: str, stage: int = 0) -> NDArray[np.float64]:
-    """Return the mix as a matrix over ``nodes``, if all partners answer."""
-    index = {node: position for position, node in enumerate(nodes)}
-    weights = np.zeros((len(nodes), len(nodes)))
-    for node in nodes:
-        for member, weight in mixing_weights(node, choose_partners(mix, node, nodes, seed, stage)).items():
-            weights[index[node], index[member]] = weight
-    return weights
-
-
-def contraction_factor(mix: Mix, nodes: int, rounds: int = 1) -> float:
-    """Return ``rho`` of the module's docstring for that many nodes and ``rounds`` mixes in a row."""
-    match mix:
-        case All():
-            return 0.0
-        case Nothing():
-            return 1.0
-        case _ if nodes < 2:
-            return 1.0
-        case Pair() if nodes % 2:  # as among one more node, but the one without a partner keeps its deviation
-            return float((_peers_contraction(1, nodes + 1) * (nodes + 1) / nodes) ** rounds)
-        case Pair():
-            return float(_peers_contraction(1, nodes) ** rounds)
-        case Peers(k=k):
-            return float(_peers_contraction(min(k, nodes - 1), nodes) ** rounds)
-        case _:
-            assert_never(mix)
-
-
-def _peers_contraction(k: int, nodes: int) -> float:
-    return (1.0 - k / (nodes - 1)) / (k + 1)
 
 
 def compute_mean(vectors: Sequence[Decode], out: FlatArray) -> None:

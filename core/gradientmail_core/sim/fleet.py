@@ -29,7 +29,7 @@ from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.sim.cluster import SimulatedCluster
 from gradientmail_core.sim.node import SimulatedNode, ToyModel
-from gradientmail_core.sim.scenario import Fault, Freeze, HangTrainer, Kill, Partition, Preempt, SlowTrainer
+from gradientmail_core.sim.scenario import Fault, Kill
 from gradientmail_core.sim.store import NetworkConditions, SharedStore, SimulatedStore, Traffic
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
@@ -117,11 +117,6 @@ class FleetResult:
         steps = self.trained_seconds / self.fleet.nodes / self.fleet.step_seconds
         return steps * self.fleet.settings.fragments / max(self.rounds, 1)
 
-    @property
-    def committed_share(self) -> float:
-        """Share of due rounds that were committed."""
-        return min(self.rounds / max(self.due_rounds, 1), 1.0)
-
 
 def draw_crashes(nodes: int, seconds: float, up: float, down: float, seed: int) -> Schedule:
     """Random crashes: each node is up for ``up`` seconds on average, and then down for ``down`` seconds."""
@@ -133,38 +128,6 @@ def draw_crashes(nodes: int, seconds: float, up: float, down: float, seed: int) 
             faults.append(Kill(at, node, down))
             at += down + rng.expovariate(1 / up)
     return tuple(sorted(faults, key=lambda fault: fault.at))
-
-
-def draw_faults(nodes: int, seconds: float, per_hour: float, seed: int) -> Schedule:
-    """Random faults of all kinds that end by themselves, on random nodes, ``per_hour`` in total."""
-    rng = random.Random(f"storm {seed}")
-    faults: list[Fault] = []
-    at = rng.expovariate(per_hour / 3600)
-    while at < seconds:
-        node, duration = rng.randrange(nodes), rng.uniform(5.0, 45.0)
-        kinds = (
-            Kill(at, node, duration),
-            Freeze(at, node, duration),
-            Partition(at, node, duration),
-            HangTrainer(at, node, duration),
-            SlowTrainer(at, node, duration, 3.0),
-        )
-        faults.append(rng.choice(kinds))
-        at += rng.expovariate(per_hour / 3600)
-    return tuple(faults)
-
-
-def lock_step_goodput(nodes: int, seconds: float, up: float, down: float, seed: int) -> float:
-    """The share of time in which a run trains if every crash of a node stops all nodes."""
-    rng = random.Random(f"lock step {seed}")
-    next_failures = [rng.expovariate(1 / up) for _ in range(nodes)]
-    now = trained = 0.0
-    while now < seconds:
-        first = min(range(nodes), key=next_failures.__getitem__)
-        step = min(next_failures[first] - trained, seconds - now)
-        trained, now = trained + step, now + step + down
-        next_failures[first] = trained + rng.expovariate(1 / up)
-    return trained / max(now, seconds)
 
 
 def run_fleet(fleet: Fleet, progress: Callable[[float], None] = lambda share: None) -> FleetResult:
@@ -414,51 +377,3 @@ def count_lost_tokens(node: SimulatedNode, merged: Mapping[str, int]) -> float:
 def _count_due_rounds(settings: DiLoCo, steps: int, merged: int) -> int:
     """Return how many rounds were due after so many steps: those it ``merged`` if the run chooses the interval."""
     return max(steps * settings.fragments // settings.sync_every - 1, 0) if settings.sync_every else merged
-
-
-def goodput_fleet(minutes: float, seed: int, up: float = 60.0, down: float = 8.0) -> Fleet:
-    """Eight nodes that crash every 60 s on average and are down for 8 s, like in Decoupled DiLoCo but scaled down."""
-    seconds = 60.0 * minutes
-    return Fleet(
-        nodes=8,
-        settings=DiLoCo(sync_every=40, fragments=4),
-        seconds=seconds,
-        step_seconds=0.25,
-        lease=12.0,
-        faults=draw_crashes(8, seconds, up, down, seed),
-        seed=seed,
-    )
-
-
-def storm_fleet(minutes: float, seed: int, nodes: int = 32, per_hour: float = 125.0) -> Fleet:
-    """32 nodes with 125 random faults per hour."""
-    seconds = 60.0 * minutes
-    return replace(
-        Fleet(nodes=nodes, settings=DiLoCo(sync_every=60, fragments=4), seconds=seconds, seed=seed, jitter=0.05),
-        faults=draw_faults(nodes, seconds, per_hour, seed),
-    )
-
-
-def spot_fleet(minutes: float, parameters: int = 0, warning: float = 30.0) -> Fleet:
-    """16 nodes that each lose their machine every 30 minutes, ``warning`` seconds after a notice.
-
-    A replacement starts 2 minutes later. No machine is lost in the last 25 minutes, so that everything published can be
-    merged. Without a warning, the nodes crash and return under their old names.
-    """
-    faults: list[Fault] = []
-    for node in range(16):
-        at = (node + 0.5) * 1800 / 16
-        while at < 60 * minutes - 1500:
-            faults.append(Preempt(at, node, warning, 120.0) if warning else Kill(at, node, 120.0))
-            at += 1920.0
-    return Fleet(
-        nodes=16,
-        settings=DiLoCo(),
-        seconds=60 * minutes,
-        step_seconds=2.0,
-        jitter=0.05,
-        network=NetworkConditions(latency=0.03, bandwidth=1.25e8, ordered=True),
-        lease=120.0,
-        parameters=parameters,
-        faults=tuple(sorted(faults, key=lambda fault: fault.at)),
-    )

@@ -8,15 +8,13 @@ from gradientmail_core.algorithms.mixing import (
     Peers,
     choose_partners,
     compute_mean,
-    contraction_factor,
     mean_squared_distance,
-    mixing_matrix,
-    mixing_weights,
     parse_mix,
     shuffle_nodes,
 )
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.kernels import BLOCK
+from tests.core.algorithms.mixing_theory import contraction_factor, mixing_matrix
 
 MIXES = (All(), Nothing(), Pair(), Peers(1), Peers(3))
 
@@ -69,11 +67,6 @@ def test_peers_are_k_other_nodes():
     assert choose_partners(Peers(2), "stranger", names(3), "seed") == ()
 
 
-def test_weights_cover_only_partners_that_answered():
-    assert mixing_weights("b", ["a", "c"]) == {"a": 1 / 3, "b": 1 / 3, "c": 1 / 3}
-    assert mixing_weights("b", []) == {"b": 1.0}
-
-
 @pytest.mark.parametrize("count", [4, 7, 8, 16])
 @pytest.mark.parametrize("mix", [Pair(), Peers(1), Peers(2), Peers(3)])
 def test_contraction_matches_measurement(mix, count):
@@ -85,15 +78,6 @@ def test_contraction_matches_measurement(mix, count):
         ratios.append(float(mixed @ mixed) / float(deviations @ deviations))
     assert np.mean(ratios) == pytest.approx(
         contraction_factor(mix, count), abs=4 * np.std(ratios) / np.sqrt(800) + 1e-12
-    )
-
-
-def test_repeated_mixes_contract_by_powers():
-    assert contraction_factor(Pair(), 8, 3) == pytest.approx(contraction_factor(Pair(), 8) ** 3)
-    assert (contraction_factor(All(), 8), contraction_factor(Nothing(), 8), contraction_factor(Pair(), 1)) == (
-        0.0,
-        1.0,
-        1.0,
     )
 
 

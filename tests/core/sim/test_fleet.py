@@ -1,34 +1,61 @@
-"""Simulated fleets. The full-length results are committed in docs/results."""
+"""Simulated fleets."""
 
-import json
+import random
 from collections.abc import Coroutine
 from dataclasses import replace
 from itertools import pairwise
-from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 import pytest
 
+from benchmarks.spot import spot_fleet
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.protocol.records import _parse_round
-from gradientmail_core.sim.fleet import (
-    Fleet,
-    FleetResult,
-    FleetRun,
-    draw_crashes,
-    draw_faults,
-    goodput_fleet,
-    lock_step_goodput,
-    run_fleet,
-    storm_fleet,
-)
-from gradientmail_core.sim.scenario import Kill
+from gradientmail_core.sim.fleet import Fleet, FleetResult, FleetRun, Schedule, draw_crashes, run_fleet
+from gradientmail_core.sim.scenario import Fault, Freeze, HangTrainer, Kill, Partition, SlowTrainer
 from gradientmail_core.sim.store import NetworkConditions
 from gradientmail_core.sim.virtual_time import VirtualLoop, run_virtually
 from tests.core.engine.parts import SETTINGS
 
-RESULTS = Path(__file__).parents[3] / "docs" / "results"
+
+def draw_faults(nodes: int, seconds: float, per_hour: float, seed: int) -> Schedule:
+    """Random faults of all kinds that end by themselves, on random nodes, ``per_hour`` in total."""
+    rng = random.Random(f"storm {seed}")
+    faults: list[Fault] = []
+    at = rng.expovariate(per_hour / 3600)
+    while at < seconds:
+        node, duration = rng.randrange(nodes), rng.uniform(5.0, 45.0)
+        kinds = (
+            Kill(at, node, duration),
+            Freeze(at, node, duration),
+            Partition(at, node, duration),
+            HangTrainer(at, node, duration),
+            SlowTrainer(at, node, duration, 3.0),
+        )
+        faults.append(rng.choice(kinds))
+        at += rng.expovariate(per_hour / 3600)
+    return tuple(faults)
+
+
+def goodput_fleet(minutes: float, seed: int, up: float = 60.0, down: float = 8.0) -> Fleet:
+    """Eight nodes that crash every 60 s on average and are down for 8 s, like in Decoupled DiLoCo but scaled down."""
+    seconds = 60.0 * minutes
+    return Fleet(
+        nodes=8,
+        settings=DiLoCo(sync_every=40, fragments=4),
+        seconds=seconds,
+        step_seconds=0.25,
+        lease=12.0,
+        faults=draw_crashes(8, seconds, up, down, seed),
+        seed=seed,
+    )
+
+
+def storm_fleet(seed: int) -> Fleet:
+    """Twelve nodes for four minutes. Each has about four random faults an hour."""
+    settings, faults = DiLoCo(sync_every=60, fragments=4), draw_faults(12, 240.0, 47.0, seed)
+    return Fleet(nodes=12, settings=settings, seconds=240.0, seed=seed, jitter=0.05, faults=faults)
 
 
 def test_crashing_nodes_keep_training() -> None:
@@ -38,38 +65,15 @@ def test_crashing_nodes_keep_training() -> None:
     assert 0.4 < result.merged_share < 1.0
 
 
-def test_lock_step_goodput() -> None:
-    assert lock_step_goodput(8, 24 * 3600.0, 60.0, 8.0, seed=0) == pytest.approx(60 / (60 + 8 * 8), abs=0.01)
-    assert lock_step_goodput(1, 24 * 3600.0, 60.0, 8.0, seed=0) == pytest.approx(60 / 68, abs=0.01)
-
-
-def read_results(name: str) -> dict[str, float]:
-    """The means in a file of docs/results."""
-    results = json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
-    assert results["minutes"] == 30.0 and results["seeds"] == len(results["runs"]) == 20
-    return {key: value for key, value in results.items() if isinstance(value, float | int)}
-
-
-def test_committed_storm_results() -> None:
-    results = read_results("storm")
-    assert results["committed_share"] >= 0.99 and results["participants"] >= 30 and results["failed"] == 0
-
-
-def test_committed_goodput_results() -> None:
-    results = read_results("goodput")
-    assert 0.87 <= results["goodput"] <= 0.89 and results["failed"] == 0
-    assert results["lock_step"] == pytest.approx(0.48, abs=0.02)
-
-
-def test_committed_spot_results() -> None:
-    runs = json.loads((RESULTS / "spot.json").read_text(encoding="utf-8"))["runs"]
-    small = {run["warning"]: run for run in runs if run["parameters"] == 10_000_000}
-    assert small[30.0]["merged_share"] >= 0.995 > small[0.0]["merged_share"]
-    assert small[30.0]["repeated_steps"] <= 1 and not any(run["failed"] for run in runs)
+@pytest.mark.soak
+def test_warning_saves_the_training_of_spot_machines() -> None:
+    warned, surprised = (run_fleet(spot_fleet(60.0, 10_000_000, warning)) for warning in (30.0, 0.0))
+    assert warned.merged_share >= 0.995 > surprised.merged_share
+    assert warned.repeated_steps in (0, 1) and warned.failed == surprised.failed == 0
 
 
 def test_storm_stops_no_rounds() -> None:
-    results = [run_fleet(storm_fleet(minutes=4, seed=seed, nodes=12, per_hour=47.0)) for seed in range(2)]
+    results = [run_fleet(storm_fleet(seed)) for seed in range(2)]
     assert not any(result.failed for result in results)
     assert all(result.rounds >= 0.95 * result.due_rounds for result in results)
     assert fmean(result.participants for result in results) >= 10.5
@@ -81,7 +85,6 @@ def test_crashes_have_the_requested_rate() -> None:
     for node in range(8):
         times = [fault.at for fault in faults if isinstance(fault, Kill) and fault.node == node]
         assert all(later - earlier > 8.0 for earlier, later in pairwise(times))
-    assert len(draw_faults(32, 360_000.0, 125.0, seed=0)) == pytest.approx(12_500, rel=0.05)
 
 
 def count_timers(fleet: Fleet) -> tuple[int, FleetResult]:

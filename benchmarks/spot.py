@@ -1,6 +1,6 @@
 """Simulates nodes on spot machines, and measures how much of their training reaches the model.
 
-    python -m benchmarks.tables.spot --json docs/results/spot.json
+    python benchmarks/spot.py --json docs/results/spot.json
 
 16 nodes each lose their machine every 30 minutes and return 2 minutes later, with 30 seconds of warning or without any.
 """
@@ -9,9 +9,37 @@ import argparse
 import json
 from pathlib import Path
 
-from gradientmail_core.sim.fleet import run_fleet, spot_fleet
+from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.sim.fleet import Fleet, run_fleet
+from gradientmail_core.sim.scenario import Fault, Kill, Preempt
+from gradientmail_core.sim.store import NetworkConditions
 
 WARNINGS = (30.0, 0.0)
+
+
+def spot_fleet(minutes: float, parameters: int = 0, warning: float = 30.0) -> Fleet:
+    """16 nodes that each lose their machine every 30 minutes, ``warning`` seconds after a notice.
+
+    A replacement starts 2 minutes later. No machine is lost in the last 25 minutes, so that everything published can be
+    merged. Without a warning, the nodes crash and return under their old names.
+    """
+    faults: list[Fault] = []
+    for node in range(16):
+        at = (node + 0.5) * 1800 / 16
+        while at < 60 * minutes - 1500:
+            faults.append(Preempt(at, node, warning, 120.0) if warning else Kill(at, node, 120.0))
+            at += 1920.0
+    return Fleet(
+        nodes=16,
+        settings=DiLoCo(),
+        seconds=60 * minutes,
+        step_seconds=2.0,
+        jitter=0.05,
+        network=NetworkConditions(latency=0.03, bandwidth=1.25e8, ordered=True),
+        lease=120.0,
+        parameters=parameters,
+        faults=tuple(sorted(faults, key=lambda fault: fault.at)),
+    )
 
 
 def simulate(parameters: int, warning: float, minutes: float) -> dict[str, float | int | None]:
