@@ -51,6 +51,17 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _hide_leftovers() -> Iterator[None]:
+    """Hide what a file has imported and cached from the searches for optimizers, which every session makes.
+
+    Otherwise a session takes longer with each file, in the end seconds instead of milliseconds.
+    """
+    yield
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> None:
     """Run ``async def`` tests: on virtual time if the test or one of its fixtures uses ``loop``, else in real time."""

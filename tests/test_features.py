@@ -1,6 +1,7 @@
 """Checks that every test named in ``tests/features.md`` exists."""
 
 import ast
+import functools
 import re
 from pathlib import Path
 
@@ -15,6 +16,13 @@ ROWS = [
 NAMED = sorted({row[1] for row in ROWS if row[1]})
 
 
+@functools.cache
+def list_tests(path: str) -> list[str]:
+    tree = ast.parse((ROOT / path).read_text(encoding="utf-8"))
+    functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    return [function.name for function in functions if function.name.startswith("test")]
+
+
 def test_every_feature_names_test() -> None:
     assert len(ROWS) > 40
     assert [row for row in ROWS if len(row) != 3 or not (row[1] or row[2])] == []
@@ -24,7 +32,5 @@ def test_every_feature_names_test() -> None:
 def test_named_test_exists(name: str) -> None:
     path, _, function = name.partition("::")
     assert re.fullmatch(r"tests/([\w/]+/)?test_\w+\.py", path)
-    tree = ast.parse((ROOT / path).read_text(encoding="utf-8"))
-    functions = [node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
-    tests = [function.name for function in functions if function.name.startswith("test")]
+    tests = list_tests(path)
     assert function in tests if function else tests

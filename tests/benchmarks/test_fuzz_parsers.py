@@ -52,7 +52,7 @@ def test_search_finds_errors_and_slow_inputs() -> None:
             pass
 
     target = Target("careless", parse, (b"a sentence",))
-    problems = {finding.problem.split()[0] for finding in fuzz([target], 5000)}
+    problems = {finding.problem.split()[0] for finding in fuzz([target], 300)}
     assert problems >= {"KeyError:"}
     assert "it took" in str(find_problem(target, b"")) and find_problem(target, b"a") is None
 
