@@ -1,6 +1,6 @@
-"""Measures each part of a default round with two nodes, on the shapes of real models.
+"""Measures each part of a round with two nodes and two bits each way, on the shapes of real models.
 
-    GRADIENTMAIL_THREADS=1 python benchmarks/round_arithmetic.py [--model minilm] [--json FILE] [--repeat 3]
+    GRADIENTMAIL_THREADS=1 python benchmarks/round_arithmetic.py [--model minilm] [--codec INT2] [--peer PYTHON]
 
 Times are CPU time, the best of the repeats. ``copies`` is the time divided by that of a memory copy of as many fp32
 values. ``MB`` is the most memory that a part needs besides its inputs and results, on all threads together.
@@ -10,6 +10,8 @@ import argparse
 import hashlib
 import json
 import math
+import os
+import subprocess
 import time
 import tracemalloc
 from collections.abc import Callable, Iterator
@@ -49,6 +51,13 @@ MODELS = {
     "minilm": list_shapes(30522, 384, 1536, 6),
     "bert-base": list_shapes(30522, 768, 3072, 12),
     "bert-large-17": list_shapes(30522, 1024, 4096, 17),  # 17 of its 24 layers
+    # Adapters of rank 16 on all linear layers of SmolLM2-135M.
+    "lora": [
+        shape
+        for inputs, outputs in [(576, 576), (576, 192), (576, 1536)] * 2 + [(1536, 576)]
+        for shape in ((16, inputs), (outputs, 16))
+    ]
+    * 30,
 }
 
 
@@ -115,6 +124,21 @@ def _seconds(work: Callable[[], object]) -> float:
     return time.process_time() - start
 
 
+def measure_peer(python: str, shapes: Shapes, repeat: int) -> list[Row]:
+    """Measure the peer's round in a process of its own. Its memory isn't measured."""
+    command = [python, str(Path(__file__).with_name("peers") / "gradientmail_002_round.py"), str(repeat)]
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    done = subprocess.run(
+        command, input=json.dumps(shapes), stdout=subprocess.PIPE, text=True, env=environment, check=True
+    )
+    size = sum(map(math.prod, shapes))
+    return [Row(name, 1e9 * seconds / size, seconds / copy, 0.0) for name, seconds, copy in json.loads(done.stdout)]
+
+
+def _print_sum(name: str, rows: list[Row]) -> None:
+    print(f"{name:16}{sum(row.ns_per_parameter for row in rows):8.2f}{sum(row.copy_ratio for row in rows):8.1f}")
+
+
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -129,10 +153,16 @@ def main() -> None:
     for row in measure(MODELS[options.model], options.repeat, options.codec):
         print(f"{row.name:16}{row.ns_per_parameter:8.2f}{row.copy_ratio:8.1f}{row.megabytes:8.1f}", flush=True)
         rows.append(row)
-    own = [row for row in rows if row.name != FOLLOWER]
-    print(f"{'aggregator':16}{sum(row.ns_per_parameter for row in own):8.2f}{sum(row.copy_ratio for row in own):8.1f}")
+    _print_sum("aggregator", [row for row in rows if row.name != FOLLOWER])
+    peer = measure_peer(options.peer, MODELS[options.model], options.repeat) if options.peer else []
+    if peer:
+        print("gradientmail 0.0.2, with four bits each way, without digests and the model's update")
+        for row in peer:
+            _print_sum(row.name, [row])
+        _print_sum("aggregator", peer)
     if options.json:
         figures = {"parameters": parameters, "threads": thread_count(), "rows": list(map(asdict, rows))}
+        figures["peer"] = list(map(asdict, peer))
         options.json.write_text(json.dumps(figures, indent=1) + "\n", encoding="utf-8")
 
 

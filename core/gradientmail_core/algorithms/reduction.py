@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from gradientmail_core import large_arrays
 from gradientmail_core.tensors import kernels
+from gradientmail_core.tensors.codec_buffers import ExactBuffers
 from gradientmail_core.tensors.codec_integer import INT2, sum_int2_squares
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
 from gradientmail_core.tensors.kernels import BLOCK, SPAN
@@ -168,13 +169,16 @@ def piece_squares(read: ReadSpan, layout: FragmentLayout) -> PieceTotals:
 
 def encoded_squares(delta: InMemoryFragment, layout: FragmentLayout) -> PieceTotals:
     """Return :func:`piece_squares` of an encoded delta. Of INT2, only the groups in which a piece ends are decoded."""
-    if delta.codec != INT2:
+    codec, parts = delta.codec, delta.parts
+    if isinstance(codec, ExactBuffers):
+        codec, parts = codec.codec, parts[1:]
+    if codec != INT2:
         return piece_squares(delta.read, layout)
     size, whole = INT2.group, layout.size // INT2.group
     groups = np.empty(whole)
     for start in range(0, whole, _COUNTED_GROUPS):
         stop = min(start + _COUNTED_GROUPS, whole)
-        groups[start:stop] = sum_int2_squares(delta.parts, start, stop)
+        groups[start:stop] = sum_int2_squares(parts, start, stop)
 
     @lru_cache(maxsize=1)
     def read_group(start: int) -> FlatArray:
@@ -184,13 +188,15 @@ def encoded_squares(delta: InMemoryFragment, layout: FragmentLayout) -> PieceTot
     totals = np.zeros(len(layout.pieces))
     for number, piece in enumerate(layout.pieces):
         start, stop = piece.offset, piece.offset + piece.elements
+        if piece.role == "buffer" and isinstance(delta.codec, ExactBuffers):
+            totals[number] = sum(_exact_sum(exact) for _, exact in delta.codec.view_buffers(delta.parts, start, stop))
+            continue
         first = min(start + -start % size, stop)
         last = max(stop - stop % size, first)
         totals[number] = groups[first // size : last // size].sum()
         for begin, end in ((start, first), (last, stop)):
             if begin < end:
-                with np.errstate(invalid="ignore"):
-                    totals[number] += _exact_sum(read_group(begin - begin % size)[begin % size :][: end - begin])
+                totals[number] += _exact_sum(read_group(begin - begin % size)[begin % size :][: end - begin])
     return totals
 
 

@@ -272,8 +272,8 @@ class Aligner:
             kept = align(alignment, arrived, local, rebase=rebase, state=mode)
             # Statistics are taken as they were committed: a variance plus a local change could be negative.
             for span in self._buffers:
-                first, last = max(span.start, start), min(span.stop, stop)
-                if first < last:
+                if span.start < stop and start < span.stop:
+                    first, last = max(span.start, start), min(span.stop, stop)
                     local[first - start : last - start] = commit[first:last]
 
         edit_model(self._model, self._layout, change)

@@ -15,7 +15,7 @@ import numpy as np
 from gradientmail_core.algorithms.merge import fragment_norm
 from gradientmail_core.algorithms.reduction import encoded_squares
 from gradientmail_core.algorithms.spool import Spool
-from gradientmail_core.diloco.alignment import compute_delta, subtract_part
+from gradientmail_core.diloco.alignment import subtract_part
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.learner import Snapshot
 from gradientmail_core.diloco.quorum import AcceptedSnapshot
@@ -23,7 +23,7 @@ from gradientmail_core.engine.run import Host, Run, Signer
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.records import Refusal, RefusalReason, SnapshotRecord, digest, parse_snapshot
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.tensors.codec_buffers import buffer_spans, wire_codec
+from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.compression import decompress_if_needed
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment, InMemoryFragment
@@ -32,9 +32,7 @@ from gradientmail_core.tensors.error_feedback import (
     FeedbackEncoder,
     Residual,
     add_pending,
-    add_residual,
     allocate_residual,
-    compute_residual,
     reset_feedback,
     resolve_pending,
     use_codec,
@@ -45,7 +43,6 @@ from gradientmail_core.tensors.payload import (
     Body,
     Malformed,
     Payload,
-    data_parts,
     encode_payload,
     is_complete,
     max_payload_bytes,
@@ -112,24 +109,14 @@ def encode_snapshot(
         signature = {} if host.signer is None else {SIGNATURE_METADATA: host.signer.sign(host.node, record_text)}
         return {SNAPSHOT_METADATA: record_text, **signature}
 
-    operands, residual = (snapshot.base, snapshot.values, snapshot.rounded_spans), None
+    compute, residual = partial(subtract_part, snapshot.base, snapshot.values, snapshot.rounded_spans), None
     if feedback is None:
-        values = compute_delta(*operands) if buffer_spans(layout) else partial(subtract_part, *operands)
-        body = encode_payload(layout, codec, values, make_metadata)
-    elif not buffer_spans(layout) and run.settings.feedback_decay is not None:
+        body = encode_payload(layout, codec, compute, make_metadata)
+    else:
         earlier = use_codec(feedback, codec.name).current
         residual = allocate_residual(layout.size, run.settings.residual_format)
-        encoder = FeedbackEncoder(codec, earlier, residual, run.settings.feedback_decay)
-        body = encode_payload(
-            layout, codec, encoder.encode(layout.size, partial(subtract_part, *operands)), make_metadata
-        )
-    else:
-        delta = compute_delta(*operands)
-        if run.settings.feedback_decay is not None:
-            add_residual(delta, use_codec(feedback, codec.name).current, delta, run.settings.feedback_decay)
-        body = encode_payload(layout, codec, delta, make_metadata)
-        decode = partial(codec.decode, data_parts(body, layout, codec))
-        residual = compute_residual(delta, decode, run.settings.residual_format)
+        encoder = FeedbackEncoder(codec, earlier, residual, run.settings.feedback_decay or 0.0)
+        body = encode_payload(layout, codec, encoder.encode(layout.size, compute), make_metadata)
     trained = copy_as_fp32(snapshot.values) if keep_trained else None
     return EncodedSnapshot(digest(record_text), body, host.clock.now(), residual, trained)
 

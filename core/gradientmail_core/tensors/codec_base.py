@@ -63,3 +63,9 @@ class Codec(Protocol):
     def decode(self, parts: Sequence[Uint8Array], start: int, stop: int, out: FlatArray) -> None:
         """Decode elements ``start`` to ``stop`` into ``out``. ``start`` must be a multiple of ``BLOCK``."""
         ...
+
+
+def view_span(codec: Codec, parts: Sequence[Uint8Array], start: int, stop: int) -> list[Uint8Array]:
+    """Return the bytes of each part that encode a span. This doesn't work for a codec that keeps buffers exact."""
+    ends = zip(parts, codec.parts(start), codec.parts(stop), strict=True)
+    return [part[before.nbytes : after.nbytes] for part, before, after in ends]

@@ -5,11 +5,14 @@ variance could become negative, and its square root NaN. So buffers are sent in 
 encodes zeros in their place.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from gradientmail_core.tensors.codec_base import Codec, PartSpec, Uint8Array
+import numpy as np
+
+from gradientmail_core.tensors.codec_base import Codec, PartSpec, Uint8Array, view_span
 from gradientmail_core.tensors.codecs import get_codec
+from gradientmail_core.tensors.kernels import for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
@@ -53,19 +56,39 @@ class ExactBuffers:
 
     def encode(self, values: FlatArray, out: Sequence[Uint8Array]) -> None:
         """Encode the buffers and the other values separately."""
-        others, exact, place = values.copy(), out[0].view("<f4"), 0
-        for span in self.spans:
-            exact[place : place + span.stop - span.start] = values[span]
-            place += span.stop - span.start
-            others[span] = 0.0
-        self.codec.encode(others, out[1:])
+
+        def encode_copy(start: int, stop: int) -> None:
+            copy = scratch("computed", stop - start, np.float32)
+            np.copyto(copy, values[start:stop])
+            encode_span(self, start, copy, out)
+
+        for_spans(values.size, encode_copy)
 
     def decode(self, parts: Sequence[Uint8Array], start: int, stop: int, out: FlatArray) -> None:
         """Decode the values and insert the buffers."""
         self.codec.decode(parts[1:], start, stop, out)
+        for place, exact in self.view_buffers(parts, start, stop):
+            out[place] = exact
+
+    def view_buffers(self, parts: Sequence[Uint8Array], start: int, stop: int) -> Iterator[tuple[slice, FlatArray]]:
+        """Yield the buffers among elements ``start`` to ``stop``: their place in that range, and in ``parts``."""
         exact, place = parts[0].view("<f4"), 0
         for span in self.spans:
-            first, last = max(span.start, start), min(span.stop, stop)
-            if first < last:
-                out[first - start : last - start] = exact[place + first - span.start : place + last - span.start]
+            if span.start < stop and start < span.stop:
+                first, last = max(span.start, start), min(span.stop, stop)
+                yield slice(first - start, last - start), exact[place + first - span.start : place + last - span.start]
             place += span.stop - span.start
+
+
+def encode_span(codec: Codec, start: int, values: FlatArray, parts: Sequence[Uint8Array]) -> None:
+    """Encode a span that begins at ``start`` into the ``parts`` of its fragment. ``values`` must be writable."""
+    stop, buffers = start + values.size, []
+    if isinstance(codec, ExactBuffers):
+        buffers = list(codec.view_buffers(parts, start, stop))
+        codec, parts = codec.codec, parts[1:]
+    for place, exact in buffers:
+        exact[:] = values[place]
+        values[place] = 0.0
+    codec.encode(values, view_span(codec, parts, start, stop))
+    for place, exact in buffers:
+        values[place] = exact

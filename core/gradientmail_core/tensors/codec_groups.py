@@ -167,7 +167,7 @@ def unpack_values(table: NDArray[np.float32], packed: Uint8Array, out: FlatArray
     np.copyto(places, packed)
     per_byte = table.shape[1]
     whole = out.size // per_byte
-    np.take(table, places[:whole], axis=0, out=out[: whole * per_byte].reshape(whole, per_byte), mode="clip")
+    np.take(table, places[:whole], axis=0, out=out[: whole * per_byte].reshape(whole, per_byte), mode="wrap")
     if whole < packed.size:
         out[whole * per_byte :] = table[packed[whole], : out.size - whole * per_byte]
 

@@ -8,6 +8,7 @@ import numpy as np
 
 from gradientmail_core import large_arrays
 from gradientmail_core.tensors.codec_base import Codec, Uint8Array
+from gradientmail_core.tensors.codec_buffers import encode_span
 from gradientmail_core.tensors.kernels import for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 
@@ -50,23 +51,14 @@ def encode_fragment(codec: Codec, values: FlatArray) -> InMemoryFragment:
 
 
 def encode_computed(codec: Codec, size: int, compute: ComputeValues, out: Sequence[Uint8Array]) -> None:
-    """Encode ``size`` values span by span, while they are in the processor's cache. They never exist as a whole.
+    """Encode ``size`` values span by span, while they are in the processor's cache. They never exist as a whole."""
 
-    This doesn't work for a codec that keeps buffers exact.
-    """
-
-    def encode_span(start: int, stop: int) -> None:
+    def compute_span(start: int, stop: int) -> None:
         values = scratch("computed", stop - start, np.float32)
         compute(start, values)
-        codec.encode(values, view_span(codec, out, start, stop))
+        encode_span(codec, start, values, out)
 
-    for_spans(size, encode_span)
-
-
-def view_span(codec: Codec, parts: Sequence[Uint8Array], start: int, stop: int) -> list[Uint8Array]:
-    """Return the bytes of each part that encode a span. This doesn't work for a codec that keeps buffers exact."""
-    ends = zip(parts, codec.parts(start), codec.parts(stop), strict=True)
-    return [part[before.nbytes : after.nbytes] for part, before, after in ends]
+    for_spans(size, compute_span)
 
 
 def is_plain_fp32(codec: Codec) -> bool:

@@ -24,8 +24,9 @@ from numpy.typing import NDArray
 
 from gradientmail_core import large_arrays
 from gradientmail_core.tensors.codec_base import Codec, Uint8Array
+from gradientmail_core.tensors.codec_buffers import encode_span
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
-from gradientmail_core.tensors.encoded_fragment import ComputeValues, InMemoryFragment, view_span
+from gradientmail_core.tensors.encoded_fragment import ComputeValues, InMemoryFragment
 from gradientmail_core.tensors.kernels import for_blocks, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 
@@ -99,26 +100,26 @@ def add_residual(values: FlatArray, residual: Residual, out: FlatArray, decay: f
 
 def compute_residual(values: FlatArray, decode: Decode, dtype: ResidualDtype = "F32") -> Residual:
     """Return the residual ``values - decoded``, stored as ``dtype``."""
-    exact = np.empty(values.size if dtype == "F32" else 0, np.float32)
-    patterns = np.empty(values.size if dtype == "BF16" else 0, np.uint16)
+    residual = allocate_residual(values.size, dtype)
+    kept = residual.values
+    assert kept is not None
 
     def block(start: int, stop: int) -> None:
-        error = exact[start:stop] if dtype == "F32" else scratch("codec error", stop - start, np.float32)
+        error = scratch("codec error", stop - start, np.float32)
         decode(start, stop, error)
         np.subtract(values[start:stop], error, out=error)
         if dtype == "BF16":
-            round_to_bf16(error, patterns[start:stop])
+            round_to_bf16(error, kept[start:stop].view(np.uint16))
+        else:
+            kept[start:stop] = error
 
     for_blocks(values.size, block)
-    return Residual(exact if dtype == "F32" else patterns)
+    return residual
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class FeedbackEncoder:
-    """Encodes spans with the ``earlier`` residual added, and fills ``residual`` while they are in the cache.
-
-    This doesn't work for a codec that keeps buffers exact.
-    """
+    """Encodes spans with the ``earlier`` residual added, and fills ``residual`` while they are in the cache."""
 
     codec: Codec
     earlier: Residual
@@ -129,12 +130,12 @@ class FeedbackEncoder:
         """Encode a fragment whose values never exist as a whole."""
         parts = [large_arrays.empty_bytes(part.nbytes) for part in self.codec.parts(size)]
 
-        def encode_span(start: int, stop: int) -> None:
+        def compute_span(start: int, stop: int) -> None:
             values = scratch("computed", stop - start, np.float32)
             compute(start, values)
             self.encode_span(start, values, parts)
 
-        for_spans(size, encode_span)
+        for_spans(size, compute_span)
         return InMemoryFragment(self.codec, parts)
 
     def encode_span(self, start: int, values: FlatArray, parts: Sequence[Uint8Array]) -> FlatArray:
@@ -143,9 +144,8 @@ class FeedbackEncoder:
         if self.earlier.values is not None:
             _read_residual(self.earlier, start, stop, spare)
             values += spare if self.decay == 1.0 else np.multiply(spare, np.float32(self.decay), out=spare)
-        encoded = view_span(self.codec, parts, start, stop)
-        self.codec.encode(values, encoded)
-        self.codec.decode(encoded, 0, values.size, spare)
+        encode_span(self.codec, start, values, parts)
+        self.codec.decode(parts, start, stop, spare)
         kept = self.residual.values
         if kept is not None and kept.dtype == np.float32:
             np.subtract(values, spare, out=kept[start:stop])

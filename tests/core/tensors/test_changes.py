@@ -1,11 +1,14 @@
 import numpy as np
 import pytest
 
+from gradientmail_core.algorithms.reduction import encoded_squares, piece_squares
 from gradientmail_core.diloco.versions import apply_change
 from gradientmail_core.tensors.changes import encode_change
+from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import F32, get_codec
 from gradientmail_core.tensors.error_feedback import Residual, add_residual
 from gradientmail_core.tensors.kernels import SPAN
+from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 
 @pytest.mark.parametrize("name", ["INT2", "INT4", "INT8", "BF16", "TOPK(412/4096,F4)"])
@@ -34,3 +37,21 @@ def test_change_that_is_not_finite_is_refused(fault):
     previous, stepped = np.ones((2, 1000), np.float32)
     stepped[700] = fault
     assert encode_change(get_codec("INT2"), previous, stepped, Residual()) is None
+
+
+@pytest.mark.parametrize("name", ["INT2", "INT4", "BF16"])
+def test_buffers_are_exact_and_leave_no_remainder(name):
+    """One of the buffers lies in two spans."""
+    sizes = {"w": SPAN - 300, "variance": 700, "b": 50, "mean": 9}
+    offsets = np.cumsum([0, *sizes.values()]).tolist()
+    roles = ["vector", "buffer"] * 2
+    layout = FragmentLayout(
+        0, tuple(Piece(n, (sizes[n],), at, role=r) for n, at, r in zip(sizes, offsets, roles, strict=False))
+    )
+    previous, target = np.random.default_rng(0).integers(0, 2**20, (2, layout.size)).astype(np.float32)
+    stepped = target.copy()
+    result = encode_change(wire_codec(layout, name), previous, stepped, Residual())
+    assert apply_change(previous, result.change, F32()).tobytes() == stepped.tobytes()
+    for span in result.change.codec.spans:
+        assert np.array_equal(stepped[span], target[span]) and not result.remainder.values[span].any()
+    assert encoded_squares(result.change, layout) == pytest.approx(piece_squares(result.change.read, layout), rel=1e-5)
