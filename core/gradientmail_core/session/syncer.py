@@ -13,6 +13,7 @@ from gradientmail_core.engine.join import FoundRun, find_run
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import Callback, NodeWaiting, log_event
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.session.waiting import next_report
@@ -80,6 +81,6 @@ async def _wait_for_run(host: Host) -> FoundRun:
         if (waited := host.clock.now() - started_at) >= report_after:
             host.emit(NodeWaiting(f"there is no run at {host.mailbox.url} yet: waiting for a node that trains"))
             report_after = next_report(waited)
-        await host.clock.sleep(host.timeouts.heartbeat_interval)  # as soon as a syncer would notice a new node
+        await host.clock.sleep(PAID.pause(waited, host.timeouts.heartbeat_interval))
         if (found := await find_run(host)) is not None:
             return found

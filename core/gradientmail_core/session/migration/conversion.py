@@ -20,6 +20,7 @@ from gradientmail_core.errors import RunMismatch, RunNotFound
 from gradientmail_core.events import NodeWaiting, join_names
 from gradientmail_core.inspect.run_reader import find_node_activity, list_objects, read_run
 from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import CommittedRound, find_latest_commit, read_round
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.gossip import GOSSIP, MeanKey, RosterKey, parse_gossip_key
@@ -104,8 +105,9 @@ async def _wait_until_stopped(source: Host, now: float) -> None:
     if alive:
         seconds = source.timeouts.lease - age
         source.emit(NodeWaiting(f"Waiting {seconds:.0f} s to be sure that {join_names(list(alive))} stopped."))
+    started_at = source.clock.now()
     while (left := until - source.clock.now()) > 0:
-        await source.clock.sleep(min(left, source.timeouts.heartbeat_interval))
+        await source.clock.sleep(PAID.pause(source.clock.now() - started_at, left))
         if set(await list_objects(source.mailbox, LIVE)) != listed:
             raise _make_training_error(source)
 
