@@ -6,7 +6,6 @@ parameters are divided as well. DeepSpeed is imported only if the program has do
 """
 
 import functools
-import gc
 import sys
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias
@@ -15,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from gradientmail_core.adapters.instances import find_instances
 from gradientmail_core.adapters.torch_copies import overwrite, to_host
 from gradientmail_core.adapters.torch_names import is_a
 from gradientmail_core.errors import ConfigurationError
@@ -124,7 +124,7 @@ def _find_engines() -> list[Untyped]:
     kind = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
     if kind is None:
         return []
-    return [item for item in gc.get_objects() if issubclass(type(item), kind) and "optimizer" in vars(item)]
+    return [engine for engine in find_instances(kind) if "optimizer" in vars(engine)]
 
 
 def _find_engines_of(module: nn.Module) -> list[Untyped]:
