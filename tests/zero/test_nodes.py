@@ -31,7 +31,7 @@ def preloaded_deepspeed():
 
 def train(folder, **settings):
     """Return the results of the four ranks, which must have equal weights."""
-    settings = {"loop": "plain", "bf16": False, "split": False, "short": 0, "evaluate": False} | settings
+    settings = {"loop": "plain", "short": 0} | dict.fromkeys(("bf16", "split", "evaluate", "offload"), False) | settings
     nodes = []
     for name in "ab":
         with (folder / f"{name}.log").open("w") as log:
@@ -67,15 +67,30 @@ def test_nodes_train_as_with_ddp(tmp_path, loss_with_ddp, loop, bf16, stage):
 
 
 @pytest.mark.parametrize("stage", [2, 3])
-def test_own_weights_return_after_evaluating_the_merged_ones(tmp_path, stage):
-    assert train(tmp_path, stage=stage, bf16=True, evaluate=True)[0]["loss"] < 0.8
+def test_offloading_changes_nothing(tmp_path, loss_with_ddp, stage):
+    loss = train(tmp_path, stage=stage, bf16=True, offload=True, evaluate=True)[0]["loss"]
+    assert loss == pytest.approx(loss_with_ddp("plain"), rel=0.02)
+
+
+@pytest.mark.parametrize("stage", [2, 3])
+def test_own_weights_return_after_evaluating_the_merged_ones(tmp_path, loss_with_ddp, stage):
+    loss = train(tmp_path, stage=stage, bf16=True, evaluate=True)[0]["loss"]
+    assert loss == pytest.approx(loss_with_ddp("plain"), rel=0.02)
+
+
+@pytest.fixture(scope="module")
+def loss_after_a_third():
+    from tests.zero.training import STEPS, train_reference
+
+    return train_reference(STEPS // 3)
 
 
 @pytest.mark.parametrize(("loop", "stage", "short"), [("plain", 2, 0), ("hf", 3, 1), ("lightning", 1, 1)])
-def test_split_work_trains_each_sample_once_and_finishes_the_schedule(tmp_path, loop, stage, short):
+def test_split_work_trains_each_sample_once_and_finishes_the_schedule(tmp_path, loss_after_a_third, loop, stage, short):
     ranks = train(tmp_path, loop=loop, stage=stage, split=True, short=short)
     assert sorted(sample for rank in ranks for sample in rank["seen"]) == list(range(32 * (48 - short)))
     assert all(rank["seen"] for rank in ranks)
     assert len({rank["rate"] for rank in ranks}) == 1
     assert ranks[0]["rate"] < 0.001
-    assert ranks[0]["loss"] < 1.0, "guessing gives 1.1"
+    # So short a job gains about as much as either node's half of it, and timing decides who trains which steps.
+    assert ranks[0]["loss"] < loss_after_a_third

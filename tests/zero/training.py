@@ -59,6 +59,10 @@ def configure(settings):
         "zero_optimization": {"stage": settings["stage"], "stage3_param_persistence_threshold": 20},
     }
     config["zero_optimization"] |= dict.fromkeys(("reduce_bucket_size", "stage3_prefetch_bucket_size"), 10000)
+    if settings["offload"]:
+        offloaded = ("offload_optimizer", "offload_param") if settings["stage"] == 3 else ("offload_optimizer",)
+        config["zero_optimization"] |= {name: {"device": "cpu"} for name in offloaded}
+        config["zero_force_ds_cpu_optimizer"] = False
     if settings["split"]:
         schedule = {"total_num_steps": STEPS, "warmup_num_steps": 2, "warmup_max_lr": RATE}
         config["scheduler"] = {"type": "WarmupDecayLR", "params": schedule}
@@ -202,6 +206,21 @@ def train_lightning(model, data, settings, options):
     trainer.fit(Module(), DataLoader(data, BATCH))
     assert strategy.progress().get("global_step", 0) <= STEPS, "batches that only accumulate are no steps"
     return trainer.global_step, trainer.optimizers[0].param_groups[0]["lr"]
+
+
+def train_reference(steps):
+    """Return the held-out loss of one process that trains the first ``steps`` of the job, without library or ZeRO."""
+    torch.manual_seed(0)
+    model = Classifier()
+    optimizer = make_optimizer(model)
+    schedule = deepspeed.runtime.lr_schedules.WarmupDecayLR(optimizer, steps, warmup_num_steps=2, warmup_max_lr=RATE)
+    batch = 2 * BATCH * ACCUMULATE
+    for samples in DataLoader(make_data(batch * STEPS, 0)[: batch * steps], batch):
+        model(**samples)["loss"].backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        schedule.step()
+    return describe(model)["loss"]
 
 
 def describe(model):
