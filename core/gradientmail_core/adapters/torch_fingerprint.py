@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -16,6 +17,8 @@ from gradientmail_core.adapters.torch_shards import gather
 from gradientmail_core.protocol.description import FrozenTensor
 
 _CHUNK_ELEMENTS: Final = 1 << 22
+_SCALE_PARTS: Final = 16
+"""As many values as the description keeps of other tensors."""
 
 
 def fingerprint(tensors: Sequence[tuple[str, Tensor]]) -> str | None:
@@ -38,8 +41,28 @@ def describe_tensors(
             if len(digests) > threads:
                 digests[-threads - 1].result()  # so only a few copies exist at once
             stored = load_offloaded(name) if tensor.is_meta and load_offloaded is not None else tensor
-            digests.append(pool.submit(_copy_to_host(name, stored).describe))
+            digests.append(pool.submit(_describe, _copy_to_host(name, stored), _average_scales(stored)))
     return {name: digest.result() for name, digest in zip(sorted(name for name, _ in tensors), digests, strict=True)}
+
+
+def _describe(tensor: HashedTensor, scales: tuple[float, ...]) -> FrozenTensor:
+    return replace(tensor.describe(), dtype="quantized", values=scales) if scales else tensor.describe()
+
+
+def _average_scales(tensor: Tensor) -> tuple[float, ...]:
+    """Return the mean of each part of the scales that bitsandbytes keeps beside a tensor's codes; nothing for others.
+
+    They aren't hashed: scales that are quantized themselves depend on the order in which a GPU adds them up.
+    """
+    state = getattr(tensor, "quant_state", None)
+    stored = getattr(state, "absmax", getattr(tensor, "SCB", None))  # of 4 and of 8 bits
+    if not isinstance(stored, Tensor) or stored.is_meta:
+        return ()
+    scales = to_host(stored).reshape(-1)
+    if state is not None and (outer := getattr(state, "state2", None)) is not None:
+        factors = to_host(outer.absmax).repeat_interleave(outer.blocksize)[: scales.numel()]
+        scales = to_host(outer.code)[scales.long()] * factors + float(state.offset)
+    return tuple(part.mean().item() for part in scales.double().chunk(_SCALE_PARTS))
 
 
 def _copy_to_host(name: str, tensor: Tensor) -> HashedTensor:
