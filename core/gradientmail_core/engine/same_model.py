@@ -27,6 +27,8 @@ MAX_VALUE_LENGTH: Final = 100
 _ROUNDING: Final = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24, "float64": 0.0}
 """The largest relative error of rounding to each dtype."""
 _SMALLEST_FLOAT16: Final = 2.0**-24
+_SCALE_ROUNDING: Final = 0.02
+"""Scales that are quantized themselves, to 8 bits, are off by up to about 1 %."""
 
 _CAUSES: Final = {
     "label": "The labels are probably numbered differently, as list(set(labels)) does in each process: sort them.",
@@ -59,6 +61,7 @@ async def check_same_model(host: Host, manifest: Manifest, own: JoiningModel, fi
     body = await bounded_get(host.mailbox, description_key(manifest.run), MAX_DESCRIPTION_BYTES)
     run = parse_description(body) if body else None
     differences = list(compare_settings(own.description, run)) if run is not None else []
+    differences += compare_scales(own.description, run) if run is not None else ()
     if fingerprint != manifest.frozen_fingerprint:
         if run is not None and _has_tensors(run, manifest.frozen_fingerprint, own.description, fingerprint):
             differences += compare_frozen(own, run)
@@ -135,6 +138,19 @@ def compare_frozen(own: JoiningModel, run: Description) -> Iterator[Difference]:
         else:
             cause = "This is probably another base model, revision or quantization, or a layer with random values."
         yield Difference(f"frozen {name}: {values}", cause, is_fatal="copy" not in kinds and not is_restored)
+
+
+def compare_scales(own: Description, run: Description) -> Iterator[Difference]:
+    """Return the differences in the scales of tensors with equal codes. Fingerprints don't cover these."""
+    for name, here in own.frozen.items():
+        there = run.frozen.get(name)
+        if there is None or here.digest != there.digest or not here.dtype == there.dtype == "quantized":
+            continue
+        for one, other in zip(here.values, there.values, strict=False):
+            if not math.isclose(one, other, rel_tol=_SCALE_ROUNDING):
+                text = f"frozen {name}: a scale is {one:.4g} here, {other:.4g} in the run"
+                yield Difference(text, "This is probably another base model or revision.", is_fatal=True)
+                break
 
 
 def _has_adapters(model: Mapping[str, object]) -> bool:
