@@ -125,14 +125,14 @@ def list_keys(mailbox: gm.MemoryMailbox) -> list[str]:
 def test_exception_aborts_the_session() -> None:
     events: list[gm.Event] = []
     mailbox = gm.MemoryMailbox()
-    settings = gm.DiLoCo(sync_every=2, fragments=2)
+    settings = gm.DiLoCo(sync_every=20, fragments=2)  # nothing is due at the first step
     session = gm.Session(network(), mailbox=mailbox, algorithm=settings, node="a", callbacks=[events.append])
     with pytest.raises(ZeroDivisionError), session:
         session.step()
         before = list_keys(mailbox)
         raise ZeroDivisionError("bad batch")
     new = set(list_keys(mailbox)) - set(before)
-    assert [key.split("-")[1][0] for key in new if key.startswith("live/heartbeats/a/")][-1:] == ["x"]
+    assert [key.split("-")[1][0] for key in sorted(new) if key.startswith("live/heartbeats/a/")][-1:] == ["x"]
     assert all(key.startswith("live/heartbeats/a/") for key in new), "no snapshot is published"
     assert any(isinstance(event, SessionEnded) and "bad batch" in event.reason for event in events)
     with pytest.raises(gm.SessionClosed):
