@@ -38,25 +38,14 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session, sigterm
-from gradientmail_core.session.algorithms import with_budget
 from gradientmail_core.session.deprecated import accept_old_arguments
-from gradientmail_core.session.earlier_trainings import EarlierTrainings
-from gradientmail_core.session.environment import (
-    ENV_PREFIX,
-    algorithm_from_env,
-    mailbox_from_env,
-    resolve_checkpoint_interval,
-    resolve_role,
-    resolve_split_work,
-)
-from gradientmail_core.session.job import check_splitting
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
-from gradientmail_core.session.stages import STARTING_OVER, Stage, describe_next_stage, describe_overtaken
+from gradientmail_core.session.stages import Stage, describe_next_stage, describe_overtaken
+from gradientmail_core.session.trainer_options import TrainerOptions, check_data_options, describe_unmerged_buffers
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
-from gradientmail_core.user_text import read_variable
 from gradientmail_hf.checkpoint import Progress, read_progress, write_progress
 from gradientmail_hf.data import (
     batches_done_in_epoch,
@@ -67,7 +56,7 @@ from gradientmail_hf.data import (
     why_batches_fixed,
     why_order_fixed,
 )
-from gradientmail_hf.description import describe_trainer
+from gradientmail_hf.description import describe_recipe, describe_trainer
 from gradientmail_hf.fast_forward import (
     FastForward,
     fast_forward_trainer,
@@ -92,7 +81,7 @@ PROGRESS_BAR_METRICS: Final = {"round": "round", "live_nodes": "nodes"}
 logger = transformers_logging.get_logger("transformers.gradientmail")
 
 
-class GradientMailCallback(TrainerCallback):
+class GradientMailCallback(TrainerOptions, TrainerCallback):
     """Lets a ``Trainer`` take part in a run: ``Trainer(..., callbacks=[GradientMailCallback(mailbox=...)])``.
 
     * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
@@ -162,43 +151,40 @@ class GradientMailCallback(TrainerCallback):
         evaluate: Literal["local", "global"] = "local",
         callbacks: Sequence[Callback] | None = None,
     ) -> None:
-        if evaluate not in ("local", "global"):
-            raise ConfigurationError(f"evaluate is {evaluate!r}.", "Use 'local' or 'global'.")
-        if max_batch_size is not None and max_batch_size < 1:
-            raise ConfigurationError(f"max_batch_size is {max_batch_size}.", "Use 1 or more.")
-        self.mailbox = mailbox if mailbox is not None else mailbox_from_env(os.environ)
-        self.algorithm: Algorithm = with_budget(algorithm or algorithm_from_env(os.environ), max_cost)
-        self.node = node or read_variable(ENV_PREFIX + "NODE")
-        self.min_nodes = min_nodes
-        self.syncer = syncer or read_variable(ENV_PREFIX + "SYNCER")
-        self.role = resolve_role(role, os.environ)
-        self.split_work = resolve_split_work(split_work, os.environ)
-        if self.split_work:
-            check_splitting(self.algorithm, self.role)
-        self._secret, self._encrypt = secret, encrypt
-        self.lease_timeout = lease_timeout
-        self.progress_timeout = progress_timeout
-        self.close_timeout = close_timeout
-        self.remote_checkpoint_every = resolve_checkpoint_interval(remote_checkpoint_every, self.node, os.environ)
+        check_data_options(tokens=tokens, max_batch_size=max_batch_size, evaluate=evaluate)
+        self.set_options(
+            mailbox=mailbox,
+            algorithm=algorithm,
+            split_work=split_work,
+            max_cost=max_cost,
+            node=node,
+            min_nodes=min_nodes,
+            syncer=syncer,
+            role=role,
+            secret=secret,
+            encrypt=encrypt,
+            lease_timeout=lease_timeout,
+            progress_timeout=progress_timeout,
+            close_timeout=close_timeout,
+            remote_checkpoint_every=remote_checkpoint_every,
+            callbacks=callbacks,
+        )
+        self.node = self.fixed_name
         self._tokens = tokens
         self._buffers = buffers
         self._own_order = own_order
         self._max_batch_size = max_batch_size
         self._follow_run = follow_run
         self._evaluates_committed = evaluate == "global"
-        self._callbacks = callbacks
 
         self._attached: weakref.WeakSet[Trainer] = weakref.WeakSet()
         self._trainer: Trainer | None = None
         self._has_trained = False
-        self._earlier = EarlierTrainings(self.mailbox, self.node, secret)
-        self._follows_from = 0
 
         # of the current training
         self._node_name = self.node or ""
         self._node_session: NodeSession[Session] | None = None
         self._adapter: TorchModel | None = None
-        self._stage = Stage()
         self._remote_checkpoint: TrainerCheckpoint | None = None
         self._batches: ElasticBatchSampler | None = None
         self._fast_forward: FastForward | None = None
@@ -386,7 +372,7 @@ class GradientMailCallback(TrainerCallback):
             return
         folder = Path(args.output_dir or ".", f"checkpoint-{state.global_step}")
         step, rounds = session.global_step, session.rounds_seen
-        stage = self._stage.state_dict()
+        stage = self.stages.current.state_dict()
         write_progress(
             folder, Progress(self._node_name, step, rounds, session.state_dict(), self._data_position(), stage)
         )
@@ -420,9 +406,9 @@ class GradientMailCallback(TrainerCallback):
         is_resumed = checkpoint is not None or self._has_trained
         session = progress.session if progress is not None else None
         node = self._join_stage(model, optimizer, session, is_resumed=is_resumed)
-        self._earlier.begin(sample_weights(self._model))
-        if self._buffers is None and node.is_leader and self._adapter is not None:
-            _warn_about_buffers(self._adapter.unmerged_buffers)
+        self.stages.begin(sample_weights(self._model))
+        if self._buffers is None and node.is_leader and self._adapter is not None and self._adapter.unmerged_buffers:
+            logger.warning("GradientMail: %s", describe_unmerged_buffers(self._adapter.unmerged_buffers))
         self._trainer_tokens = state.num_input_tokens_seen if self._does_trainer_count_tokens(args) else None
         if self.split_work:
             self._job = job = TrainerJob(self._trainer, cast("Iterable[object]", loader))
@@ -433,7 +419,7 @@ class GradientMailCallback(TrainerCallback):
             return
         if self._remote_checkpoint is not None and self._remote_checkpoint.restored is not None:
             self._fast_forward = resume_trainer(self._trainer, loader, self._remote_checkpoint.restored.step)
-        if self._follow_run and state.global_step >= self._follows_from:
+        if self._follow_run and not self.stages.is_repeated:
             self._follow(self._trainer, loader, node)
         node.expect_steps(state.max_steps - state.global_step, follows_run=self._follow_run)
         self._prepare_data(args, state, loader, progress, node)
@@ -442,21 +428,18 @@ class GradientMailCallback(TrainerCallback):
 
     def _choose_stage(self, state: TrainerState, saved: Stage | None, *, from_checkpoint: bool) -> None:
         """Choose a new run if this training doesn't continue the one that this process has finished last."""
-        model = self._model
-        start = self._earlier.choose_start(
+        assert self._trainer is not None
+        notice = self.stages.choose(
             saved,
-            model,
-            sample_weights(model),
+            self._model,
+            sample_weights(self._model),
             state.global_step,
             from_checkpoint=from_checkpoint,
             is_job=self.split_work,
+            recipe=describe_recipe(self._trainer),
         )
-        if start is None:
-            self._stage = saved or self._stage
-            return
-        self._stage, self._follows_from = start.stage, start.last_step
-        if state.is_world_process_zero and start.is_new:
-            logger.warning("GradientMail: %s", STARTING_OVER)
+        if notice is not None and state.is_world_process_zero:
+            logger.warning("GradientMail: %s", notice)
 
     @property
     def _model(self) -> nn.Module:
@@ -514,7 +497,7 @@ class GradientMailCallback(TrainerCallback):
         self._node_session.close()
         if self._step_hook is not None:
             self._step_hook.remove()
-        self._stage = self._stage.next(state.global_step)
+        self.stages.advance(state.global_step)
         if state.is_world_process_zero:
             logger.warning("GradientMail: %s", describe_next_stage(unfrozen))
         model = parts["model"]
@@ -524,7 +507,7 @@ class GradientMailCallback(TrainerCallback):
             self._job.join(node)
             return
         if self._follow_run:
-            fast_forward_trainer(self._trainer, parts["train_dataloader"], self._find_run_step(node))
+            fast_forward_trainer(self._trainer, parts["train_dataloader"], self.stages.find_run_step(node))
         node.expect_steps(state.max_steps - state.global_step, follows_run=self._follow_run)
 
     def _step(self, node: NodeSession[Session], state: TrainerState) -> bool:
@@ -542,9 +525,8 @@ class GradientMailCallback(TrainerCallback):
     def _leave(self) -> None:
         if self._node_session is not None:
             assert self._trainer is not None
-            self._follows_from = step = self._trainer.state.global_step
             self._node_session.close()
-            self._earlier.finish(self._stage, step, self._model, sample_weights(self._model))
+            self.stages.finish(self._trainer.state.global_step, self._model, sample_weights(self._model))
             self._refresh_metrics()
             self._forget_run()
 
@@ -552,9 +534,7 @@ class GradientMailCallback(TrainerCallback):
         node = self._node_session
         self._forget_run()
         if node is not None:
-            node.abort(reason)
-            if node.was_alone and self.remote_checkpoint_every is None:
-                self._earlier.interrupt(self._stage, self._model)
+            self.stages.abort(node, reason, self._model, is_restartable=self.remote_checkpoint_every is not None)
 
     def _forget_run(self) -> None:
         if self._job is not None:
@@ -566,30 +546,12 @@ class GradientMailCallback(TrainerCallback):
         sigterm.restore_default_sigterm()
 
     def _open_session(self, model: Model) -> Session:
-        return Session(
-            model,
-            mailbox=self._stage.mailbox(self.mailbox, model.schema),
-            split_work=self.split_work,
-            algorithm=self.algorithm,
-            node=self._node_name,
-            min_nodes=self.min_nodes,
-            own_order=False,  # see the loaders
-            syncer=self.syncer,
-            role=self._stage.role(self.role),
-            secret=self._secret,
-            encrypt=self._encrypt,
-            lease_timeout=self.lease_timeout,
-            progress_timeout=self.progress_timeout,
-            close_timeout=self.close_timeout,
-            remote_checkpoint=self._remote_checkpoint,
-            remote_checkpoint_every=self.remote_checkpoint_every,
-            callbacks=self._callbacks,
-        )
+        return self.make_session(model, self._node_name, self._remote_checkpoint)
 
     def _follow(self, trainer: Trainer, loader: object, node: NodeSession[Session]) -> None:
         """Move the trainer forward to the run's current step."""
         state = trainer.state
-        step = self._find_run_step(node)
+        step = self.stages.find_run_step(node)
         check_steps_left(self.mailbox, run_step=step, trained_steps=state.global_step, last_step=state.max_steps)
         skipped = fast_forward_trainer(trainer, loader, step)
         if skipped is None:
@@ -611,9 +573,6 @@ class GradientMailCallback(TrainerCallback):
                 state.max_steps,
                 skipped.steps,
             )
-
-    def _find_run_step(self, node: NodeSession[Session]) -> int:
-        return self._stage.first_step + node.run_on_leader(lambda session: session.global_step)
 
     def _note_overflow(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
         self._has_overflow = is_skipped(optimizer)
@@ -728,13 +687,3 @@ def _make_processes(trainer: Trainer, adapter: TorchModel) -> NodeProcesses:
     for degree in ("get_tp_size", "get_cp_size", "get_sp_size"):
         same_data *= getattr(trainer, degree, lambda: 1)()
     return TorchProcesses(adapter, trainer.args.device, replicas=dist.get_world_size() // same_data)
-
-
-def _warn_about_buffers(names: list[str]) -> None:
-    if names:
-        logger.warning(
-            "GradientMail: %d buffers (such as %s) are not merged. Each node keeps its own. To merge them, set "
-            "buffers='mean' on every node; to hide this warning, set buffers='statistics'.",
-            len(names),
-            names[0],
-        )

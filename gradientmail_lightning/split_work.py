@@ -124,11 +124,9 @@ class TrainerJob:
         return self._shared.position
 
     def leave_stage(self, node: NodeSession[Session]) -> None:
-        """Leave the run, and note which steps its model contains, so that the next stage trains only the others."""
+        """Leave the run. The next :meth:`join` shares the steps that are left."""
         assert self._shared is not None
-        node.run_on_leader(lambda session: session.close())
-        self._earlier = self._shared.find_done_steps()
-        self._shared.close()
+        self._earlier = self._shared.leave_stage(node)
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""

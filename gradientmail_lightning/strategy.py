@@ -35,28 +35,19 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session
-from gradientmail_core.session.algorithms import with_budget
 from gradientmail_core.session.deprecated import accept_old_arguments
-from gradientmail_core.session.earlier_trainings import EarlierTrainings
 from gradientmail_core.session.environment import (
-    ENV_PREFIX,
     SettingValue,
-    algorithm_from_env,
     algorithm_from_settings,
-    mailbox_from_env,
-    resolve_checkpoint_interval,
-    resolve_role,
-    resolve_split_work,
 )
-from gradientmail_core.session.job import check_splitting
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
-from gradientmail_core.session.stages import STARTING_OVER, Stage, describe_next_stage, describe_overtaken
+from gradientmail_core.session.stages import Stage, describe_next_stage, describe_overtaken
+from gradientmail_core.session.trainer_options import TrainerOptions, check_data_options, describe_unmerged_buffers
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import BufferMode
-from gradientmail_core.user_text import read_variable
 from gradientmail_lightning.common_order import follow_common_order
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.description import describe_trainer
@@ -84,7 +75,7 @@ class SavedFile(NamedTuple):
     weights_only: bool
 
 
-class GradientMailMixin(RestoreMixin):
+class GradientMailMixin(TrainerOptions, RestoreMixin):
     """Arguments of every GradientMail strategy. All others are passed to the stock strategy.
 
     * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
@@ -157,38 +148,33 @@ class GradientMailMixin(RestoreMixin):
         follow_run: bool = True,
         **stock: object,
     ) -> None:
-        if max_batch_size is not None and max_batch_size < 1:
-            raise ConfigurationError(f"max_batch_size is {max_batch_size}.", "Use 1 or more.")
+        check_data_options(tokens=tokens, max_batch_size=max_batch_size, evaluate=evaluate)
         if epoch not in ("steps", "samples"):
             raise ConfigurationError(f"epoch is {epoch!r}.", "Use 'steps' or 'samples'.")
-        if evaluate not in ("local", "global"):
-            raise ConfigurationError(f"evaluate is {evaluate!r}.", "Use 'local' or 'global'.")
-        if tokens is not None and not callable(tokens):
-            raise ConfigurationError(f"tokens is {tokens!r}.", "Pass a function that returns the size of a batch.")
         super().__init__(**stock)  # type: ignore[arg-type]  # each stock strategy has its own
-        url = os.fspath(mailbox) if isinstance(mailbox, str | os.PathLike) else None
-        self.mailbox = mailbox_from_env(os.environ) if not mailbox else (url or cast(Mailbox, mailbox))
-        settings = algorithm_from_settings(algorithm) if isinstance(algorithm, dict) else algorithm
-        self.algorithm = with_budget(settings or algorithm_from_env(os.environ), max_cost)
-        fixed_name = node or read_variable(ENV_PREFIX + "NODE")
-        self.node = fixed_name or new_node_name()
-        self._has_fixed_name = fixed_name is not None
-        self.min_nodes = min_nodes
-        self.syncer = syncer or read_variable(ENV_PREFIX + "SYNCER")
-        self.role = resolve_role(role, os.environ)
-        self.split_work = resolve_split_work(split_work, os.environ)
-        if self.split_work:
-            check_splitting(self.algorithm, self.role)
-        self._secret, self._encrypt = secret, encrypt
-        self.lease_timeout = lease_timeout
-        self.progress_timeout = progress_timeout
-        self.close_timeout = close_timeout
-        self.remote_checkpoint_every = resolve_checkpoint_interval(remote_checkpoint_every, fixed_name, os.environ)
+        self.event_callbacks: tuple[Callback, ...] = (Reporter(),) if callbacks is None else tuple(callbacks)
+        self.set_options(
+            mailbox=os.fspath(mailbox) if isinstance(mailbox, os.PathLike) else mailbox,
+            algorithm=algorithm_from_settings(algorithm) if isinstance(algorithm, dict) else algorithm,
+            split_work=split_work,
+            max_cost=max_cost,
+            node=node,
+            min_nodes=min_nodes,
+            syncer=syncer,
+            role=role,
+            secret=secret,
+            encrypt=encrypt,
+            lease_timeout=lease_timeout,
+            progress_timeout=progress_timeout,
+            close_timeout=close_timeout,
+            remote_checkpoint_every=remote_checkpoint_every,
+            callbacks=self.event_callbacks,
+        )
+        self.node = self.fixed_name or new_node_name()
         if self.remote_checkpoint_every is not None and not self._supports_remote_checkpoint:
             raise ConfigurationError(
                 "remote_checkpoint_every doesn't support sharded models.", "Save checkpoints on disk instead."
             )
-        self.event_callbacks: tuple[Callback, ...] = (Reporter(),) if callbacks is None else tuple(callbacks)
         self.follows_run = follow_run
         self._tokens = tokens or count_samples
         self._own_order = own_order
@@ -211,10 +197,7 @@ class GradientMailMixin(RestoreMixin):
         self._node_session: NodeSession[Session] | None = None
         self._adapter: TorchModel | None = None
         self._job: TrainerJob | None = None
-        self._stage = Stage()
-        self._earlier = EarlierTrainings(self.mailbox, fixed_name, secret)
-        self._follows_from = 0
-        self._is_repeated = self._is_moved = False
+        self._is_moved = False
         self._skipped_batches = 0
         self._searches_rate = self._joins_late = False
         self._evaluation = ExitStack()
@@ -465,8 +448,8 @@ class GradientMailMixin(RestoreMixin):
         before = adapter.fingerprint if adapter is not None and last_files else None
         self.leave_run()
         if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # set later
-            module, (self._follows_from, _) = trainer.lightning_module, count_steps(trainer)
-            self._earlier.finish(self._stage, self._follows_from, module, sample_weights(module))
+            module = trainer.lightning_module
+            self.stages.finish(count_steps(trainer)[0], module, sample_weights(module))
         # Saving is a collective, and the statistics of BatchNorm may have changed on some processes only.
         if (
             adapter is not None
@@ -498,9 +481,8 @@ class GradientMailMixin(RestoreMixin):
         The model keeps the node's own parameters, also during an evaluation.
         """
         if self._node_session is not None:
-            self._node_session.abort(reason)
-            if self._node_session.was_alone and self.remote_checkpoint_every is None:
-                self._earlier.interrupt(self._stage, self.lightning_module)
+            is_restartable = self.remote_checkpoint_every is not None
+            self.stages.abort(self._node_session, reason, self.lightning_module, is_restartable=is_restartable)
         self._forget_run()
 
     def node_state(self) -> dict[str, object]:
@@ -512,8 +494,8 @@ class GradientMailMixin(RestoreMixin):
         units = self._shared_datasets.state()
         if units:
             state["units"] = units
-        if self._stage.number:
-            state["stage"] = self._stage.state_dict()
+        if self.stages.current.number:
+            state["stage"] = self.stages.current.state_dict()
         if self._node_session is not None and self._node_session.is_leader:
             state["session"] = self._node_session.state_dict()
         return state
@@ -522,7 +504,7 @@ class GradientMailMixin(RestoreMixin):
         """Continue from ``state`` when the run is joined; in the data only if this node saved it."""
         self._loaded_state = state
         saved_node = state.get("node")
-        if isinstance(saved_node, str) and not self._has_fixed_name:
+        if isinstance(saved_node, str) and self.fixed_name is None:
             self.node = self.broadcast(resume_node_name(saved_node, self.node) if self.is_global_zero else self.node)
         streams = state.get("streams")
         if isinstance(streams, list) and state.get("node") == self.node:
@@ -558,10 +540,9 @@ class GradientMailMixin(RestoreMixin):
             return
         loaded, self._loaded_state = self._loaded_state, {}
         self._choose_stage(trainer, Stage.parse(loaded.get("stage")) if loaded else None)
-        self._is_repeated = count_steps(trainer)[0] < self._follows_from
         self._steps = 0
         self._join_stage(trainer, loaded.get("session"))
-        self._earlier.begin(sample_weights(trainer.lightning_module))
+        self.stages.begin(sample_weights(trainer.lightning_module))
         if self._buffers is None and self._adapter is not None:
             self._warn_about_buffers(self._adapter.unmerged_buffers)
 
@@ -571,15 +552,11 @@ class GradientMailMixin(RestoreMixin):
         # With remote checkpoints, a new strategy stands for a restart, also if none of them is usable.
         is_restart = self.remote_checkpoint_every is not None and self._remote_checkpoint.is_unused
         from_checkpoint = trainer.ckpt_path is not None or is_restart
-        start = self._earlier.choose_start(
+        notice = self.stages.choose(
             saved, module, sample_weights(module), step, from_checkpoint=from_checkpoint, is_job=self.split_work
         )
-        if start is None:
-            self._stage = saved or self._stage
-            return
-        self._stage, self._follows_from = start.stage, start.last_step
-        if self.is_global_zero and start.is_new:
-            self._logger.warning("GradientMail: %s", STARTING_OVER)
+        if notice is not None and self.is_global_zero:
+            self._logger.warning("GradientMail: %s", notice)
 
     def _join_stage(self, trainer: "Trainer", saved: object = None, trained: Collection[str] = ()) -> None:
         """Join the run of the current stage, with the ``saved`` state of an earlier session.
@@ -602,7 +579,7 @@ class GradientMailMixin(RestoreMixin):
             return
         _, last_step = count_steps(trainer)
         self._batch_share = self._node_session.batch_share
-        if self.follows_run and not self._is_repeated:
+        if self.follows_run and not self.stages.is_repeated:
             self._fast_forward(trainer, self._node_session)
         if last_step is not None:
             self._node_session.expect_steps(last_step - count_steps(trainer)[0], follows_run=self.follows_run)
@@ -645,7 +622,7 @@ class GradientMailMixin(RestoreMixin):
         if job is not None and self._node_session is not None:
             job.leave_stage(self._node_session)
         self.leave_run()
-        self._stage = self._stage.next(count_steps(trainer)[0])
+        self.stages.advance(count_steps(trainer)[0])
         self._shared_datasets.begin()
         if self.is_global_zero:
             self._logger.warning("GradientMail: %s", describe_next_stage(unfrozen))
@@ -662,7 +639,7 @@ class GradientMailMixin(RestoreMixin):
         return self._node_session
 
     def _fast_forward(self, trainer: "Trainer", node: NodeSession[Session]) -> None:
-        step = self._stage.first_step + node.run_on_leader(lambda session: session.global_step)
+        step = self.stages.find_run_step(node)
         trained, last = count_steps(trainer)
         check_steps_left(self.mailbox, run_step=step, trained_steps=trained, last_step=last)
         skipped, self._skipped_batches = fast_forward_trainer(trainer, step)
@@ -687,25 +664,7 @@ class GradientMailMixin(RestoreMixin):
         return SingleProcess(adapter)
 
     def _open_session(self, model: Model) -> Session:
-        return Session(
-            model,
-            mailbox=self._stage.mailbox(self.mailbox, model.schema),
-            split_work=self.split_work,
-            algorithm=self.algorithm,
-            node=self.node,
-            min_nodes=self.min_nodes,
-            own_order=False,  # see the loaders
-            syncer=self.syncer,
-            role=self._stage.role(self.role),
-            secret=self._secret,
-            encrypt=self._encrypt,
-            lease_timeout=self.lease_timeout,
-            progress_timeout=self.progress_timeout,
-            close_timeout=self.close_timeout,
-            remote_checkpoint=self._remote_checkpoint if self.remote_checkpoint_every is not None else None,
-            remote_checkpoint_every=self.remote_checkpoint_every,
-            callbacks=self.event_callbacks,
-        )
+        return self.make_session(model, self.node, self._remote_checkpoint)
 
     def _compute_batch_size(self) -> int:
         """The size of one process's next batch, rounded up."""
@@ -726,12 +685,7 @@ class GradientMailMixin(RestoreMixin):
 
     def _warn_about_buffers(self, names: list[str]) -> None:
         if names and self.is_global_zero:
-            self._logger.warning(
-                "GradientMail: %d buffers (such as %s) are not merged. Each node keeps its own. To merge them, set "
-                "buffers='mean' on every node; to hide this warning, set buffers='statistics'.",
-                len(names),
-                names[0],
-            )
+            self._logger.warning("GradientMail: %s", describe_unmerged_buffers(names))
 
     def _warn_about_found_rate(self) -> None:
         searched, self._searches_rate = self._searches_rate, False

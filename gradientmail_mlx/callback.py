@@ -13,7 +13,7 @@ and so does the session.
 from collections.abc import Iterator, Mapping, Sized
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias, get_args
+from typing import Final, Literal, TypeAlias
 
 import mlx.core as mx
 from mlx.optimizers import Optimizer
@@ -25,6 +25,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession, SingleProcess
 from gradientmail_core.session.stages import describe_overtaken
+from gradientmail_core.session.trainer_options import check_data_options
 from gradientmail_mlx.data import (
     Batch,
     IterateBatches,
@@ -57,10 +58,7 @@ class DataOptions:
     evaluate: EvaluationMode = "local"
 
     def __post_init__(self) -> None:
-        if self.evaluate not in get_args(EvaluationMode):
-            raise ConfigurationError(f"evaluate is {self.evaluate!r}.", "Use 'local' or 'global'.")
-        if self.max_batch_size is not None and self.max_batch_size < 1:
-            raise ConfigurationError(f"max_batch_size is {self.max_batch_size}.", "Use 1 or more.")
+        check_data_options(tokens=self.tokens, max_batch_size=self.max_batch_size, evaluate=self.evaluate)
 
 
 class NodeCallback(TrainingCallback):
@@ -68,7 +66,7 @@ class NodeCallback(TrainingCallback):
 
     With a ``position``, training continues where that is, and keeps it up to date for remote checkpoints. With
     ``defers_close_error``, an error of the close is stored in ``close_error``, so that mlx-lm can still write its file.
-    With a ``job``, that chooses the batches and steps the node.
+    With a ``job``, that chooses the batches and steps the node. Reports count the ``previous_iterations`` too.
     """
 
     def __init__(
@@ -81,6 +79,7 @@ class NodeCallback(TrainingCallback):
         *,
         defers_close_error: bool = False,
         job: TrainerJob | None = None,
+        previous_iterations: int = 0,
     ) -> None:
         self.close_error: Exception | None = None
         self._node = node
@@ -90,7 +89,7 @@ class NodeCallback(TrainingCallback):
         self._position = position
         self._job = job
         self._defers_close_error = defers_close_error
-        self._previous_iterations = position.iterations if position is not None else 0
+        self._previous_iterations = previous_iterations
         self._sees_batches = False
         self._counted_iterations = 0
         self._reported_tokens = 0
@@ -347,7 +346,7 @@ def expect_iterations(node: NodeSession[Session], args: stock.TrainingArgs, trai
     """Tell ``node`` in optimizer steps when training ends, of whose iterations it has ``trained`` some before."""
     last, done = args.iters // args.grad_accumulation_steps, trained // args.grad_accumulation_steps
     node.expect_steps(max(last - done, 0), follows_run=True)
-    # A node that joins late makes all its iterations, but the others end before.
+    # A node that couldn't skip to the run's step makes all its iterations, but the others end before.
     node.run_on_leader(lambda session: session.expect_last_step(last) if session.global_step < last else None)
 
 

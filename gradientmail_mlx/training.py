@@ -20,27 +20,19 @@ from mlx_lm.tuner.callbacks import TrainingCallback
 from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.adapters.mlx_checkpoint import MlxCheckpoint
 from gradientmail_core.adapters.mlx_distributed import MlxProcesses
+from gradientmail_core.adapters.mlx_samples import sample_weights
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import (
     Callback,
 )
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session import Algorithm, Session, sigterm
-from gradientmail_core.session.algorithms import with_budget
 from gradientmail_core.session.deprecated import accept_old_arguments
-from gradientmail_core.session.earlier_trainings import EarlierTrainings
-from gradientmail_core.session.environment import (
-    ENV_PREFIX,
-    algorithm_from_env,
-    mailbox_from_env,
-    resolve_checkpoint_interval,
-    resolve_role,
-)
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.old_run import check_steps_left
-from gradientmail_core.session.stages import STARTING_OVER, Stage
+from gradientmail_core.session.trainer_options import TrainerOptions
+from gradientmail_core.session.trainer_stages import TrainerStages
 from gradientmail_core.tensors.schema import BufferMode
-from gradientmail_core.user_text import read_variable
 from gradientmail_mlx.callback import DataOptions, EvaluationMode, NodeCallback, expect_iterations, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.remote_checkpoint import DataPosition
@@ -130,50 +122,52 @@ def train(
     adapter = MlxModel(model, buffers=buffers or "statistics") if session is None else model_of(session, model)
     adapter.track_optimizer(optimizer)
     processes = _make_processes(adapter)
-    position = earlier = None
-    stage = Stage()
+    position: DataPosition | None = None
+    stages: TrainerStages | None = None
     if session is None:
-        node = node or read_variable(ENV_PREFIX + "NODE")
-        interval = resolve_checkpoint_interval(remote_checkpoint_every, node, os.environ)
-        if interval is not None:
+        run = TrainerOptions()
+        run.set_options(
+            mailbox=mailbox,
+            algorithm=algorithm,
+            split_work=split_work,
+            max_cost=max_cost,
+            node=node,
+            min_nodes=min_nodes,
+            syncer=syncer,
+            role=role,
+            secret=secret,
+            encrypt=encrypt,
+            lease_timeout=lease_timeout,
+            progress_timeout=progress_timeout,
+            close_timeout=close_timeout,
+            remote_checkpoint_every=remote_checkpoint_every,
+            callbacks=callbacks,
+        )
+        stages, checkpoint = run.stages, None
+        if run.remote_checkpoint_every is not None:
             if processes.size > 1:
                 raise ConfigurationError(
                     "remote_checkpoint_every doesn't support nodes with several processes.",
                     "Save adapter files on disk instead.",
                 )
             position = DataPosition()
-        mailbox = mailbox_from_env(os.environ) if mailbox is None else mailbox
-        earlier = EarlierTrainings(mailbox, node, secret)
-        start = earlier.choose_start(None, model, {}, 0, from_checkpoint=interval is not None, is_job=False)
-        stage = start.stage if start is not None else stage
-        if start is not None and start.is_new and processes.is_leader:
-            print(f"GradientMail: {STARTING_OVER}", flush=True)
-        session = Session(
-            adapter,
-            mailbox=stage.mailbox(mailbox, adapter.schema),
-            split_work=split_work,
-            algorithm=with_budget(algorithm_from_env(os.environ) if algorithm is None else algorithm, max_cost),
-            node=node,
-            min_nodes=min_nodes,
-            own_order=False,  # see the batches
-            syncer=syncer or read_variable(ENV_PREFIX + "SYNCER"),
-            role=stage.role(resolve_role(role, os.environ)),
-            secret=secret,
-            encrypt=encrypt,
-            lease_timeout=lease_timeout,
-            progress_timeout=progress_timeout,
-            close_timeout=close_timeout,
-            remote_checkpoint=MlxCheckpoint(model, optimizer, position=position) if position is not None else None,
-            remote_checkpoint_every=interval,
-            callbacks=callbacks,
+            checkpoint = MlxCheckpoint(model, optimizer, position=position)
+        notice = stages.choose(
+            None, model, sample_weights(model), 0, from_checkpoint=position is not None, is_job=False
         )
+        if notice is not None and processes.is_leader:
+            print(f"GradientMail: {notice}", flush=True)
+        session = run.make_session(adapter, run.fixed_name, checkpoint)
     node_session = NodeSession(processes, lambda _: session)
-    schedules = Schedules(optimizer) if session.splits_work else None  # joining may restore the optimizer
+    schedules = Schedules(optimizer)  # joining may restore the optimizer
+    is_restartable = position is not None
     sigterm.exit_on_sigterm()
     try:
         node_session.join()
-        job = None
-        if schedules is not None:
+        if stages is not None:
+            stages.begin(sample_weights(model))
+        job, done = None, 0
+        if session.splits_work:
             open_batches = partial(
                 iterate_batches,
                 dataset=train_dataset,
@@ -189,11 +183,23 @@ def train(
             )
             args, position = replace(args, iters=job.steps * args.grad_accumulation_steps), None
         else:
-            expect_iterations(node_session, args, position.iterations if position is not None else 0)
-        if position is not None:
-            args = replace(args, iters=max(args.iters - position.iterations, 0))
+            if position is not None and position.is_restored:
+                done = position.iterations
+            elif stages is None or not stages.is_further:
+                done = _skip_to_run(node_session, args, schedules)
+            if position is not None:
+                position.iterations = done
+            expect_iterations(node_session, args, done)
+            args = replace(args, iters=max(args.iters - done, 0)) if done else args
         callback = NodeCallback(
-            node_session, args, options, training_callback, position, defers_close_error=True, job=job
+            node_session,
+            args,
+            options,
+            training_callback,
+            position,
+            defers_close_error=True,
+            job=job,
+            previous_iterations=done,
         )
         (stock.train if job is None else job.make_train())(
             model,
@@ -206,17 +212,31 @@ def train(
             training_callback=callback,
         )
         node_session.close()  # without iterations there was no last report
-        if earlier is not None:
-            earlier.finish(stage, 0, model, {})
+        if stages is not None:
+            stages.finish(0, model, sample_weights(model))
         if callback.close_error is not None:
             raise callback.close_error
     except BaseException as error:
-        node_session.abort(f"{type(error).__name__}: {error}".removesuffix(": "))
-        if earlier is not None and node_session.was_alone:
-            earlier.interrupt(stage, model)
+        reason = f"{type(error).__name__}: {error}".removesuffix(": ")
+        if stages is None:
+            node_session.abort(reason)
+        else:
+            stages.abort(node_session, reason, model, is_restartable=is_restartable)
         raise
     finally:
         sigterm.restore_default_sigterm()
+
+
+def _skip_to_run(node: NodeSession[Session], args: stock.TrainingArgs, schedules: Schedules) -> int:
+    """If other nodes are in the middle of this training, move the schedules to their step; return its iterations."""
+    step = node.run_on_leader(lambda session: session.global_step if session.metrics()["live_nodes"] > 1 else 0)
+    steps = args.iters // args.grad_accumulation_steps
+    if not 0 < step < steps:
+        return 0
+    schedules.move_to(step)
+    if node.is_leader:
+        print(f"GradientMail: continuing at step {step} of {steps}, where the run is.", flush=True)
+    return step * args.grad_accumulation_steps
 
 
 def _make_processes(model: MlxModel) -> NodeProcesses:

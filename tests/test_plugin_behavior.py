@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradientmail_core import Session
+from gradientmail_core import ConfigurationError, Session
 from gradientmail_core.session.download import download_model
 from tests.split_work.test_plugins import AVAILABLE, read_lines, run_nodes, select
 from tests.split_work.trainings import Training, train
@@ -35,3 +35,30 @@ def test_slow_node_ends_when_the_run_has_reached_the_last_step(plugin, tmp_path)
     assert len(fast) == 90
     assert sum(batch["at"] > fast[-1]["at"] for batch in slow) < 30
     assert min(select(nodes["slow"], "end")[0]["weights"]) > 0
+
+
+@pytest.mark.soak
+def test_late_node_continues_where_the_run_is(plugin, tmp_path):
+    common = {"plugin": plugin, "split_work": False, "every": 1000, "epochs": 6, "batch_seconds": 0.05}
+    nodes = run_nodes(tmp_path, common, early={}, late={"joins_after": "early", "joins_at": 50})
+    rates = [batch["rate"] for batch in select(nodes["late"], "batch")]
+    assert 0 < len(rates) < 160
+    assert rates == pytest.approx([0.1 * left / 180 for left in range(len(rates), 0, -1)], abs=1e-6)
+
+
+@pytest.mark.soak
+def test_nodes_that_count_samples_and_tokens_end_with_one_model(plugin, tmp_path):
+    common = {"plugin": plugin, "min_nodes": 2, "split_work": False, "every": 1000}
+    slower = {"batch_seconds": 0.03 + 0.2 / 90}  # it stops 0.2 s later
+    for folder, counts in (("first", (512, 0)), ("second", (0, 512))):
+        (tmp_path / folder).mkdir()
+        a, b = {"batch_seconds": 0.03, "tokens": counts[0]}, {**slower, "tokens": counts[1]}
+        ends = [select(lines, "end")[0]["weights"] for lines in run_nodes(tmp_path / folder, common, a=a, b=b).values()]
+        (exported,) = download_model(tmp_path / folder / "run").tensors.values()
+        assert ends[0] == ends[1] == exported.tolist()
+
+
+def test_wrong_option_is_refused_before_anything_is_written(plugin, tmp_path):
+    with pytest.raises(ConfigurationError, match="min_nodes is 0"):
+        train(Training(plugin, str(tmp_path), "a", min_nodes=0))
+    assert not (tmp_path / "run").exists()

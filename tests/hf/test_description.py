@@ -34,3 +34,25 @@ def test_other_schedule_and_held_out_data_are_noticed(tmp_path, caplog):
     train(tmp_path, "c", held_out=(2, 3), rate=0.002)
     assert "learning_rate: 0.002 here, 0.001 in the run" in caplog.text
     assert "held_out.digest" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("change", "steps"),
+    [
+        ({}, 1),
+        ({"rows": ROWS.select([1, 2, 3])}, 3),
+        ({"learning_rate": 0.5}, 3),
+        ({"seed": 1}, 3),
+        ({"config": {"attention_dropout": 0.5}}, 3),
+    ],
+)
+def test_new_model_continues_the_run_only_if_nothing_but_max_steps_differs(tmp_path, change, steps):
+    def count_steps(max_steps, rows=None, config=None, **options):
+        args = TrainingArguments(tmp_path / "out", max_steps=max_steps, save_strategy="no", use_cpu=True, **options)
+        model, calls = llama(**config or {}), []
+        model.register_forward_hook(lambda *_: calls.append(1))
+        data = rows or ROWS.select([0, 1, 2])
+        Trainer(model, args, train_dataset=data, callbacks=[GradientMailCallback(tmp_path / "run")]).train()
+        return len(calls)
+
+    assert (count_steps(2), count_steps(3, **change)) == (2, steps)

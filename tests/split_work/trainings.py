@@ -41,6 +41,8 @@ class Training:
     lease: float = 120.0
     dies_after: int = 0  # batches
     joins_after: str = ""  # a node that must have trained first
+    joins_at: int = 0  # lines that it must have written
+    tokens: int = 0  # of a sample, if the node counts them
     split_work: bool = True
     has_run: bool = True
 
@@ -58,6 +60,7 @@ class Training:
             "node": self.name,
             "min_nodes": self.min_nodes,
             "lease_timeout": self.lease,
+            **({"tokens": lambda _: self.tokens * self.batch} if self.tokens and self.plugin != "mlx" else {}),
             "callbacks": [lambda event: self.write("summary", text=str(event)) if type(event) is JobSummary else None],
         }
 
@@ -257,7 +260,7 @@ def train_mlx(training):
 
     def count_tokens(batch):
         training.record(batch[0][:, 0].tolist(), training.rate(optimizer.step.item()))
-        return len(batch[0])
+        return len(batch[0]) * (training.tokens or 1)
 
     model = mlx.nn.Module()
     model.table = mx.zeros(training.samples)
@@ -288,7 +291,8 @@ def train(training):
     seed = os.getpid() if training.seed is None else training.seed
     torch.manual_seed(seed)
     np.random.seed(seed)
-    while training.joins_after and not Path(training.folder, f"{training.joins_after}.jsonl").exists():
+    other = Path(training.folder, f"{training.joins_after}.jsonl")
+    while training.joins_after and not (other.exists() and other.read_text().count("\n") >= training.joins_at):
         time.sleep(0.02)
     globals()[f"train_{training.plugin}"](training)
 

@@ -2,6 +2,8 @@
 
 Cross-validation, sweeps and notebooks train several models at one mailbox, often each with a new callback or strategy.
 So the trainings are remembered for the whole process. Nodes with different fixed names are different nodes.
+
+One new model is no accident: raising ``max_steps`` and changing nothing else is how a finished run is continued.
 """
 
 import os
@@ -29,11 +31,27 @@ RESET_DISTANCE: Final = 0.99
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Where a training begins. Unless it ``is_new``, it may continue one that ended at ``last_step``."""
+    """Where a training begins. Unless it ``is_new``, it may continue one that ended at ``last_step``.
+
+    If it ``is_extended``, a new model continues the run because of its :class:`Recipe`.
+    """
 
     stage: Stage
     last_step: int = 0
     is_new: bool = False
+    is_extended: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """The ``max_steps`` that a script names, and a digest of its other settings, its model's kind and its data."""
+
+    digest: str
+    max_steps: int
+
+    def extends(self, earlier: "Recipe | None") -> bool:
+        """Whether this is the ``earlier`` training with a later end."""
+        return earlier is not None and self.digest == earlier.digest and self.max_steps > earlier.max_steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +62,7 @@ class _Training:
     model: "weakref.ref[object]"
     first: Samples
     last: Samples
+    recipe: Recipe | None = None
 
     def has_model(self, model: object, now: Samples) -> bool:
         """Whether ``model`` is the trained one, and wasn't initialized again."""
@@ -72,7 +91,15 @@ class EarlierTrainings:
         self._first: Samples = {}
 
     def choose_start(
-        self, stage: Stage | None, model: object, weights: Samples, step: int, *, from_checkpoint: bool, is_job: bool
+        self,
+        stage: Stage | None,
+        model: object,
+        weights: Samples,
+        step: int,
+        *,
+        from_checkpoint: bool,
+        is_job: bool,
+        recipe: Recipe | None = None,
     ) -> Start | None:
         """Return where a training of ``model`` begins; None if no earlier one says so.
 
@@ -85,6 +112,9 @@ class EarlierTrainings:
         end, is_same_model = earlier.end, earlier.has_model(model, weights)
         if earlier is not own and (from_checkpoint or is_same_model):
             return Start(stage or end.stage)
+        is_rerun = earlier is not own and earlier.model() is not model  # a model that was reset wants its own weights
+        if is_rerun and not is_job and recipe is not None and recipe.extends(earlier.recipe):
+            return Start(end.stage, is_extended=True)
         is_continued = end.is_continued(step, from_checkpoint=from_checkpoint, is_same_model=is_same_model)
         if is_continued and not is_job:
             return Start(stage or end.stage, end.step)
@@ -95,9 +125,9 @@ class EarlierTrainings:
         self._first = weights
         _TRAININGS.pop(self._key, None)
 
-    def finish(self, stage: Stage, step: int, model: object, weights: Samples) -> None:
+    def finish(self, stage: Stage, step: int, model: object, weights: Samples, recipe: Recipe | None = None) -> None:
         """Note that the training has ended."""
-        self._own = _Training(FinishedTraining(stage, step), weakref.ref(model), self._first, weights)
+        self._own = _Training(FinishedTraining(stage, step), weakref.ref(model), self._first, weights, recipe)
         _TRAININGS[self._key] = self._own
 
     def interrupt(self, stage: Stage, model: object) -> None:

@@ -107,6 +107,13 @@ class SharedJob:
         ranges = self._on_leader(lambda leader: leader.share.done.ranges)
         return StepSet(tuple((start, stop) for start, stop in ranges))  # other processes get lists
 
+    def leave_stage(self, node: NodeSession[S]) -> StepSet:
+        """Leave the run. Return the steps that its model contains, so that the next stage trains only the others."""
+        node.run_on_leader(lambda session: session.close())
+        done = self.find_done_steps()
+        self.close()
+        return done
+
     def close(self) -> None:
         """Release the loader's workers."""
         self._source.close()

@@ -34,6 +34,10 @@ STARTING_OVER: Final = (
     "this training starts with another model or an earlier checkpoint, so it is a new run in the same mailbox. Only "
     "nodes that do the same take part in it."
 )
+EXTENDING: Final = (
+    "this training differs from the last one only in its higher max_steps, so it continues that run, with the trained "
+    "weights. To start from the weights of the new model, use another mailbox."
+)
 
 
 @dataclass(frozen=True, slots=True)
