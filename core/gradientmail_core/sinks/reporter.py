@@ -154,7 +154,9 @@ class Reporter(Sink):
 
 def write_line(level: int, text: str) -> None:
     """Log ``text`` if the program has configured logging; otherwise print it to stderr."""
-    if is_logging_configured():
+    # Many training scripts call basicConfig() only for its format, and would hide that a node waits.
+    is_hidden_by_default = not (logger.level or logger.handlers) and level < logging.root.level == logging.WARNING
+    if is_logging_configured() and not is_hidden_by_default:
         logger.log(level, "%s", text)
         return
     line = f"GradientMail{' warning' if level >= logging.WARNING else ''}: {text}"

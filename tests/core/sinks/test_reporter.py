@@ -127,6 +127,15 @@ def test_configured_logging_receives_the_lines(caplog: pytest.LogCaptureFixture)
     assert caplog.messages[0] == f"Joined the run at s3://bucket/run as node a. {ALONE}"
 
 
+def test_default_level_of_the_root_logger_hides_no_line(caplog, capsys) -> None:
+    caplog.set_level(logging.WARNING)
+    Reporter()(JOINED)
+    assert capsys.readouterr().err.startswith("GradientMail: Joined the run")
+    with caplog.at_level(logging.WARNING, logger="gradientmail"):
+        Reporter()(JOINED)
+    assert capsys.readouterr().err == ""
+
+
 def test_lone_run_ends_with_a_warning(without_logging: None, capsys: pytest.CaptureFixture[str]) -> None:
     algorithm = gm.DiLoCo(sync_every=2, fragments=1)
     with gm.Session(torch.nn.Linear(2, 2), mailbox="memory://lone", algorithm=algorithm, node="a") as session:
