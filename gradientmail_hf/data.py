@@ -30,6 +30,7 @@ from gradientmail_core.adapters.torch_loaders import (
     ElasticBatchSampler,
     ShiftedSampler,
     make_elastic,
+    seed_generator,
     seeds_itself,
     shift_batches,
     why_not_resizable,
@@ -143,7 +144,7 @@ def seed_sampler(loader: object, seed: int) -> None:
         # Don't replace it: Accelerate synchronizes the processes of a node through this object.
         generator.manual_seed(seed)
     else:
-        vars(sampler)["generator"] = torch.Generator().manual_seed(seed)
+        seed_generator(sampler, seed)
 
 
 def why_batches_fixed(loader: object) -> str | None:

@@ -141,7 +141,13 @@ def seed_sampler(sampler: object, seed: int) -> None:
     if isinstance(sampler, DistributedSampler | ShiftedSampler):
         sampler.seed = seed
     else:
-        vars(sampler)["generator"] = torch.Generator().manual_seed(seed)
+        seed_generator(sampler, seed)
+
+
+def seed_generator(sampler: object, seed: int) -> None:
+    """Give ``sampler`` a generator of its own, on the device of its last one: it draws its order there."""
+    device = getattr(getattr(sampler, "generator", None), "device", "cpu")
+    vars(sampler)["generator"] = torch.Generator(device).manual_seed(seed)
 
 
 def describe_fixed_order(reason: str) -> str:
