@@ -29,6 +29,16 @@ RESET_DISTANCE: Final = 0.99
 """Weights are new if they are as far from a training's result as its start was. Its checkpoints are nearer."""
 
 
+def is_reset(first: Samples, last: Samples, now: Samples) -> bool:
+    """Whether the weights ``now`` contain nothing of the training that has led from ``first`` to ``last``."""
+    names = [name for name in last if name in now and name in first]
+    names = [name for name in names if now[name].shape == first[name].shape == last[name].shape]
+    trained, moved = (
+        np.sqrt(sum(np.square(values[name] - last[name]).sum() for name in names)) for values in (first, now)
+    )
+    return bool(0 < RESET_DISTANCE * trained <= moved)
+
+
 @dataclass(frozen=True, slots=True)
 class Start:
     """Where a training begins. Unless it ``is_new``, it may continue one that ended at ``last_step``.
@@ -66,13 +76,7 @@ class _Training:
 
     def has_model(self, model: object, now: Samples) -> bool:
         """Whether ``model`` is the trained one, and wasn't initialized again."""
-        names = [name for name in self.last if name in now and name in self.first]
-        names = [name for name in names if now[name].shape == self.first[name].shape == self.last[name].shape]
-        trained, moved = (
-            np.sqrt(sum(np.square(values[name] - self.last[name]).sum() for name in names))
-            for values in (self.first, now)
-        )
-        return self.model() is model and not 0 < RESET_DISTANCE * trained <= moved
+        return self.model() is model and not is_reset(self.first, self.last, now)
 
 
 _TRAININGS: dict[tuple[str, str | None], _Training] = {}

@@ -34,7 +34,7 @@ def note_optimizer(session: _Closable, optimizer: object) -> None:
 
 def note_finished(adapter: object, run: str, processes: frozenset[str]) -> None:
     """Note that the model has finished a training in ``run``, which began with these ``processes`` of all nodes."""
-    if (module := _find_module(getattr(adapter, "mirrored", adapter))) is not None:
+    if (module := find_module(getattr(adapter, "mirrored", adapter))) is not None:
         _finished[run] = weakref.ref(module), processes
 
 
@@ -43,17 +43,18 @@ def find_finished(adapter: object, run: str) -> frozenset[str] | None:
     if run not in _finished:
         return None
     model, processes = _finished[run]
-    module = _find_module(getattr(adapter, "mirrored", adapter))
+    module = find_module(getattr(adapter, "mirrored", adapter))
     return processes if module is not None and model() is module else None
 
 
-def _find_module(adapter: object) -> object | None:
+def find_module(adapter: object) -> object | None:
+    """Return the PyTorch or MLX module of an adapter."""
     return getattr(adapter, "root", getattr(adapter, "module", None))
 
 
 def replace_earlier_sessions(session: _Closable, adapter: object) -> None:
     """Close the open sessions of the same model, and those whose optimizer no longer exists."""
-    module = _find_module(adapter)
+    module = find_module(adapter)
     if module is None:
         return
     earlier = [(other, model()) for other, model in list(_modules.items()) if other.is_joined]

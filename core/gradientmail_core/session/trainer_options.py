@@ -17,6 +17,7 @@ from gradientmail_core.session.environment import (
     resolve_split_work,
 )
 from gradientmail_core.session.job import check_splitting
+from gradientmail_core.session.new_model import allow_new_model
 from gradientmail_core.session.remote_checkpoint import Checkpointable
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.trainer_stages import TrainerStages
@@ -70,6 +71,7 @@ class TrainerOptions:
     def make_session(self, model: Model, node: str | None, checkpoint: Checkpointable | None) -> Session:
         """Return a session in the current stage. It saves ``checkpoint`` if remote checkpoints are on."""
         stage = self.stages.current
+        allow_new_model(model)
         return Session(
             model,
             mailbox=stage.mailbox(self.mailbox, model.schema),
