@@ -56,12 +56,14 @@ from gradientmail_core.session.environment import find_ignored_variables, resolv
 from gradientmail_core.session.job import SessionJob, check_splitting, make_job
 from gradientmail_core.session.joining import Joined, join_run
 from gradientmail_core.session.leaving import choose_for_abort, choose_for_close, estimate_notice, finish, hurry
+from gradientmail_core.session.new_model import NewModelGuard
 from gradientmail_core.session.patterns import load_unit_number
 from gradientmail_core.session.preemption import WATCHER
 from gradientmail_core.session.protection import name_node
 from gradientmail_core.session.remote_checkpoint import Checkpointable
 from gradientmail_core.session.replacing import note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.resuming import Resuming, make_checkpointer
+from gradientmail_core.session.same_batches import SameBatches
 from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.statistics import SessionStatistics
@@ -217,6 +219,8 @@ class Session:
         self._resuming = Resuming(self._parts, checkpointer, self.state_dict)
         self._close_timeout = lease_timeout + 30.0 if close_timeout is None else close_timeout
         self._own_order, self._order = own_order, OwnOrder()
+        self._new_model = NewModelGuard(self._model, node)
+        self._same_batches: SameBatches | None = None
         self._ranks = ranks
         self._sigterm, self._ends_on_sigterm = sigterm, False
         self._grace = read_grace(os.environ) if grace is None else parse_seconds(grace, "grace")
@@ -263,14 +267,18 @@ class Session:
             if self._sigterm:
                 TERMINATION.grace = self._grace
                 WATCHER.start()
+            self._new_model.before_join()
             self._joined = joined = join_run(self._parts, self._waiting, self._resuming, self._pause_and_wait)
+            is_resumed = self._parts.statistics.has_resumed
+            self._new_model.after_join(self._engine.run_id, self.mailbox_url, is_resumed=is_resumed)
             TERMINATION.begin_session(self._estimate_notice)
             if self._ranks is not None:
                 joined.patterns.take_rank(self._ranks)
             if self._host.splits_work:
                 self._job = make_job(self._parts, joined, self._run_for_job, self._wait_for_job, started_at)
             elif self._own_order:
-                self._order.begin(self.data_seed(0), is_resumed=self._parts.statistics.has_resumed)
+                self._order.begin(self.data_seed(0), is_resumed=is_resumed)
+                self._same_batches = SameBatches(self._model, self._engine, self._waiting.loop)
         except BaseException as error:
             self.abort(f"{type(error).__name__} while joining")
             raise
@@ -344,6 +352,7 @@ class Session:
                 hurry(self._parts, self._joined, self._resuming, leaving, self._close_timeout)
             else:
                 finish(self._parts, self._joined, self._close_timeout, self.pause)
+                self._new_model.finish()
         except BaseException as error:
             self.abort(f"{type(error).__name__} while closing")
             raise
@@ -387,12 +396,15 @@ class Session:
             raise SessionClosed("step() while the session is paused.", "Train outside pause() and global_model().")
         learner, waiting = joined.learner, joined.waiting
         try:
+            self._new_model.check_step()
             self._check_step()
         except ConfigurationError as error:
             waiting.is_model_torn = True  # so nothing is published, even after SIGTERM
             self.abort(error.cause)
             raise
         self._order.note_step()
+        if self._same_batches is not None:
+            self._same_batches.note_step()
         if self._job is not None:
             self._job.count_step()
         waiting.is_model_torn = True
@@ -754,6 +766,8 @@ class Session:
     def _shut_down(self) -> None:
         self._ended = True
         self._order.end()
+        if self._same_batches is not None:
+            self._same_batches.close()
         if self._joined is not None:
             TERMINATION.end_session(self._estimate_notice)
             job = self._job if self._job is not None and self._job.is_open else None
