@@ -2,10 +2,11 @@
 
 import pytest
 from datasets import Dataset
+from peft import AdaLoraConfig, LoraConfig, get_peft_model
 from tokenizers import Tokenizer, models
 from transformers import PreTrainedTokenizerFast, Trainer, TrainingArguments
 
-from gradientmail_core import RunMismatch
+from gradientmail_core import RunMismatch, Session
 from gradientmail_hf import GradientMailCallback
 from tests.hf.nodes import llama
 
@@ -56,3 +57,9 @@ def test_new_model_continues_the_run_only_if_nothing_but_max_steps_differs(tmp_p
         return len(calls)
 
     assert (count_steps(2), count_steps(3, **change)) == (2, steps)
+
+
+@pytest.mark.parametrize("config", [AdaLoraConfig(total_step=10), LoraConfig()])
+def test_user_is_told_that_adalora_prunes_each_node_differently(tmp_path, caplog, config):
+    Session(get_peft_model(llama(), config), mailbox=tmp_path, callbacks=[]).join().close()
+    assert ("AdaLoRA chooses its ranks on each node" in caplog.text) == isinstance(config, AdaLoraConfig)

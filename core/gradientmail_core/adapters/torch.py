@@ -188,6 +188,11 @@ class TorchModel:
         """Call this when the model has got the run's parameters, so that its moving averages can follow them."""
         tensors = {tensor.name: tensor for tensor in (*self._frozen, *self._trainable.values())}
         self._averages = LateAverages(self._frozen_copies, lambda name: tensors[name].parameter)
+        if any(is_a(part, "AdaLoraModel") for part in self.module.modules()):
+            logger.warning(
+                "AdaLoRA chooses its ranks on each node, and that choice isn't merged. With several nodes, each one "
+                "saves a somewhat different adapter: evaluate the one that you keep, or use LoRA."
+            )
 
     @property
     def fingerprint(self) -> str | None:
