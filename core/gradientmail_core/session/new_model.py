@@ -16,8 +16,8 @@ from gradientmail_core.session.environment import read_switch
 from gradientmail_core.session.replacing import find_module
 from gradientmail_core.tensors.model import Model
 
-_TRAINED: dict[tuple[str, str | None], tuple[Samples, Samples]] = {}
-"""The weights before and after the finished trainings of this process, by run and fixed node name."""
+_TRAINED: dict[str, tuple[Samples, Samples]] = {}
+"""The weights before and after the finished trainings of this process, by run."""
 _EXEMPT: "weakref.WeakSet[Model]" = weakref.WeakSet()
 
 
@@ -27,7 +27,7 @@ def allow_new_model(model: Model) -> None:
 
 
 class NewModelGuard:
-    """Watches a session of ``model``. Nodes with different fixed ``node`` names are different nodes."""
+    """Watches a session of ``model``. A fixed ``node`` name says that this node returns to its run on purpose."""
 
     def __init__(self, model: Model, node: str | None) -> None:
         self._model, self._node = model, node
@@ -41,7 +41,7 @@ class NewModelGuard:
 
     def after_join(self, run: str, url: str, *, is_resumed: bool) -> None:
         """Note that the model has got the weights of ``run``."""
-        earlier = _TRAINED.get((run, self._node))
+        earlier = _TRAINED.get(run)
         self._run, self._first = run, earlier[0] if earlier is not None else self._sample()
         if earlier is not None and is_reset(*earlier, self._own) and not is_resumed:
             self._spoiled_url = "" if read_switch(JOIN_ANYWAY, os.environ) else url
@@ -58,12 +58,12 @@ class NewModelGuard:
     def finish(self) -> None:
         """Note that the session has ended with the merged model."""
         if self._first:
-            _TRAINED[self._run, self._node] = self._first, self._sample()
+            _TRAINED[self._run] = self._first, self._sample()
 
     def _sample(self) -> Samples:
         adapter = getattr(self._model, "mirrored", self._model)
         module = find_module(adapter)
-        if module is None or self._model in _EXEMPT:
+        if module is None or self._node is not None or self._model in _EXEMPT:
             return {}
         # The core has to work without these frameworks.
         if framework_of(adapter) == "torch":

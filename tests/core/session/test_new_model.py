@@ -36,6 +36,6 @@ def test_training_continues_on_purpose(tmp_path, monkeypatch):
     assert [train(model, tmp_path) for _ in range(2)] == [1, 2]
     load_latest(model := make_model(), mailbox=tmp_path)
     assert train(model, tmp_path) == 3
-    assert train(make_model(), tmp_path, node="another") == 4
+    assert [train(make_model(), tmp_path, node="returning") for _ in range(2)] == [4, 5]
     monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")
-    assert train(make_model(), tmp_path) == 5
+    assert train(make_model(), tmp_path) == 6
