@@ -43,7 +43,8 @@ class NewModelGuard:
         """Note that the model has got the weights of ``run``."""
         earlier = _TRAINED.get(run)
         self._run, self._first = run, earlier[0] if earlier is not None else self._sample()
-        if earlier is not None and is_reset(*earlier, self._own) and not is_resumed:
+        # A mailbox in memory is there to let one process act as several nodes.
+        if earlier is not None and is_reset(*earlier, self._own) and not (is_resumed or url.startswith("memory:")):
             self._spoiled_url = "" if read_switch(JOIN_ANYWAY, os.environ) else url
 
     def check_step(self) -> None:
