@@ -2,10 +2,11 @@
 
 import pytest
 from datasets import Dataset
+from peft import AdaLoraConfig, LoraConfig, get_peft_model
 from tokenizers import Tokenizer, models
 from transformers import PreTrainedTokenizerFast, Trainer, TrainingArguments
 
-from gradientmail_core import RunMismatch
+from gradientmail_core import RunMismatch, Session
 from gradientmail_hf import GradientMailCallback
 from tests.hf.nodes import llama
 
@@ -34,3 +35,31 @@ def test_other_schedule_and_held_out_data_are_noticed(tmp_path, caplog):
     train(tmp_path, "c", held_out=(2, 3), rate=0.002)
     assert "learning_rate: 0.002 here, 0.001 in the run" in caplog.text
     assert "held_out.digest" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("change", "steps"),
+    [
+        ({}, 1),
+        ({"rows": ROWS.select([1, 2, 3])}, 3),
+        ({"learning_rate": 0.5}, 3),
+        ({"seed": 1}, 3),
+        ({"config": {"attention_dropout": 0.5}}, 3),
+    ],
+)
+def test_new_model_continues_the_run_only_if_nothing_but_max_steps_differs(tmp_path, change, steps):
+    def count_steps(max_steps, rows=None, config=None, **options):
+        args = TrainingArguments(tmp_path / "out", max_steps=max_steps, save_strategy="no", use_cpu=True, **options)
+        model, calls = llama(**config or {}), []
+        model.register_forward_hook(lambda *_: calls.append(1))
+        data = rows or ROWS.select([0, 1, 2])
+        Trainer(model, args, train_dataset=data, callbacks=[GradientMailCallback(tmp_path / "run")]).train()
+        return len(calls)
+
+    assert (count_steps(2), count_steps(3, **change)) == (2, steps)
+
+
+@pytest.mark.parametrize("config", [AdaLoraConfig(total_step=10), LoraConfig()])
+def test_user_is_told_that_adalora_prunes_each_node_differently(tmp_path, caplog, config):
+    Session(get_peft_model(llama(), config), mailbox=tmp_path, callbacks=[]).join().close()
+    assert ("AdaLoRA chooses its ranks on each node" in caplog.text) == isinstance(config, AdaLoraConfig)
