@@ -47,17 +47,16 @@ def list_shapes(words: int, width: int, hidden: int, layers: int) -> Shapes:
     return [(words, width), (512, width), *layer * layers]
 
 
+def list_adapter_shapes(linear_layers: list[tuple[int, int]]) -> Shapes:
+    """The tensors of LoRA adapters of rank 16, for layers with so many inputs and outputs."""
+    return [shape for inputs, outputs in linear_layers for shape in ((16, inputs), (outputs, 16))]
+
+
 MODELS = {
     "minilm": list_shapes(30522, 384, 1536, 6),
     "bert-base": list_shapes(30522, 768, 3072, 12),
     "bert-large-17": list_shapes(30522, 1024, 4096, 17),  # 17 of its 24 layers
-    # Adapters of rank 16 on all linear layers of SmolLM2-135M.
-    "lora": [
-        shape
-        for inputs, outputs in [(576, 576), (576, 192), (576, 1536)] * 2 + [(1536, 576)]
-        for shape in ((16, inputs), (outputs, 16))
-    ]
-    * 30,
+    "lora": list_adapter_shapes([(576, 576), (576, 192), (576, 1536)] * 2 + [(1536, 576)]) * 30,  # of SmolLM2-135M
 }
 
 

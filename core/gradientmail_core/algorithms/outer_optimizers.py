@@ -14,26 +14,29 @@ to 0.35. With 0, the learning rate is constant, as it should be for
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from typing import Protocol, cast
+from functools import reduce
+from typing import NamedTuple, Protocol, TypeVar, cast
 
 import numpy as np
+from numpy.typing import NDArray
 
 from gradientmail_core.algorithms.settings import NamedAlgorithm, Settings, check_range, parse_algorithm
 from gradientmail_core.algorithms.whitening import (
-    Tile,
-    divide_each,
-    dot_each,
-    group_tiles,
-    measure_norms,
-    read_tiles,
-    scratch_stack,
-    whiten,
-    write_tiles,
+    MIN_SQUARES,
+    Band,
+    Matrix,
+    Stack,
+    Whitener,
+    compute_grams,
+    find_whiteners,
+    group_bands,
 )
 from gradientmail_core.tensors.codecs import Codec
-from gradientmail_core.tensors.kernels import SPAN, for_each, for_spans, scratch
+from gradientmail_core.tensors.kernels import SPAN, dot, for_each, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
+
+S = TypeVar("S", bound=np.generic)
 
 add, subtract, multiply = np.add, np.subtract, np.multiply
 
@@ -180,35 +183,78 @@ class _IsotropicRound(Isotropic):
         participants: int = 1,
         out: "CommittedState | None" = None,
     ) -> None:
-        before, groups = CommittedState(parameters, state), group_tiles(self.layout)
-        inline = len(groups) if delta.size <= TASK_ELEMENTS else 1
-        for_each(len(groups), lambda index: self._step_tiles(groups[index], delta, before, out or before), inline)
+        after, groups = out or CommittedState(parameters, state), group_bands(self.layout)
+        arrays = delta, state[0], parameters, after.state[0], after.parameters
 
-    def _step_tiles(
-        self, tiles: tuple[Tile, ...], delta: FlatArray, before: CommittedState, after: CommittedState
-    ) -> None:
-        deltas = read_tiles("outer.deltas", tiles, delta)
-        earlier = read_tiles("outer.earlier", tiles, before.state[0])
-        norms, earlier_norms = measure_norms(deltas), measure_norms(earlier)
-        cosines = divide_each(dot_each(deltas, earlier), norms * earlier_norms)
+        def step_group(index: int) -> None:
+            bands = groups[index]
+            slabs = [list(map(_Slab, *map(band.view_slabs, arrays))) for band in bands]
+            with np.errstate(all="ignore"):  # Apple's BLAS reports floating-point errors that didn't happen
+                sums = list(map(_measure_band, bands, slabs))
+                whiteners = find_whiteners(bands, [each.grams for each in sums])
+                for whitener, own_slabs, own_sums in zip(whiteners, slabs, sums, strict=True):
+                    self._step_band(whitener, own_slabs, own_sums)
+
+        for_each(len(groups), step_group, len(groups) if delta.size <= TASK_ELEMENTS else 1)
+
+    def _step_band(self, whitener: Whitener, slabs: "list[_Slab]", sums: "_BandSums") -> None:
+        of_white, of_delta, of_earlier = self._choose_shares(whitener, sums)
+        for deltas, earlier, parameters, new_earlier, new_parameters in slabs:
+            white, change = (_scratch_like(name, deltas, np.float32) for name in ("outer.white", "outer.change"))
+            whitener.apply(deltas, white)
+            if of_earlier:
+                multiply(earlier, of_earlier, change)
+                if of_delta:  # only in the last steps
+                    change += deltas * of_delta
+            else:
+                multiply(deltas, of_delta, change)
+            multiply(earlier, self.momentum, new_earlier)
+            new_earlier += white
+            change += multiply(white, of_white, white)
+            if np.equal(parameters, 0.0, out=_scratch_like("outer.zeros", deltas, np.bool_)).any():
+                change *= (parameters != 0.0) | (deltas != 0.0)  # pruned weights stay zero
+            subtract(parameters, change, new_parameters)
+
+    def _choose_shares(self, whitener: Whitener, sums: "_BandSums") -> tuple[float, float, float]:
+        """Return how much of the whitened delta, of the delta itself and of the earlier ones a band's step has."""
         # Without earlier deltas, nothing says that a longer step is safe.
-        trust = self.boost * np.clip(1.0 + cosines / OVERSHOOT_COSINE, 0.0, 1.0) * (earlier_norms > 0.0)
-        continued = np.maximum(cosines, 0.0) * divide_each(norms, earlier_norms)
-        white, change = (scratch_stack(name, deltas.shape) for name in ("outer.white", "outer.change"))
-        kept = np.maximum(whiten(deltas, norms, white), MIN_KEPT_COSINE)
-        multiply(white, trust * self.lr / kept, change)
-        term = scratch_stack("tile products", deltas.shape)
-        for values, shares in ((deltas, 1.0 - trust), (earlier, trust * CONTINUED_SHARE * continued)):
-            if shares.any():
-                change += multiply(values, shares, term)
-        earlier *= np.float32(self.momentum)
-        earlier += white
-        write_tiles(earlier, tiles, after.state[0])
-        parameters = read_tiles("outer.earlier", tiles, before.parameters)
-        if (is_zero := parameters == 0.0).any():  # pruned weights stay zero
-            change *= ~is_zero | (deltas != 0.0)
-        parameters -= change
-        write_tiles(parameters, tiles, after.parameters)
+        if min(sums.earlier_squares, whitener.squares) < MIN_SQUARES:
+            return 0.0, 1.0, 0.0
+        cosine = sums.product / math.sqrt(sums.earlier_squares * whitener.squares)
+        trust = self.boost * min(max(1.0 + cosine / OVERSHOOT_COSINE, 0.0), 1.0)
+        continued = CONTINUED_SHARE * max(sums.product, 0.0) / sums.earlier_squares
+        return trust * self.lr / max(whitener.cosine, MIN_KEPT_COSINE), 1.0 - trust, trust * continued
+
+
+class _Slab(NamedTuple):
+    """The same part of all arrays of a step."""
+
+    delta: Matrix
+    earlier: Matrix
+    parameters: Matrix
+    new_earlier: Matrix
+    new_parameters: Matrix
+
+
+class _BandSums(NamedTuple):
+    """Inner products in a band: within its delta, of the earlier deltas with themselves, and of both."""
+
+    grams: Stack
+    earlier_squares: float
+    product: float
+
+
+def _measure_band(band: Band, slabs: list[_Slab]) -> _BandSums:
+    grams, squares, product = [], 0.0, 0.0
+    for slab in slabs:
+        product += dot(slab.earlier, slab.delta)  # first, because it reads the memory in order
+        squares += dot(slab.earlier, slab.earlier)
+        grams.append(compute_grams(band, slab.delta))
+    return _BandSums(reduce(add, grams), squares, product)
+
+
+def _scratch_like(name: str, slab: Matrix, dtype: type[S]) -> NDArray[S]:
+    return scratch(name, slab.size, dtype).reshape(slab.shape)
 
 
 @dataclass(frozen=True)

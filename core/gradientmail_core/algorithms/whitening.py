@@ -2,8 +2,11 @@
 
 A few directions dominate such a delta. The loss is steep along them, so a longer step overshoots. In the many others,
 training is slow, and a longer step helps. IsoLoCo (arXiv 2607.03011) therefore makes the singular values of each matrix
-equal. Here that is done for *tiles* of a matrix, so that the time for each parameter doesn't grow with the model, and
-a matrix may be divided among fragments.
+equal. Here that is done for *tiles*, narrow strips along the longer side of a matrix, so that the time for each
+parameter doesn't grow with the model, and a matrix may be divided among fragments.
+
+Tiles that lie side by side form a *band*. A band is read in *slabs*, which fit into the processor's cache and usually
+consist of whole rows. So nothing has to be copied, and memory is read in order.
 
 BLAS multiplies the matrices in fp32. So the last bits of the results depend on the CPU and the BLAS, but not on the
 number of threads.
@@ -11,185 +14,207 @@ number of threads.
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache, reduce
 from typing import Final, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-from gradientmail_core.tensors.kernels import BLOCK, scratch
+from gradientmail_core.tensors.kernels import BLOCK, MAX_PRODUCT, dot
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
+Matrix: TypeAlias = NDArray[np.float32]
 Stack: TypeAlias = NDArray[np.float32]
-"""Matrices of one shape: (matrices, rows, columns)."""
+"""A square matrix for each of some tiles: (tiles, width, width)."""
 
 TILE_WIDTH: Final = 64
-TILE_ELEMENTS: Final = 2 * BLOCK
-STACK_ELEMENTS: Final = 4 * BLOCK
-"""Smaller stacks spend their time in Python, and larger ones outside the processor's cache."""
-MAX_PRODUCT: Final = 64**3
-MAX_DOT: Final = 8192
-"""The most multiplications in a product of matrices, and of vectors. For more, OpenBLAS starts threads of its own.
-
-They would slow down the training. Limiting them instead would also limit the trainer, if it uses the same BLAS.
-"""
-MIN_NORM: Final = 1e-14
+"""Tiles of 32 take a third less time, but in a fine-tune the model learns more slowly, which costs more than that."""
+TILE_LENGTH: Final = 2048
+"""Where tiles run down the rows, longer ones would leave the cache before they are read for the second time."""
+SLAB_ELEMENTS: Final = 4 * BLOCK
+GROUP_ELEMENTS: Final = 8 * BLOCK
+"""Smaller slabs and groups spend their time in Python, and larger ones outside the processor's cache."""
+MAX_SIDE: Final = 16384
+"""Longer rows are cut, which bounds the memory for a slab."""
+MIN_SQUARES: Final = 1e-28
+"""Smaller sums of squares count as 0, because fp32 rounds their terms too much."""
 FLOOR: Final = 0.05
 """Directions with less than this share of the mean squared length stay short. They may be rounding errors."""
 
 _STRETCHES: Final = (2.91, 2.78, 2.47, 1.92, 1.32)
+"""The iteration moves eigenvalues up to 1. Stretching them before each step saves half of the steps."""
 
 
-@dataclass(frozen=True, slots=True)
-class Tile:
-    """A part of a tensor that is seen as a matrix. A vector is a matrix with one row."""
+@dataclass(frozen=True)
+class Band:
+    """Tiles of one ``width`` in a tensor that is seen as a matrix. They run down the rows if it ``is_tall``.
+
+    A vector has the width 1.
+    """
 
     piece: Piece
     rows: slice
     columns: slice
+    width: int
+    is_tall: bool
 
     @property
-    def shape(self) -> tuple[int, int]:
-        return self.rows.stop - self.rows.start, self.columns.stop - self.columns.start
+    def elements(self) -> int:
+        return _measure(self.rows) * _measure(self.columns)
 
-    def view(self, fragment: FlatArray) -> FlatArray:
-        """Return this part of a fragment, without a copy."""
-        values = fragment[self.piece.offset : self.piece.offset + self.piece.elements]
-        return values.reshape(_find_matrix_shape(self.piece))[self.rows, self.columns]
+    @cached_property
+    def tiles(self) -> int:
+        return _measure(self.columns if self.is_tall else self.rows) // self.width
+
+    def view_slabs(self, fragment: FlatArray) -> list[Matrix]:
+        """Return this part of a fragment, without a copy. Each slab has a part of each tile."""
+        return [fragment[place].reshape(shape)[:, self.columns] for place, shape in self._slab_rows]
+
+    @cached_property
+    def _slab_rows(self) -> list[tuple[slice, tuple[int, int]]]:
+        """The place in the fragment and the shape of the whole rows that each slab lies in."""
+        columns, count = _find_matrix_shape(self.piece)[1], _measure(self.rows)
+        most = max(SLAB_ELEMENTS // _measure(self.columns), 4 * self.width) if self.is_tall else count
+        first = self.piece.offset + self.rows.start * columns
+        return [
+            (slice(first + rows.start * columns, first + rows.stop * columns), (_measure(rows), columns))
+            for rows in _divide(count, most)
+        ]
+
+
+@dataclass(frozen=True, slots=True)
+class Whitener:
+    """Whitens a band's slabs. The norm of each tile stays the same, and so do rows and columns of zeros.
+
+    ``squares`` is the sum of squares of the band, and ``cosine`` says how near it is to its whitened form.
+    """
+
+    band: Band
+    roots: Stack | None
+    squares: float
+    cosine: float
+
+    def apply(self, slab: Matrix, out: Matrix) -> None:
+        """Write the whitened slab to ``out``."""
+        if self.roots is None:
+            np.copyto(out, slab)
+            return
+        for chunks, white in zip(_view_chunks(self.band, slab), _view_chunks(self.band, out), strict=True):
+            np.matmul(chunks, self.roots, out=white)
 
 
 @lru_cache(maxsize=1024)
-def group_tiles(layout: FragmentLayout) -> tuple[tuple[Tile, ...], ...]:
-    """Return tiles that cover a fragment, in groups of one shape that are small enough for the processor's cache."""
-    by_shape: defaultdict[tuple[int, int], list[Tile]] = defaultdict(list)
+def group_bands(layout: FragmentLayout) -> tuple[tuple[Band, ...], ...]:
+    """Return bands that cover a fragment, in groups of one width that are worth the overhead of a call."""
+    by_width: defaultdict[int, list[list[Band]]] = defaultdict(lambda: [[]])
+    filled: defaultdict[int, int] = defaultdict(int)
     for piece in layout.pieces:
-        for tile in _cut_piece(piece) if piece.elements else ():
-            by_shape[tile.shape].append(tile)
-    return tuple(
-        tuple(tiles[part])
-        for (rows, columns), tiles in by_shape.items()
-        for part in _divide(len(tiles), STACK_ELEMENTS // (rows * columns))
-    )
+        for band in _cut_piece(piece) if piece.elements else ():
+            if filled[band.width] >= GROUP_ELEMENTS:
+                by_width[band.width].append([])
+                filled[band.width] = 0
+            by_width[band.width][-1].append(band)
+            filled[band.width] += band.elements
+    return tuple(tuple(group) for groups in by_width.values() for group in groups)
 
 
-def read_tiles(name: str, tiles: tuple[Tile, ...], fragment: FlatArray) -> Stack:
-    """Copy tiles of one shape to this thread's scratch array of that name."""
-    stack = scratch_stack(name, (len(tiles), *tiles[0].shape))
-    for matrix, tile in zip(stack, tiles, strict=True):
-        matrix[:] = tile.view(fragment)
-    return stack
+def compute_grams(band: Band, slab: Matrix) -> Stack:
+    """Return the inner products of all lines of each tile. Those of a band are the sum of those of its slabs."""
+    if band.width == 1:
+        return np.full((1, 1, 1), dot(slab, slab), np.float32)
+    products = (np.matmul(chunks.swapaxes(2, 3), chunks) for chunks in _view_chunks(band, slab))
+    grams: Stack = reduce(np.add, (each[0] if len(each) == 1 else each.sum(axis=0) for each in products))
+    return grams
 
 
-def write_tiles(stack: Stack, tiles: tuple[Tile, ...], fragment: FlatArray) -> None:
-    """Copy tiles back to a fragment."""
-    for matrix, tile in zip(stack, tiles, strict=True):
-        tile.view(fragment)[:] = matrix
+def find_whiteners(bands: Sequence[Band], grams_of_bands: Sequence[Stack]) -> list[Whitener]:
+    """Return what whitens each band of a group."""
+    grams = np.concatenate(grams_of_bands)
+    if bands[0].width == 1:
+        return [Whitener(band, None, gram.item(), 1.0) for band, gram in zip(bands, grams, strict=True)]
+    squares = np.einsum("ijj->i", grams)
+    grams *= _invert(squares)[:, None, None]
+    roots = _compute_inverse_roots(grams)
+    # The small matrices tell how long the result would be, which saves two passes over the large ones.
+    products = roots @ grams
+    scales = np.sqrt(_invert(np.einsum("ijk,ijk->i", products, roots)))
+    roots *= scales[:, None, None]
+    kept = np.einsum("ijj->i", products) * scales * squares
+    whiteners, start = [], 0
+    for band in bands:
+        own = slice(start, start + band.tiles)
+        total = math.fsum(squares[own].tolist())
+        whiteners.append(Whitener(band, roots[own], total, sum(kept[own].tolist()) / total if total else 1.0))
+        start = own.stop
+    return whiteners
 
 
-def dot_each(a: Stack, b: Stack) -> Stack:
-    """Return the inner product of each pair of matrices, with the shape (matrices, 1, 1)."""
-    return _multiply_rows(a.reshape(len(a), 1, -1), b.reshape(len(b), 1, -1), MAX_DOT)
+def _invert(squares: FlatArray) -> FlatArray:
+    inverse: FlatArray = np.divide(1, squares, out=np.zeros_like(squares), where=squares >= MIN_SQUARES)
+    return inverse
 
 
-def measure_norms(stack: Stack) -> Stack:
-    """Return the norm of each matrix; 0 if its squares are too small for fp32."""
-    norms = np.sqrt(dot_each(stack, stack))
-    norms[norms < MIN_NORM] = 0.0
-    return norms
-
-
-def divide_each(a: Stack, b: Stack) -> Stack:
-    """Return ``a / b``, and 0 where ``b`` is 0."""
-    quotient: Stack = np.divide(a, b, out=np.zeros_like(a), where=b != 0.0)
-    return quotient
-
-
-def whiten(stack: Stack, norms: Stack, out: Stack) -> Stack:
-    """Whiten matrices that have these ``norms`` into ``out``; return the cosine between each one and what it was.
-
-    The norms stay the same. So do rows and columns of zeros.
-    """
-    if min(stack.shape[1:]) == 1:
-        out[:] = stack
-        return np.ones_like(norms)
-    if stack.shape[1] > stack.shape[2]:
-        stack, out = stack.swapaxes(1, 2), out.swapaxes(1, 2)
-    chunk = MAX_PRODUCT // stack.shape[1] ** 2
-    gram = _multiply_rows(stack, stack, chunk)
-    gram *= divide_each(np.ones_like(norms), norms * norms)
-    with np.errstate(all="ignore"):  # Apple's BLAS reports floating-point errors that didn't happen
-        root = _compute_inverse_root(gram)
-        # The small matrices tell how long the result would be, which saves two passes over the large ones.
-        root *= divide_each(np.ones_like(norms), np.sqrt(dot_each(root @ gram, root)))
-        for chunks, white_chunks in zip(_view_chunks(stack, chunk), _view_chunks(out, chunk), strict=True):
-            np.matmul(chunks.swapaxes(2, 3), root[:, None], out=white_chunks.swapaxes(2, 3))
-    return dot_each(root, gram)
-
-
-def scratch_stack(name: str, shape: tuple[int, ...]) -> Stack:
-    """Return this thread's scratch array of that name."""
-    return scratch(name, math.prod(shape), np.float32).reshape(shape)
-
-
-def _compute_inverse_root(gram: Stack) -> Stack:
+def _compute_inverse_roots(grams: Stack) -> Stack:
     """Return about ``(gram + floor)**-0.5`` for matrices with a trace of 1, by a Newton-Schulz iteration."""
-    rest = _scale_and_shift(gram, 1.0 / (1.0 + FLOOR), FLOOR / gram.shape[1] / (1.0 + FLOOR))
+    identity: Matrix = np.eye(grams.shape[1], dtype=np.float32)
+    rest = grams.copy()
+    rest += np.float32(FLOOR / len(identity)) * identity
+    rest *= np.float32(1.0 / (1.0 + FLOOR))
     root = rest
-    # The eigenvalues of the rest approach 1 from below. Stretching them first saves half of the steps.
-    for stretch in _STRETCHES:
-        factor = _scale_and_shift(rest, -0.5 * stretch * math.sqrt(stretch), 1.5 * math.sqrt(stretch))
-        root = factor if stretch == _STRETCHES[0] else factor @ root
-        if stretch != _STRETCHES[-1]:
-            rest = np.matmul(factor @ rest, factor, out=rest)
+    for step, stretch in enumerate(_STRETCHES):
+        factor: Stack = rest * np.float32(-0.5 * stretch**1.5)
+        factor += np.float32(1.5 * stretch**0.5) * identity
+        root = factor @ root if step else factor
+        if step < len(_STRETCHES) - 1:
+            np.matmul(factor @ rest, factor, out=rest)
     return root
 
 
-def _scale_and_shift(squares: Stack, scale: float, shift: float) -> Stack:
-    """Return ``scale * squares + shift * identity``."""
-    result = squares * np.float32(scale)
-    result.reshape(len(result), -1)[:, :: result.shape[1] + 1] += np.float32(shift)
-    return result
-
-
-def _multiply_rows(a: Stack, b: Stack, chunk: int) -> Stack:
-    """Return the inner products of all rows of ``a`` with all rows of ``b``, summed over chunks of columns."""
-    total = np.zeros((len(a), a.shape[1], b.shape[1]), np.float32)
-    with np.errstate(all="ignore"):  # as in whiten
-        for left, right in zip(_view_chunks(a, chunk), _view_chunks(b, chunk), strict=True):
-            parts = scratch_stack("tile products", (*left.shape[:3], right.shape[2]))
-            total += np.matmul(left, right.swapaxes(2, 3), out=parts).sum(axis=1)
-    return total
-
-
-def _view_chunks(stack: Stack, chunk: int) -> Iterator[Stack]:
-    """Yield views with the shape (matrices, chunks, rows, columns of a chunk): the whole chunks, and what is left."""
-    whole = stack.shape[2] // chunk * chunk
+def _view_chunks(band: Band, slab: Matrix) -> Iterator[NDArray[np.float32]]:
+    """Yield views of the shape (chunks, tiles, length of a chunk, width): the whole chunks, and what is left."""
+    lines = slab if band.is_tall else slab.T
+    chunk = MAX_PRODUCT // band.width**2
+    whole = len(lines) // chunk * chunk
     if whole:
-        yield stack[:, :, :whole].reshape(*stack.shape[:2], -1, chunk).swapaxes(1, 2)
-    if whole < stack.shape[2]:
-        yield stack[:, None, :, whole:]
+        yield lines[:whole].reshape(whole // chunk, chunk, -1, band.width).swapaxes(1, 2)
+    if whole < len(lines):
+        yield lines[whole:].reshape(1, len(lines) - whole, -1, band.width).swapaxes(1, 2)
 
 
 def _find_matrix_shape(piece: Piece) -> tuple[int, int]:
-    rows = piece.shape[0] if len(piece.shape) > 1 else 1
-    return rows, piece.elements // rows
+    is_matrix = len(piece.shape) > 1 and 1 < piece.shape[0] < piece.elements
+    return (piece.shape[0], piece.elements // piece.shape[0]) if is_matrix else (1, piece.elements)
 
 
-def _cut_piece(piece: Piece) -> Iterator[Tile]:
-    """Yield strips along the longer side."""
+def _cut_piece(piece: Piece) -> Iterator[Band]:
     rows, columns = _find_matrix_shape(piece)
-    width = min(rows, columns, TILE_WIDTH)
-    length = TILE_ELEMENTS // width
-    most_rows, most_columns = (width, length) if rows <= columns else (length, width)
-    for some_rows in _divide(rows, most_rows):
-        for some_columns in _divide(columns, most_columns):
-            yield Tile(piece, some_rows, some_columns)
+    if rows > columns:
+        for some_rows in _divide(rows, TILE_LENGTH):
+            for some_columns, width in _cut_side(columns, MAX_SIDE):
+                yield Band(piece, some_rows, some_columns, width, is_tall=True)
+    else:
+        for some_columns in _divide(columns, MAX_SIDE if rows > 1 else SLAB_ELEMENTS):
+            for some_rows, width in _cut_side(rows, SLAB_ELEMENTS // _measure(some_columns)):
+                yield Band(piece, some_rows, some_columns, width, is_tall=False)
+
+
+def _cut_side(length: int, most: int) -> Iterator[tuple[slice, int]]:
+    """Yield parts of the shorter side, and the width of their tiles. A part has one tile, or ``most`` lines at most."""
+    count = -(-length // TILE_WIDTH)
+    narrow, wider = divmod(length, count)
+    for start, tiles, width in ((0, wider, narrow + 1), (wider * (narrow + 1), count - wider, narrow)):
+        for some in _divide(tiles, max(most // width, 1)):
+            yield slice(start + some.start * width, start + some.stop * width), width
 
 
 def _divide(length: int, most: int) -> list[slice]:
     """Return the fewest slices of at most ``most`` elements that cover a length, all about equally long."""
     count = -(-length // most)
     return [slice(length * index // count, length * (index + 1) // count) for index in range(count)]
+
+
+def _measure(part: slice) -> int:
+    return int(part.stop - part.start)

@@ -8,10 +8,11 @@ import pytest
 
 from gradientmail_core.algorithms import whitening
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, Isotropic, MeasuredMerge
-from gradientmail_core.algorithms.whitening import STACK_ELEMENTS, group_tiles, measure_norms, whiten
+from gradientmail_core.algorithms.whitening import MAX_SIDE, TILE_WIDTH, compute_grams, find_whiteners, group_bands
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 SHAPES = [(), (0, 3), (7,), (300_000,), (1, 9), (9, 1), (2, 2), (65, 65), (70, 5000), (5000, 70), (8, 3, 5, 5)]
+SHAPES += [(5, 20_000), (40_000, 2)]
 
 
 def make_layout(*shapes):
@@ -31,35 +32,64 @@ def take_step(delta, earlier, noise_reduction=1.0, run_step=0, last_step=None):
     return -parameters.reshape(delta.shape)
 
 
-def test_tiles_cover_each_parameter_once():
+def whiten(matrix):
+    """Return the whitened matrix, and the cosine for each of its bands."""
+    white, cosines = np.full(matrix.size, np.nan, np.float32), []
+    for bands in group_bands(make_layout(matrix.shape)):
+        grams = [sum(compute_grams(band, slab) for slab in band.view_slabs(matrix.ravel())) for band in bands]
+        for whitener in find_whiteners(bands, grams):
+            for slabs in zip(*map(whitener.band.view_slabs, (matrix.ravel(), white)), strict=True):
+                whitener.apply(*slabs)
+            cosines.append(whitener.cosine)
+    return white.reshape(matrix.shape), cosines
+
+
+def whiten_exactly(tile):
+    left, values, right = np.linalg.svd(tile.astype(float), full_matrices=False)
+    equal = values / np.sqrt(values**2 + whitening.FLOOR * np.mean(values**2))
+    return left * (equal * np.linalg.norm(values) / np.linalg.norm(equal)) @ right
+
+
+def test_slabs_cover_each_parameter_once():
     layout = make_layout(*SHAPES)
     counts = np.zeros(layout.size, np.float32)
-    for tiles in group_tiles(layout):
-        assert len({tile.shape for tile in tiles}) == 1 and len(tiles) * math.prod(tiles[0].shape) <= STACK_ELEMENTS
-        for tile in tiles:
-            tile.view(counts)[:] += 1
+    for bands in group_bands(layout):
+        assert len({band.width for band in bands}) == 1
+        for slab in (slab for band in bands for slab in band.view_slabs(counts)):
+            slab += 1
     assert (counts == 1).all()
 
 
-@pytest.mark.parametrize("shape", [(64, 300), (300, 64), (64, 2048), (65, 64), (16, 1025), (3, 5)])
+@pytest.mark.parametrize("shape", [(150_000, 4096), (4096, 150_000), (50_000, 20_000), (10**8,)])
+def test_slabs_of_huge_tensors_are_small(shape):
+    values = np.broadcast_to(np.float32(0), math.prod(shape))
+    bands = [band for group in group_bands(make_layout(shape)) for band in group]
+    assert max(slab.size for band in bands for slab in band.view_slabs(values)) <= 4 * TILE_WIDTH * MAX_SIDE
+
+
+@pytest.mark.parametrize(
+    "shape", [(TILE_WIDTH, 300), (3 * TILE_WIDTH, 700), (2000, 4 * TILE_WIDTH), (16, 1025), (3, 5)]
+)
 @pytest.mark.parametrize("scale", [1e-9, 1.0, 1e9])
-def test_whitening_agrees_with_an_svd(shape, scale):
+def test_whitening_agrees_with_an_svd_of_each_tile(shape, scale):
     matrix = (draw(*shape) + 8 * draw(shape[0], 1) * draw(1, shape[1])) * np.float32(scale)
-    left, values, right = np.linalg.svd(matrix.astype(float), full_matrices=False)
-    equal = values / np.sqrt(values**2 + whitening.FLOOR * np.mean(values**2))
-    equal *= np.linalg.norm(values) / np.linalg.norm(equal)
-    stack = np.empty_like(matrix[None])
-    cosine = whiten(matrix[None], measure_norms(matrix[None]), stack).item()
-    assert np.linalg.norm(stack) == pytest.approx(np.linalg.norm(values), rel=1e-3)
-    assert np.linalg.norm(stack[0] - left * equal @ right) < 0.03 * np.linalg.norm(values)
-    assert cosine == pytest.approx(equal @ values / (values @ values), abs=0.02)
+    white, cosines = whiten(matrix)
+    tiles = (np.split(each, -(-min(shape) // TILE_WIDTH), axis=np.argmin(shape)) for each in (matrix, white))
+    for tile, white_tile in zip(*tiles, strict=True):
+        assert np.linalg.norm(white_tile) == pytest.approx(np.linalg.norm(tile), rel=1e-3)
+        assert np.linalg.norm(white_tile - whiten_exactly(tile)) < 0.03 * np.linalg.norm(tile)
+    assert np.mean(cosines) == pytest.approx(np.vdot(white, matrix) / np.vdot(matrix, matrix), abs=0.01)
 
 
 def test_single_direction_stays():
-    matrix = draw(1, 64, 1) * draw(1, 1, 2048)
-    stack = np.empty_like(matrix)
-    whiten(matrix, measure_norms(matrix), stack)
-    np.testing.assert_allclose(stack, matrix, atol=0.005)
+    matrix = draw(64, 1) * draw(1, 2048)
+    np.testing.assert_allclose(whiten(matrix)[0], matrix, atol=0.005)
+
+
+def test_rows_and_tiles_of_zeros_stay_zero():
+    matrix = draw(3000, 2 * TILE_WIDTH)
+    matrix[::3] = matrix[:1500] = matrix[:, :TILE_WIDTH] = 0.0
+    np.testing.assert_array_equal(whiten(matrix)[0] == 0, matrix == 0)
 
 
 def step_all_shapes(*, in_place=False):
@@ -81,18 +111,31 @@ def test_bytes_depend_on_neither_threads_nor_the_place_of_the_result(monkeypatch
     assert step_all_shapes().tobytes() == step_all_shapes(in_place=True).tobytes() == expected
 
 
-def test_step_is_the_one_that_stored_runs_began_with():
-    """The expected values were computed with exact products in fp64."""
-    results = step_all_shapes().astype(float)
-    probes = draw(3, results.shape[1], seed=1)
-    expected = [[-0.011, 0.187, 33.923], [-83.993, -46.882, 131.467]]
-    np.testing.assert_allclose(results @ probes.T, expected, atol=0.01)
+@pytest.mark.parametrize("agreement", [-0.15, 0.8])
+@pytest.mark.parametrize(("run_step", "boost"), [(50, 1.0), (90, 0.5)])
+@pytest.mark.parametrize("shape", [(20, 300), (300, 20)])
+def test_step_follows_its_formula(shape, agreement, run_step, boost):
+    delta = draw(*shape) + 4 * draw(shape[0], 1, seed=1) * draw(1, shape[1], seed=2)
+    earlier = draw(*shape, seed=3) + np.float32(agreement) * delta
+    white, product = whiten(delta)[0], np.vdot(delta, earlier)
+    trust = boost * min(1 + product / np.linalg.norm(delta) / np.linalg.norm(earlier) / 0.3, 1)
+    longer = 1.25 * white * np.vdot(delta, delta) / np.vdot(white, delta)
+    continued = 0.6 * max(product, 0) / np.vdot(earlier, earlier) * earlier
+    expected = trust * (longer + continued) + (1 - trust) * delta
+    np.testing.assert_allclose(take_step(delta, earlier, 1.0, run_step, 100), expected, atol=1e-4)
+
+
+def test_state_is_the_fading_sum_of_whitened_deltas():
+    delta, earlier = draw(2, 300, 20)
+    state = earlier.flatten()
+    Isotropic().for_round(5, merge=MeasuredMerge(make_layout(delta.shape))).step(state * 0, delta.ravel(), (state,), 2)
+    np.testing.assert_allclose(state, (0.85 * earlier + whiten(delta)[0]).ravel(), atol=1e-6)
 
 
 def test_products_are_too_small_for_blas_to_start_threads(monkeypatch):
     sizes, matmul = set(), np.matmul
 
-    def record(a, b, out):
+    def record(a, b, out=None):
         sizes.add((*a.shape[-2:], b.shape[-1]))
         return matmul(a, b, out=out)
 
