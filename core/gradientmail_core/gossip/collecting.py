@@ -15,8 +15,6 @@ from gradientmail_core.protocol.gossip import ShareKey
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.schema import FragmentLayout
 
-FIRST_POLL_SECONDS = 0.05
-POLL_GROWTH = 1.5
 LISTING_SECONDS = 3.0
 
 
@@ -45,7 +43,7 @@ async def collect_shares(context: GossipContext, request: ShareRequest, seconds:
 
 async def _poll(context: GossipContext, request: ShareRequest, shares: dict[str, DecodedShare]) -> None:
     clock, started = context.host.clock, context.host.clock.now()
-    missing, pause = dict(request.keys), FIRST_POLL_SECONDS
+    missing = dict(request.keys)
 
     async def try_to_read(node: str) -> None:
         key = missing[node]
@@ -66,8 +64,7 @@ async def _poll(context: GossipContext, request: ShareRequest, shares: dict[str,
         await asyncio.gather(*map(try_to_read, sorted(missing)))
         if not any(map(must_wait_for, missing)):
             return
-        await clock.sleep(context.host.add_jitter(pause))
-        pause = min(pause * POLL_GROWTH, context.timings.max_poll_seconds)
+        await clock.sleep(context.host.add_jitter(context.timings.pause(clock.now() - started)))
         await refresh_nodes(context, clock.now() - started)
 
 

@@ -7,6 +7,7 @@ from gradientmail_core.clock import smooth
 from gradientmail_core.engine.heartbeats import Heartbeats
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.polling import Polling
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.tensors.model import FlatArray
@@ -18,6 +19,9 @@ MIN_POLL_SECONDS = 0.25
 MAX_POLL_SECONDS = 5.0
 DEFAULT_POLL_SECONDS = 1.0
 POLLS_PER_ROUND = 20
+POLLING = Polling(share=0.5, floor=0.075)
+"""A node asks for the shares of many partners at once, so pauses grow fast. Training may wait, so the first are short:
+with the floor of ``PAID``, simulated rounds of half a second took up to 2.5 times as long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +109,10 @@ class RoundTimings:
         """The longest pause between two requests for the same object."""
         seconds = DEFAULT_POLL_SECONDS if self.round is None else self.round / POLLS_PER_ROUND
         return min(max(seconds, MIN_POLL_SECONDS), MAX_POLL_SECONDS)
+
+    def pause(self, waited: float) -> float:
+        """Return the seconds until the next request for something that this node has ``waited`` for."""
+        return POLLING.pause(waited, self.max_poll_seconds)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -20,13 +20,7 @@ from gradientmail_core.algorithms.mixing import All, Mix, Nothing, choose_partne
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.run_view import Waker
 from gradientmail_core.events import DisagreementMeasured
-from gradientmail_core.gossip.collecting import (
-    FIRST_POLL_SECONDS,
-    POLL_GROWTH,
-    ShareRequest,
-    collect_shares,
-    refresh_nodes,
-)
+from gradientmail_core.gossip.collecting import ShareRequest, collect_shares, refresh_nodes
 from gradientmail_core.gossip.context import GossipContext, MeanValues
 from gradientmail_core.gossip.learner import GlobalMean, Message, MixedStart, RoundEnd, RoundStart
 from gradientmail_core.gossip.roster import read_roster
@@ -259,7 +253,7 @@ class GossipRound:
             await self._host.clock.sleep(FIRST_POLL_FRACTION * expected)
         while not self.roster.mean and not view.leaving:
             await self._host.clock.sleep(timings.max_poll_seconds)
-        pause, left_at, is_timed = FIRST_POLL_SECONDS, None, False
+        asked_at, left_at, is_timed = self._host.clock.now(), None, False
         while True:
             record = await read_mean(self._context, MeanKey(self.number, fragment))
             if isinstance(record, MeanRecord):
@@ -279,8 +273,10 @@ class GossipRound:
                 await refresh_nodes(self._context, now - left_at)
                 if record is None and now >= left_at + self._takeover_delay(fragment):
                     await self._make_mean(fragment, self._settings.timeout)
-            await self._mean_wakers[fragment].wait(self._host.clock, self._host.add_jitter(pause))
-            pause = min(pause * POLL_GROWTH, timings.max_poll_seconds)
+            await self._mean_wakers[fragment].wait(self._host.clock, self._pause_since(asked_at))
+
+    def _pause_since(self, asked_at: float) -> float:
+        return self._host.add_jitter(self._timings.pause(self._host.clock.now() - asked_at))
 
     def _takeover_delay(self, fragment: int) -> float:
         """Return how long a node that leaves waits for the averager of a fragment."""
@@ -322,18 +318,17 @@ class GossipRound:
         """Wait until all means that this node computes are published, and all that it received exist in full."""
         await asyncio.gather(*(self._ensure_full_mean(record) for record in self._received_means.values()))
         while self._finished_means < self._started_means:
-            await self._host.clock.sleep(FIRST_POLL_SECONDS)
+            await self._host.clock.sleep(self._timings.pause(0.0))
 
     async def _ensure_full_mean(self, record: MeanRecord) -> None:
         """Wait for the full mean, and publish it if its averager doesn't: nodes that join later need it."""
-        key, pause = MeanKey(self.number, record.fragment, full=True), FIRST_POLL_SECONDS
-        publish_at = self._host.clock.now() + self._takeover_delay(record.fragment)
+        key, asked_at = MeanKey(self.number, record.fragment, full=True), self._host.clock.now()
+        publish_at = asked_at + self._takeover_delay(record.fragment)
         while await read_mean(self._context, key) is None:
             mean = self._context.means.find(record.fragment, record.name)
             if mean is not None and self._host.clock.now() >= publish_at:
                 await self._publish_full_mean(record, *encode_full_mean(self._context, mean))
-            await self._host.clock.sleep(self._host.add_jitter(pause))
-            pause = min(pause * POLL_GROWTH, self._timings.max_poll_seconds)
+            await self._host.clock.sleep(self._pause_since(asked_at))
 
     # -- Mix1 with some nodes ------------------------------------------------------------------------------
 

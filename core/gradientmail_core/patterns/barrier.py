@@ -8,12 +8,14 @@ run.
 from gradientmail_core.errors import ConfigurationError, WaitTimeout
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.patterns.node_context import NodeContext
+from gradientmail_core.polling import Polling
 from gradientmail_core.protocol.create_once import create_once
 from gradientmail_core.protocol.patterns import barrier_arrival_key, barrier_open_key, check_name, parse_arrival
 
-FIRST_POLL_SECONDS = 0.1
-POLL_INTERVAL_GROWTH = 1.5
+POLLING = Polling(share=0.5, floor=0.2)
+"""Each request is a listing, which costs as much as a dozen reads, so pauses grow fast."""
 MAX_POLL_SECONDS = 2.0
+"""Nodes pass the barrier within this time of each other."""
 REPORT_SECONDS = 10.0
 
 
@@ -26,7 +28,7 @@ async def wait_at_barrier(context: NodeContext, name: str, count: int, timeout: 
         raise ConfigurationError(f"The barrier is for {count!r} nodes.", "Use 1 or more.")
     own = barrier_arrival_key(check_name(name, "barrier"), context.node)
     started = context.clock.now()
-    report_at, wait = started, FIRST_POLL_SECONDS
+    report_at = started
     await context.mailbox.put(own, context.make_claim().encode())
     while True:
         keys = [entry.key async for entry in context.mailbox.list(f"barriers/{name}/")]
@@ -48,5 +50,4 @@ async def wait_at_barrier(context: NodeContext, name: str, count: int, timeout: 
             missing = count - len(present)
             context.emit(NodeWaiting(f"barrier {name!r}: waiting for {missing} more nodes; here: {', '.join(present)}"))
             report_at = now + max(REPORT_SECONDS, now - started)
-        await context.clock.sleep(wait)
-        wait = min(wait * POLL_INTERVAL_GROWTH, MAX_POLL_SECONDS)
+        await context.clock.sleep(POLLING.pause(now - started, MAX_POLL_SECONDS))

@@ -1,4 +1,5 @@
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -34,6 +35,14 @@ async def test_crashed_nodes_do_not_count(group: NodeGroup) -> None:
     await pass_barrier(group, "c", 0, passed_at, 2)
     await waiting
     assert set(passed_at) == {"b", "c"}
+
+
+async def test_waiting_takes_few_listings(group: NodeGroup, monkeypatch: pytest.MonkeyPatch) -> None:
+    listings = Mock(wraps=group.mailbox.list)
+    monkeypatch.setattr(group.mailbox, "list", listings)
+    with pytest.raises(WaitTimeout):
+        await wait_at_barrier(group.node("a"), "start", 2, timeout=20.0)
+    assert 10 < listings.call_count <= 17
 
 
 async def test_timeout(group: NodeGroup) -> None:
