@@ -6,6 +6,7 @@ so tests of those start Python itself.
 """
 
 import atexit
+import gc
 import multiprocessing
 import os
 import runpy
@@ -119,6 +120,7 @@ def _run(
     command: list[str], ranks: int | None, folder: str, environment: dict[str, str], streams: list[Connection]
 ) -> None:
     """Run a program in this new process."""
+    gc.freeze()  # searching the objects of the frameworks takes time, and copies all their pages
     for number, stream in enumerate(streams):
         os.dup2(stream.fileno(), number)
         stream.close()
