@@ -19,9 +19,10 @@ from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.job import Job as SharedSteps
+from gradientmail_core.sim.computing import ComputingClock
 from gradientmail_core.sim.node import SimulatedNode, ToyModel, TrainedStep, wait_until_done
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from gradientmail_core.sim.virtual_time import VirtualLoop, run_virtually
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
@@ -73,11 +74,12 @@ async def _simulate(
 ) -> float:
     store, started, nodes = MemoryMailbox("run"), loop.time(), []
     for number, model in enumerate(models):
-        clock, seed = VirtualClock(loop), 100 * trial.seed + 10 * number
+        fragment_size = model.schema.elements / DiLoCo().for_model(model.schema).fragments
+        clock, seed = ComputingClock(loop, fragment_size), 100 * trial.seed + 10 * number
         node = SimulatedNode(
             f"node-{number}", SimulatedStore(store, clock, seed, network), DiLoCo(), clock, seed, trial.steps,
             step_seconds=step_seconds, tokens=TASKS[trial.task].batch, min_nodes=trial.nodes, model=model,
-            job=SharedSteps(trial.steps), on_job_step=model.follow_job,
+            job=SharedSteps(trial.steps), on_job_step=model.follow_job, has_free_requests=True,
         )  # fmt: skip
         nodes.append(node.launch())
     await wait_until_done(nodes)

@@ -93,6 +93,9 @@ class SystemClock:
         self._worker.shutdown(wait=idle.done())
 
 
-def smooth(average: float | None, value: float, weight: float) -> float:
-    """Return the exponential moving average after one more measurement, the first of which counts in full."""
+def smooth(average: float | None, value: float, weight: float = 0.3) -> float:
+    """Return the exponential moving average after one more measurement, the first of which counts in full.
+
+    With the default ``weight``, it follows a change within about five measurements.
+    """
     return value if average is None else average + weight * (value - average)

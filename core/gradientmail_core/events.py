@@ -375,6 +375,26 @@ class RareMerges:
 
 
 @dataclass(frozen=True, slots=True)
+class BudgetLimitsMerges:
+    """The default ``budget`` allows a merge only every so many ``steps``, and not every ``wanted_steps``.
+
+    That would need a ``max_cost`` of ``needed`` dollars for each node and day. Emitted once.
+    """
+
+    budget: float
+    steps: int
+    wanted_steps: int
+    needed: float
+
+    def __str__(self) -> str:
+        return (
+            f"the model is merged every {self.steps:,} steps instead of every {self.wanted_steps:,}, so that the store "
+            f"costs at most ${self.budget:,.0f} a day for each node. Nodes learn more from each other with "
+            f'max_cost="{int(self.needed) + 1}/day", or on a store with free downloads, such as Cloudflare R2'
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class BudgetTooSmall:
     """The run costs more than ``max_cost`` even if it merges as rarely as it can. Both are dollars per day."""
 
@@ -779,6 +799,7 @@ Event: TypeAlias = (
     | FragmentAligned
     | MixedUnits
     | RareMerges
+    | BudgetLimitsMerges
     | BudgetTooSmall
     | IdenticalData
     | WorkRepeated
@@ -826,6 +847,7 @@ def event_level(event: Event) -> int:
             | SnapshotRefused()
             | MixedUnits()
             | RareMerges()
+            | BudgetLimitsMerges()
             | BudgetTooSmall()
             | IdenticalData()
             | RoundTakenOver()

@@ -21,8 +21,8 @@ class Polling:
         return min(max(self.share * waited, self.floor), ceiling)
 
 
-PAID: Final = Polling(share=0.25, floor=0.2)
-"""The store charges for each request. A minute of waiting takes about 25 of them."""
+PAID: Final = Polling(share=0.4, floor=0.2)
+"""The store charges for each request. A minute of waiting takes about 20 of them."""
 PAUSED: Final = Polling(share=0.25, floor=0.02)
 """Training stands still meanwhile, which costs more than requests. The floor is about a round trip to a bucket."""
 FREE: Final = Polling(share=0.1, floor=0.004)

@@ -132,10 +132,9 @@ async def test_run_survives_disk_that_fails_at_any_moment_of_a_round(
         return result
 
     monkeypatch.setattr(VirtualClock, "compute", compute)
-    settings = DiLoCo(sync_every=10, merge_memory=0).for_size(10**7)
-    nodes = [
-        place.launch(name, settings=settings, steps=60, min_nodes=len(names), model=model(fill=100.0)) for name in names
-    ]
+    settings = DiLoCo(sync_every=10, fragments=1, full_every=2, merge_memory=0).for_size(10**7)
+    options = {"settings": settings, "steps": 60, "min_nodes": len(names), "scale": 10**5}
+    nodes = [place.launch(name, model=model(fill=100.0), **options) for name in names]
     await wait_until_done(nodes)
     assert next(moments) > moment + 20 * len(names), "the disk has failed"
     assert len(await read_commit_log(place.mailbox)) >= 6

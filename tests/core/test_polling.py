@@ -17,8 +17,8 @@ def test_an_object_is_found_at_most_a_share_later(polling, seconds):
 
 
 def test_requests_grow_with_the_logarithm_of_the_wait():
-    assert len(poll_times(PAID, 60)) == 25
-    assert len(poll_times(PAID, 3600)) == 43
+    assert len(poll_times(PAID, 60)) == 18
+    assert len(poll_times(PAID, 3600)) == 30
 
 
 def test_the_ceiling_wins():

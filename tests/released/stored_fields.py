@@ -17,16 +17,19 @@ import torch
 
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
+from gradientmail_core.algorithms import number_formats
 from gradientmail_core.protocol import gossip, job, keys, patterns, records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.tensors.codecs import get_codec
+from gradientmail_core.tensors.kernels import checksum
 from gradientmail_core.tensors.schema import ROLES, FragmentLayout, Piece
 from tests.core.protocol.records import CLAIM, MANIFEST, ROUND, RUN, SNAPSHOT
 
 FOLDER = Path(__file__).parent
 SHA = "1" * 64
+LATER_SECTIONS = ("copy",)
 CODECS = ("F32", "F16", "BF16", "F8_E4M3", "F4_E3M0", "INT8", "INT4", "INT2", "TOPK(64/4096,INT2)")
 ALGORITHMS = (
     *(gm.Isotropic, gm.Nesterov, gm.HeavyBall, gm.SGD, gm.Adam, gm.WeightedMean, gm.Rda, gm.TrimmedMean, gm.Median),
@@ -67,7 +70,7 @@ def list_records():
         yield from list_fields(name, json.loads(body))
         yield f"{name} has format {json.loads(body).get('format')}"
     for name, words in {
-        "section": get_args(records.SectionName),
+        "section": [name for name in get_args(records.SectionName) if name not in LATER_SECTIONS],
         "refusal": get_args(records.RefusalReason),
         "node state": get_args(keys.NodeState),
         "role": ROLES,
@@ -158,7 +161,7 @@ def write_format_2():
     model = torch.nn.Linear(2, 1)
     model.bias.requires_grad_(False)
     with tempfile.TemporaryDirectory() as folder:
-        gm.Session(model, mailbox=folder, callbacks=()).join().close()
+        gm.Session(model, mailbox=folder, algorithm=gm.FactoredGossip(fragments=1), callbacks=()).join().close()
         yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
         (path,) = (Path(folder) / "descriptions").iterdir()
         yield "key descriptions/RUN.json"
@@ -177,12 +180,23 @@ def write_format_3():
         with gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()) as session:
             for _ in session.split(loader, steps=2):
                 session.step()
-        yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
+        yield from _list_content(keys.MANIFEST, replace(MANIFEST, format=3).encode())
         for path in (Path(folder) / keys.JOB).rglob("*/*"):
             yield "key " + re.sub(r"[0-9a-f]{64}|\d{10}", "N", path.relative_to(folder).as_posix())
 
 
-WRITERS = {1: write_format_1, 2: write_format_2, 3: write_format_3}
+def write_format_4():
+    yield from (f"section {name}" for name in LATER_SECTIONS)
+    yield from (f"key {keys.base_key(SHA, wanted=wanted)}" for wanted in (False, True))
+    yield f"checksum {checksum(np.arange(300_000, dtype=np.float32))}"
+    yield from (f"format of a round {codec}" for codec in number_formats.FORMATS)
+    with tempfile.TemporaryDirectory() as folder:
+        gm.Session(torch.nn.Linear(1024, 1024), mailbox=folder, callbacks=()).join().close()
+        body = (Path(folder) / keys.MANIFEST).read_bytes()
+        yield from (*_list_content(keys.MANIFEST, body), *list_fields("base", json.loads(body)["base"]))
+
+
+WRITERS = {1: write_format_1, 2: write_format_2, 3: write_format_3, 4: write_format_4}
 
 
 def list_stored_fields(number):

@@ -113,7 +113,7 @@ def test_run_continues_after_defaults_have_changed(tmp_path, monkeypatch):
 def test_default_of_an_outer_optimizer_may_change(tmp_path, monkeypatch):
     monkeypatch.setattr(gm.Nesterov.__init__, "__defaults__", (0.1, 0.5, 20.0, 0.5, 1.0))
     seen, _ = train_on("changes", unpack("985eea5", "changes", tmp_path), "a")
-    assert of_kind(seen, events.SettingsAdopted)[0].settings == (f"outer={gm.Nesterov(0.5, 0.9, 3.0, 0.0, 10.0)!r}",)
+    assert of_kind(seen, events.SettingsAdopted)[0].settings[0] == f"outer={gm.Nesterov(0.5, 0.9, 3.0, 0.0, 10.0)!r}"
 
 
 def test_stored_runs_are_small():

@@ -185,7 +185,7 @@ MUTATIONS: Mapping[Mutation, int] = {
     catch_up_missed_cycles: 0,
     take_unlisted_nodes_as_left: 0,
     merge_refused_snapshots: 6,
-    delete_payloads_while_nodes_join: 22,
+    delete_payloads_while_nodes_join: 95,
     repeat_every_request: 0,
     keep_closed_rounds: 0,
     keep_unrounded_results: 0,

@@ -16,12 +16,11 @@ from gradientmail_core.algorithms.outer_optimizers import (
 )
 from gradientmail_core.algorithms.partition import ByBytes, Partition, Strided, parse_partition
 from gradientmail_core.algorithms.schedule import (
-    LONGEST_INTERVAL,
+    LONGEST_AFFORDABLE_INTERVAL,
     SHORTEST_INTERVAL,
     choose_due_step,
     choose_interval,
     first_due_after,
-    shorten_for_job,
 )
 from gradientmail_core.algorithms.settings import (
     MAX_SHOWN_CHARACTERS,
@@ -49,13 +48,18 @@ ALL_LEARNERS = 2**31 - 1
 
 AUTOMATIC: Final = "auto"
 MAX_FRAGMENT_ELEMENTS = 64 * 2**20
+"""A node holds a few fragments in memory at a time, so this bounds what it adds to a large model."""
 MAX_AUTOMATIC_FRAGMENTS = 100
+FRAGMENTS_BY_SIZE = ((4, 2**20), (8, 3 * 10**6))
+"""Up to so many fragments, if each has so many parameters. A merge travels four times, so one of four fragments arrives
+after as long as the whole model needs for one way. Smaller fragments would only multiply the requests."""
 LARGE_MODEL_PARAMETERS = 4 * 10**6
-JOB_FRAGMENTS = 4
-"""The least number for a large model in a shared job. A fragment's merge then arrives in a quarter of the time, uploads
-and downloads overlap, and up to four nodes share the merging. More would multiply the requests for little."""
-FULL_EVERY = 10
-LONGEST_AFFORDABLE_INTERVAL = 20_000
+"""From here on, what a run stores beside the parameters is worth rounding."""
+FULL_EVERY, COPY_EVERY = 10, 32
+"""Rounds between two full versions, with a fixed ``commit_codec`` and with ``"auto"``. So the changes that a joining
+node downloads are at most about twice as large as the parameters, with 8 bits and with 2."""
+DEFAULT_BUDGET = 25.0
+"""Dollars for each node and day, which is about what a small GPU costs."""
 DEFAULT_OUTER = Isotropic()
 
 NODE_SETTINGS = frozenset(
@@ -113,7 +117,8 @@ class DiLoCo(RemembersArguments):
 
     * ``max_cost``: most dollars for each node, such as ``"20/day"`` or ``"0.5/hour"``, at the store's list prices for
       requests and downloads. If need be, the run merges less often. It holds for the average of the nodes, whose
-      traffic is on one bill. Loading the model when a node joins, and remote checkpoints, are extra.
+      traffic is on one bill. Loading the model when a node joins, and remote checkpoints, are extra. None means $25 a
+      day, unless you set ``sync_every``.
 
     How the result is computed:
 
@@ -126,8 +131,9 @@ class DiLoCo(RemembersArguments):
 
     * ``overlap_steps``: steps it continues to train before it waits for the result. None never waits; 0 always does.
       ``"auto"`` waits for frequent results that take less than half a second, in all for at most 5 s plus 2 % of the
-      time. It doesn't wait for much slower nodes, with several fragments, or with 4 million parameters or more.
-    * ``in_flight``: number of its deltas that may wait for their result at the same time.
+      time. It doesn't wait for much slower nodes, or with several fragments, which a model of 2 million parameters has.
+    * ``in_flight``: number of its deltas that may wait for their result at the same time. If the run chooses the
+      fragments, the default is as many as have 128 Mi parameters together, and at least two.
     * ``alignment``: what happens to the steps it trained meanwhile when the result arrives. ``Carry()`` keeps them,
       ``Overwrite()`` drops them. ``mixing=m`` means ``Blend(m)``.
     * ``stale``: what happens to its training if its delta was not merged: ``"rebase"`` keeps it for the next round, for
@@ -137,19 +143,18 @@ class DiLoCo(RemembersArguments):
 
     What is uploaded and stored:
 
-    * ``delta_codec``: format of the deltas, such as ``"BF16"``, ``"INT4"`` or ``"TOPK(64/4096,INT2)"``. ``"auto"`` is
-      ``"BF16"`` for small models and ``"INT4"`` for those with 4 million parameters or more. ``delta_dtype`` is another
-      name for it.
-    * ``error_feedback``: add what the format lost to the next delta, multiplied by this factor. True means 1.
-    * ``commit_codec``: also store how each result differs from the previous one, in this format, so that nodes download
-      less. ``"auto"`` is ``"INT8"`` for models with 4 million parameters or more, and None for small ones.
-      ``commit_dtype`` is another name for it.
+    * ``delta_codec``: format of the deltas, such as ``"BF16"``, ``"INT4"`` or ``"TOPK(64/4096,INT2)"``. With
+      ``"auto"``, each node sends 2, 4, 8 or 16 bits, as its connection allows. ``delta_dtype`` is another name for it.
+    * ``error_feedback``: add what the format lost to the next delta, multiplied by this factor. True means 1. None is
+      True with ``"auto"`` deltas, and False with others.
+    * ``commit_codec``: store how each result differs from the previous one, in this format, so that nodes download
+      less. ``"auto"`` has as many bits as the deltas, and uploads the complete parameters and the outer optimizer's
+      state in the background. None stores both in every round. ``commit_dtype`` is another name for it.
     * ``full_every``: with ``commit_codec``, store the complete parameters only in every n-th round. 0 chooses it.
     * ``master_dtype``, ``momentum_dtype``: formats of the stored parameters and of the outer optimizer's state.
     * ``residual_dtype``: format in which rounding errors are kept, to be added later. None drops those of commits. For
       the last two, ``"auto"`` is ``"BF16"`` for models with 4 million parameters or more, and ``"F32"`` for small ones.
-      With INT4 deltas, ``"auto"`` drops the far smaller errors of INT8 commits. For such large models, the state of the
-      default outer optimizer is ``"INT4"``.
+      For such large models, the state of the default outer optimizer is ``"INT4"``.
     * ``compression``: compress uploads with zstd: ``"zstd"`` always, ``"auto"`` if it saves time, None never.
     * ``merge_memory``: bytes of deltas that an aggregator keeps in memory. The rest is written to disk.
 
@@ -332,9 +337,16 @@ class DiLoCo(RemembersArguments):
     @property
     def feedback_decay(self) -> float | None:
         """``error_feedback`` as a number; None if it is off."""
-        if self.error_feedback is None or self.error_feedback is False:
-            return None
-        return float(self.error_feedback)
+        if self.error_feedback is None:
+            return 1.0 if self.delta_codec == AUTOMATIC else None
+        return None if self.error_feedback is False else float(self.error_feedback)
+
+    @property
+    def budget(self) -> float | None:
+        """The most dollars for each node and day. With a fixed interval, there is no default."""
+        if self.max_cost is not None:
+            return float(self.max_cost)
+        return None if self.sync_every else DEFAULT_BUDGET
 
     @property
     def residual_format(self) -> ResidualDtype:
@@ -344,42 +356,41 @@ class DiLoCo(RemembersArguments):
     @property
     def keeps_residual(self) -> bool:
         """True if stored parameters are rounded and the rounding errors are kept."""
-        rounded = self.master_dtype != "F32" or not get_codec(self.commit_codec or "F32").lossless
+        codec = None if self.commit_codec == AUTOMATIC else self.commit_codec  # that remainder stays in memory
+        rounded = self.master_dtype != "F32" or not get_codec(codec or "F32").lossless
         return rounded and self.residual_dtype is not None
 
-    def for_model(self, schema: Schema, *, splits_work: bool = False) -> Self:
+    def for_model(self, schema: Schema) -> Self:
         """Return the settings for a model: those that depend on its size are no longer automatic."""
-        settings = self.for_size(schema.elements, splits_work=splits_work)
+        settings = self.for_size(schema.elements)
         rows = sum(tensor.shape[0] if tensor.shape else 1 for tensor in schema.tensors if tensor.elements)
         # Rows are never divided, so a model of a few huge ones has fewer fragments.
         return settings if self.fragments else settings._choose(fragments=min(settings.fragments, max(rows, 1)))
 
-    def for_size(self, parameters: int, *, splits_work: bool = False) -> Self:
+    def for_size(self, parameters: int) -> Self:
         """Return the settings for a model with so many trained parameters."""
         is_large = parameters >= LARGE_MODEL_PARAMETERS
         short_dtype: ResidualDtype = "BF16" if is_large else "F32"
-        delta_codec, commit_codec = self.delta_codec, self.commit_codec
-        if delta_codec == AUTOMATIC:
-            delta_codec = "INT4" if is_large else "BF16"
-        if commit_codec == AUTOMATIC:
+        commit_codec = self.commit_codec
+        # Eager needs the outer state of every round, and few bits of change would be lost in a rounded master.
+        if commit_codec == AUTOMATIC and (self.master_dtype != "F32" or isinstance(self.alignment, Eager)):
             commit_codec = "INT8" if is_large else None
-        # INT8 rounds 18 times as finely as INT4. Its errors aren't worth a copy of the model and 40 % of each commit.
-        is_commit_fine = (delta_codec, commit_codec, self.master_dtype) == ("INT4", "INT8", "F32")
-        residual_dtype = None if is_commit_fine else short_dtype
-        # Isotropic only takes a direction from its state, which would otherwise be two thirds of each commit.
+        # Isotropic only takes a direction from its state.
         momentum_dtype: MomentumDtype = "INT4" if is_large and isinstance(self.outer, Isotropic) else short_dtype
-        fragments = max(-(-parameters // MAX_FRAGMENT_ELEMENTS), JOB_FRAGMENTS if is_large and splits_work else 1)
-        # All four fragments may wait for their results at once, if they take no more memory than two full ones.
-        is_divided = splits_work and is_large and parameters <= 2 * MAX_FRAGMENT_ELEMENTS
+        by_size = max(min(most, parameters // least) for most, least in FRAGMENTS_BY_SIZE)
+        wanted = max(by_size, -(-parameters // MAX_FRAGMENT_ELEMENTS), 1)
+        fragments = self.fragments or min(wanted, self.sync_every or MAX_AUTOMATIC_FRAGMENTS)
+        # Fragments may wait for their results together, as long as they take no more memory than two full ones.
+        in_flight = min(fragments, 2 * MAX_FRAGMENT_ELEMENTS * fragments // max(parameters, 1))
+        full_every = self.full_every or (COPY_EVERY if commit_codec == AUTOMATIC else FULL_EVERY)
         return self._choose(
-            in_flight=JOB_FRAGMENTS if is_divided and "in_flight" not in self._named else self.in_flight,
-            fragments=self.fragments or min(fragments, self.sync_every or MAX_AUTOMATIC_FRAGMENTS),
-            overlap_steps=self.overlap_limit if is_large or self.fragments > 1 else self.overlap_steps,
-            delta_codec=delta_codec,
+            in_flight=self.in_flight if self.fragments or "in_flight" in self._named else max(in_flight, 2),
+            fragments=fragments,
+            overlap_steps=self.overlap_limit if is_large or fragments > 1 else self.overlap_steps,
             commit_codec=commit_codec,
-            full_every=1 if commit_codec is None else self.full_every or FULL_EVERY,
+            full_every=1 if commit_codec is None else full_every,
             momentum_dtype=momentum_dtype if self.momentum_dtype == AUTOMATIC else self.momentum_dtype,
-            residual_dtype=residual_dtype if self.residual_dtype == AUTOMATIC else self.residual_dtype,
+            residual_dtype=short_dtype if self.residual_dtype == AUTOMATIC else self.residual_dtype,
         )
 
     def for_interval(self, steps: int) -> Self:
@@ -389,37 +400,39 @@ class DiLoCo(RemembersArguments):
     @property
     def first_interval(self) -> int:
         """Optimizer steps until the first merge."""
-        return self.sync_every or max(SHORTEST_INTERVAL, self.fragments)
+        return self.sync_every or SHORTEST_INTERVAL
 
     @property
     def longest_interval(self) -> int:
         """Most optimizer steps between two merges of a fragment, if none is late."""
-        if self.max_cost is not None:
-            return LONGEST_AFFORDABLE_INTERVAL + LONGEST_AFFORDABLE_INTERVAL // 2
-        return self.sync_every or LONGEST_INTERVAL + LONGEST_INTERVAL // 2
+        return self.sync_every if self.budget is None else max(LONGEST_AFFORDABLE_INTERVAL * 3 // 2, self.sync_every)
+
+    def find_wanted_interval(self, step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) -> int:
+        """Return the steps between two merges if price is no object: ``sync_every``, or the run's own choice."""
+        return self.sync_every or choose_interval(step, busy_steps, lag_steps)
 
     def choose_due_step(
-        self, step: int, fragment: int, estimates: Estimates, least_seconds: float = 0.0, job_end: int | None = None
+        self,
+        step: int,
+        fragment: int,
+        estimates: Estimates,
+        least_seconds: float = 0.0,
+        busy_seconds: float = 0.0,
+        published_step: int | None = None,
     ) -> int:
-        """Return at which step to merge a fragment next, after a merge at ``step``, given the run's usual times.
+        """Return at which step to merge a fragment next, after a commit at ``step``, given the run's usual times.
 
-        ``least_seconds`` is how rarely the run has to merge because of its budget. ``job_end`` is the step at which a
-        shared job probably ends.
+        ``least_seconds`` is how rarely the run has to merge because of its budget, ``busy_seconds`` because of its
+        connections and processors. The commit's snapshots were taken at ``published_step``.
         """
-        least = 0
-        if least_seconds > 0 and estimates.step_seconds > 0:
-            least = min(math.ceil(least_seconds / estimates.step_seconds), self.longest_interval * 2 // 3)
+        steps_per_second = 1 / estimates.step_seconds if estimates.step_seconds > 0 else 0.0
+        least = math.ceil(min(least_seconds * steps_per_second, LONGEST_AFFORDABLE_INTERVAL))
         if self.sync_every:
             step += max(least - self.sync_every, 0)
             return first_due_after(step, fragment, self.fragments, self.sync_every)
-        cycle_seconds = estimates.commit_seconds * self.fragments
-        interval = choose_interval(
-            step, self.first_interval, estimates.step_seconds, cycle_seconds, estimates.lag_steps
-        )
-        if job_end is not None and estimates.step_seconds > 0:
-            busy_steps = cycle_seconds / estimates.step_seconds
-            interval = shorten_for_job(interval, job_end, self.first_interval, busy_steps, estimates.lag_steps)
-        return choose_due_step(step, fragment, self.fragments, max(interval, least))
+        interval = max(self.find_wanted_interval(step, busy_seconds * steps_per_second, estimates.lag_steps), least)
+        start = step if published_step is None else published_step
+        return max(choose_due_step(start, fragment, self.fragments, interval), step + 1)
 
     # -- presets: the values of published methods ----------------------------------------------------------
 

@@ -10,12 +10,17 @@ import math
 from gradientmail_core.errors import ConfigurationError
 
 SHORTEST_INTERVAL = 5
-LAG_FACTOR = 2
+"""A full fine-tune of 100 steps gained 1.6 with merges every 5 steps, 1.4 with 10, and 0.3 with 25."""
 LONGEST_INTERVAL = 500
 """Published studies found little loss up to this number of steps."""
-ENOUGH_MERGES = 32
-"""A shared job makes so many merges if it can. A full fine-tune of 100 steps gained six times as much from 20 merges
-as from four. The number also bounds what the additional ones cost."""
+LONGEST_AFFORDABLE_INTERVAL = 20_000
+"""A budget stretches the interval at most this far. Nodes that merge more rarely would train separate models."""
+LAG_FACTOR = 1.25
+"""A fragment can't be published again before its commit has arrived, and that time varies."""
+LINK_SHARE = 0.5
+"""Merges may occupy a connection for this part of the time. The rest is for full copies, and keeps queues short."""
+MERGING_SHARE = 0.2
+"""Merging may take this part of the time. A machine that trains on its processor loses about half as much."""
 
 
 def offset_in_cycle(fragment: int, fragments: int, sync_every: int) -> int:
@@ -43,44 +48,28 @@ def is_due(step: int, fragment: int, fragments: int, sync_every: int) -> bool:
     return first_due_after(step - 1, fragment, fragments, sync_every) == step
 
 
-def choose_interval(
-    step: int, shortest: int, step_seconds: float = 0.0, cycle_seconds: float = 0.0, lag_steps: float = 0.0
-) -> int:
+def choose_interval(step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) -> int:
     """Return after how many steps to merge again, if the run chooses the interval itself.
 
     * Early in a training, nodes learn most from each other if they merge often. So the interval is a hundredth of the
-      ``step`` that the run has reached, and at least ``shortest``.
-    * A merge is worth less if nodes have trained on in the meantime. So the interval is at least :data:`LAG_FACTOR`
-      times as long as the usual ``lag_steps`` until a commit arrives.
-    * It is longer if merging all fragments takes a large part of that time (``cycle_seconds``), because the model is
-      large or a connection slow, but never longer than :data:`LONGEST_INTERVAL`.
-
-    ``step_seconds`` is the usual time of an optimizer step; 0 if it was not measured yet.
+      ``step`` that the run has reached, and at least :data:`SHORTEST_INTERVAL`.
+    * It is longer than the usual ``lag_steps`` until a commit arrives.
+    * It is at least the ``busy_steps`` that connection and processor need, see :func:`count_busy_seconds`.
     """
-    interval = max(step // 100, math.ceil(LAG_FACTOR * lag_steps), shortest)
-    if step_seconds > 0:
-        # Short merges may follow each other closely, because they cost little. Long ones occupy the connection.
-        least_seconds = cycle_seconds * min(max(10.0 * cycle_seconds, 2.0), 20.0)
-        interval = max(interval, math.ceil(least_seconds / step_seconds))
-    return min(interval, max(LONGEST_INTERVAL, shortest))
+    needed = math.ceil(max(LAG_FACTOR * lag_steps, busy_steps))
+    return min(max(step // 100, needed, SHORTEST_INTERVAL), LONGEST_INTERVAL)
 
 
-def shorten_for_job(interval: int, last_step: int, shortest: int, busy_steps: float, lag_steps: float) -> int:
-    """Return the ``interval``, or a shorter one if a job that ends at ``last_step`` would have too few merges.
-
-    A job is over too soon to spare the connection. Only what can't be helped limits it: the ``busy_steps`` that the
-    commits of all fragments take, and the ``lag_steps`` until one arrives.
-    """
-    possible = max(shortest, math.ceil(busy_steps), math.ceil(LAG_FACTOR * lag_steps))
-    return min(interval, max(possible, last_step // ENOUGH_MERGES))
+def count_busy_seconds(transfer_seconds: float, merge_seconds: float) -> float:
+    """Return how many seconds must lie between two merges of a model that take so long to transfer and to compute."""
+    return max(transfer_seconds / LINK_SHARE, merge_seconds / MERGING_SHARE)
 
 
 def choose_due_step(step: int, fragment: int, fragments: int, interval: int) -> int:
     """Return at which step a fragment is merged next, after a merge at ``step``, if the ``interval`` may have changed.
 
-    If there are several fragments, this is between half an interval and one and a half later, so that they stay evenly
-    distributed.
+    One of several fragments moves towards its own place in the cycle, by at most an eighth of the interval.
     """
-    if fragments == 1:
-        return step + interval
-    return first_due_after(step + interval // 2, fragment, fragments, interval)
+    distance = (offset_in_cycle(fragment, fragments, interval) - step + interval // 2) % interval - interval // 2
+    most = interval // 8 if fragments > 1 else 0
+    return step + interval + min(max(distance, -most), most)

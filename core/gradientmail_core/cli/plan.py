@@ -11,6 +11,7 @@ from typing import Annotated, Final
 from cyclopts import Parameter
 from rich.table import Table
 
+from gradientmail_core.algorithms.diloco import DEFAULT_BUDGET
 from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.model_size import find_model_size
@@ -85,6 +86,7 @@ def plan_run(
     step_seconds: Duration = 1.0,
     steps: Count = 20_000,
     tokens: Count = 1024,
+    cpu: Annotated[bool, Parameter(negative="")] = False,
     store: Store = BY_NAME["s3"],
     measure: Annotated[str | None, Parameter(metavar="URL")] = None,
     max_cost: Budget | None = None,
@@ -111,6 +113,7 @@ def plan_run(
         step_seconds: Duration of an optimizer step on one machine.
         steps: Optimizer steps of the whole training, as on one machine. The machines share them.
         tokens: Tokens in each step of a machine.
+        cpu: The machines train on their processors, so merging takes time from training.
         store: Whose prices count: s3, r2, gcs, azure, b2, or own for a directory or a server of yours.
         measure: Measure this machine's connection to a mailbox, such as s3://my-bucket/test, and use its prices.
         max_cost: Budget of each machine for the store, such as 20/day.
@@ -136,6 +139,7 @@ def plan_run(
         down=down,
         prices=store,
         max_cost=max_cost,
+        trains_on_cpu=cpu,
     )
     if measure is not None:
         request = asyncio.run(_measure_connection(request, measure))
@@ -264,7 +268,10 @@ def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
             f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
         )
     if forecast.egress_dollars > 1.0 and request.max_cost is None:
-        lines.append("Downloads from Cloudflare R2 are free. A budget such as max_cost='10/day' limits the price.")
+        lines.append(
+            f"The run keeps a budget of ${DEFAULT_BUDGET:g} a day for each machine; max_cost changes that. "
+            "Downloads from Cloudflare R2 are free."
+        )
     if chosen.useful_share < LEAST_USEFUL_SHARE and request.mtbf is None:
         lines.append("The connection is too slow to merge all of the training. Train fewer parameters, as with LoRA.")
     lines.append(f"Use: {make_code(request, chosen)}")

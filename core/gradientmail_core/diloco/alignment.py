@@ -47,7 +47,7 @@ from gradientmail_core.tensors.model_formats import (
 )
 from gradientmail_core.tensors.schema import FragmentLayout
 
-MAX_REBASES = 3
+MAX_REBASES = 3  # older work has started from parameters that the run has long left
 INITIAL_ADAPTIVE_STATE = AdaptiveState()
 
 

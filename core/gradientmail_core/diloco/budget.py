@@ -1,79 +1,78 @@
-"""How often a run can merge within its budget (``max_cost``)."""
+"""What a merge costs in bytes and dollars, and how often a run can afford one (``max_cost``)."""
 
-from gradientmail_core.algorithms.diloco import LONGEST_AFFORDABLE_INTERVAL
-from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL
-from gradientmail_core.diloco.merging import has_buffers
-from gradientmail_core.diloco.quorum import WARMUP_VERSIONS
-from gradientmail_core.engine.run import Run
-from gradientmail_core.events import BudgetTooSmall, RareMerges
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
+from gradientmail_core.algorithms.number_formats import EXACT, FORMATS, count_bytes, find_change_codec
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.protocol.records import RoundRecord
-from gradientmail_core.tensors.codecs import get_codec
+from gradientmail_core.protocol.records import Section
 
-SECONDS_PER_DAY = 86_400
-READS_PER_ROUND = 12
-"""Of each node. Most of them ask for an object that isn't there yet."""
-AGGREGATOR_WRITES = 8
-PLANNED_SHARE = 0.9
-"""The rest of a budget is for repeated requests, and for nodes that join or take over a fragment."""
-LEAST_MERGING_SHARE = 0.1
+SECONDS_PER_DAY: Final = 86_400
+READS_PER_ROUND, AGGREGATOR_WRITES = 12, 8
+"""Upper bounds from simulations. Most reads of a node ask for an object that isn't there yet."""
+RESERVE: Final = 0.1
+"""This part of a budget is for repeated requests, and for nodes that join or take over a fragment."""
 
 
-def find_affordable_interval(run: Run, nodes: int, prices: Prices, timeouts: Timeouts) -> float:
-    """Return how many seconds must pass between two merges of the model so that its nodes keep within their budget.
+@dataclass(frozen=True, slots=True)
+class MergeCost:
+    """One merge of a whole model of so many ``parameters``, by ``nodes`` that send their deltas in ``delta_codec``."""
 
-    Returns 0 if the run has no budget, or if merging costs nothing.
-    """
-    if run.settings.max_cost is None:
-        return 0.0
-    budget = float(run.settings.max_cost)
-    for_merges = max(PLANNED_SHARE * budget - estimate_idle_cost(prices, timeouts), LEAST_MERGING_SHARE * budget)
-    return SECONDS_PER_DAY * estimate_merge_cost(run, nodes, prices) / for_merges
+    settings: DiLoCo
+    parameters: int
+    nodes: int
+    delta_codec: str
+
+    @property
+    def _delta_bytes(self) -> int:
+        return count_bytes(self.delta_codec, self.parameters)
+
+    @property
+    def _commit_bytes(self) -> int:
+        codec = self.settings.commit_codec
+        codec = find_change_codec([self.delta_codec]) if codec == AUTOMATIC else codec
+        return count_bytes(codec or self.settings.master_dtype, self.parameters)
+
+    @property
+    def bytes_down(self) -> float:
+        """What a node downloads on average: an aggregator the other nodes' deltas, and they the result."""
+        return (self._delta_bytes + self._commit_bytes) * (1 - 1 / max(self.nodes, 1))
+
+    @property
+    def link_bytes(self) -> float:
+        """What an aggregator transfers in the busier direction of its connection."""
+        aggregated = 1 / max(min(self.nodes, self.settings.fragments), 1)
+        up = self._commit_bytes * aggregated + self._delta_bytes * (1 - aggregated)
+        return max(up, self._delta_bytes * (self.nodes - 1) * aggregated + self._commit_bytes * (1 - aggregated))
+
+    def count_dollars(self, prices: Prices) -> float:
+        """Return the price for each node, on average."""
+        fragments = self.settings.fragments
+        writes = fragments * (1 + AGGREGATOR_WRITES / max(self.nodes, 1))
+        return prices.cost(writes, fragments * READS_PER_ROUND, self.bytes_down)
+
+    def find_affordable_interval(self, prices: Prices, timeouts: Timeouts) -> float:
+        """Return how many seconds must pass between two merges; 0 without a budget, or if merging costs nothing."""
+        if (budget := self.settings.budget) is None:
+            return 0.0
+        for_merges = max((1 - RESERVE) * budget - estimate_idle_cost(prices, timeouts), RESERVE * budget)
+        return SECONDS_PER_DAY * self.count_dollars(prices) / for_merges
+
+    def find_daily_cost(self, interval_seconds: float, prices: Prices, timeouts: Timeouts) -> float:
+        """Return the dollars for each node and day if merges are so many seconds apart."""
+        return estimate_idle_cost(prices, timeouts) + self.count_dollars(prices) * SECONDS_PER_DAY / interval_seconds
 
 
-def find_shortfall(
-    run: Run, record: RoundRecord, prices: Prices, timeouts: Timeouts
-) -> BudgetTooSmall | RareMerges | None:
-    """Return a warning if a commit shows that the run can't keep its budget, or merges too rarely."""
-    settings, step_seconds = run.settings, record.estimates.step_seconds
-    if len(record.participants) < 2 or step_seconds <= 0:
-        return None
-    if settings.max_cost is not None:
-        merges = SECONDS_PER_DAY / (LONGEST_AFFORDABLE_INTERVAL * step_seconds)
-        least = estimate_idle_cost(prices, timeouts) + merges * estimate_merge_cost(
-            run, record.participant_count, prices
-        )
-        if least > float(settings.max_cost):
-            return BudgetTooSmall(float(settings.max_cost), least)
-    steps = min(participant.steps for participant in record.participants)
-    is_settled = record.round // run.fragment_count > WARMUP_VERSIONS  # the first merges take longer
-    if not settings.sync_every and is_settled and steps > 2 * LONGEST_INTERVAL:
-        return RareMerges(steps, settings.max_cost is not None)
-    return None
+def guess_delta_codec(setting: str, sections: Iterable[Section]) -> str:
+    """Return the format of the deltas in a commit with these ``sections``, if the run has this ``delta_codec``."""
+    if setting != AUTOMATIC:
+        return setting
+    return next((one.codec for one in sections if one.name == "change" and one.codec in FORMATS), EXACT)
 
 
 def estimate_idle_cost(prices: Prices, timeouts: Timeouts) -> float:
     """Return the dollars per day for which a node writes its heartbeats and lists those of the others."""
     return prices.cost(2 * SECONDS_PER_DAY / timeouts.heartbeat_interval, 0, 0)
-
-
-def estimate_merge_cost(run: Run, nodes: int, prices: Prices) -> float:
-    """Return what it costs each of the ``nodes``, on average, to merge the whole model once, in dollars."""
-    settings, nodes = run.settings, max(nodes, 1)  # a round may merge none
-    commit_codec = settings.commit_codec or settings.master_dtype
-    bytes_down = sum(
-        estimate_download(
-            layout.size, nodes, settings.delta_codec, settings.master_dtype if has_buffers(layout) else commit_codec
-        )
-        for layout in run.layouts
-    )
-    writes = run.fragment_count * (1 + AGGREGATOR_WRITES / nodes)
-    return prices.cost(writes, run.fragment_count * READS_PER_ROUND, bytes_down)
-
-
-def estimate_download(parameters: int, nodes: int, delta_codec: str, commit_codec: str) -> float:
-    """Return the bytes that each of the ``nodes`` downloads, on average, to merge so many parameters once."""
-    # The aggregator downloads the other nodes' deltas, and they download the result.
-    size = sum(part.nbytes for codec in (delta_codec, commit_codec) for part in get_codec(codec).parts(parameters))
-    return size * (nodes - 1) / nodes

@@ -6,30 +6,26 @@ same work twice. But a claim decides nothing: the first commit counts. So taking
 slow does no harm.
 """
 
+import math
+from dataclasses import replace
+
 from gradientmail_core.diloco.aggregator import Aggregator, RoundOutcome
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
 from gradientmail_core.diloco.timing import (
-    LONGEST_POLL_INTERVALS,
     MAX_TRANSFER_SECONDS,
+    Lookout,
     allow_for_transfers,
-    commit_expected_at,
-    commit_poll_delay,
     estimate_commit_time,
-    free_poll_delay,
     overdue_after,
-    paused_poll_delay,
     snapshots_due_at,
 )
 from gradientmail_core.events import RoundTakenOver
+from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.create_once import Created, create_once
-from gradientmail_core.protocol.keys import ClaimKey
+from gradientmail_core.protocol.keys import MAX_CLAIMS, ClaimKey
 from gradientmail_core.protocol.records import Claim, parse_claim
 from gradientmail_core.protocol.strict_json import Rejected
-
-MAX_CLAIMS = 1000
-MIN_TURN_SECONDS = 1.0
-NEVER = float("inf")
 
 
 class Follower:
@@ -40,21 +36,23 @@ class Follower:
         self._prompter = prompter
         self._aggregator = aggregator
         self._host, self._run, self._run_view = state.host, state.run, state.run_view
+        self._lookout = Lookout()
+        self._may_be_behind = False
 
     async def follow(self) -> RoundOutcome:
         """Wait for the commit of the open round, or make it in the aggregator's place."""
         clock, state = self._host.clock, self._state
-        polls = listings = 0
-        polled_at = listed_at = -NEVER
+        listed_at = -math.inf
+        self._lookout = Lookout(self._lookout.usual)
         while True:
             now = clock.now()
             self._prompter.break_deadlock(now)
-            poll_at = self._next_poll_at(polls, polled_at)
+            poll_at = self._next_poll_at()
             if now >= poll_at:
                 found = await read_round(self._host.mailbox, self._run.id, state.round.number)
                 if isinstance(found, CommittedRound):
-                    return RoundOutcome(found, estimate_commit_time(now, polled_at, state.latest.expected_interval))
-                polls, polled_at = polls + 1, now
+                    return RoundOutcome(found, self._note_commit(now))
+                self._lookout = replace(self._lookout, asked_at=now, missed_at=now)
                 continue
             take_over_at, reason = self._take_over_at(now)
             if now >= take_over_at:
@@ -62,52 +60,46 @@ class Follower:
                     return outcome
                 continue
             prompt_at = self._prompter.prompt_if_due(now)
-            list_at = self._next_listing_at(listings, listed_at)
+            list_at = self._next_listing_at(listed_at)
             if now >= list_at:
                 await state.list_snapshots()
-                listings, listed_at = listings + 1, now
+                listed_at = now
                 continue
             wake_at = min(poll_at, take_over_at, prompt_at, list_at, now + self._host.timeouts.heartbeat_interval)
             await state.waker.wait(clock, wake_at - now)
 
-    def _next_poll_at(self, polls: int, polled_at: float) -> float:
-        """Return when to ask for the commit, after so many polls found none."""
-        latest, own, interval = (
-            self._state.latest,
-            self._state.round.own_snapshot,
-            self._host.timeouts.heartbeat_interval,
-        )
-        published_at = own.encoded_at if own is not None else None
-        if self._host.has_free_requests and published_at is not None:
-            waited = max(polled_at - published_at, 0.0) - latest.estimates.commit_seconds
-            delay = free_poll_delay(waited, is_paused=self._state.paused_since is not None)
-            return max(polled_at + delay, published_at)
-        if (paused_since := self._state.paused_since) is not None:
-            delay = min(paused_poll_delay(max(polled_at - paused_since, 0.0)), interval)
-            return max(polled_at, paused_since) + self._host.add_jitter(delay)
-        expected_at = commit_expected_at(latest, published_at, interval)
-        if polls:
-            # Training may wait for the commit once this node has published, so polls become frequent again from then
-            # on.
-            late_since = expected_at if published_at is None else max(expected_at, published_at)
-            delay = commit_poll_delay(polls - 1, latest.expected_interval, polled_at - late_since)
-            is_early = published_at is None and latest.expected_interval is None
-            longest = LONGEST_POLL_INTERVALS * interval if is_early else interval
-            return polled_at + self._host.add_jitter(min(delay, longest))
-        number = self._state.round.number
-        if self._run_view.hinted_rounds.get(latest.fragment, 0) >= number or self._run_view.has_later_snapshot(number):
-            return -NEVER
-        return expected_at
+    def _next_poll_at(self) -> float:
+        """Return when to ask for the commit."""
+        state, run_view, latest = self._state, self._run_view, self._state.latest
+        number, interval = state.round.number, self._host.timeouts.heartbeat_interval
+        if self._lookout.asked_at == -math.inf and (
+            self._may_be_behind
+            or run_view.hinted_rounds.get(latest.fragment, 0) >= number
+            or run_view.has_later_snapshot(number)
+        ):
+            return -math.inf
+        if state.waiting_since is not None:
+            return self._lookout.next_request_at(state.waiting_since, *state.choose_polling())
+        expected_at = latest.committed_at + (interval if latest.poll_after is None else latest.poll_after)
+        return replace(self._lookout, usual=0.0).next_request_at(expected_at, *state.choose_polling())
 
-    def _next_listing_at(self, listings: int, listed_at: float) -> float:
+    def _note_commit(self, now: float) -> float:
+        """Learn from a commit that was found ``now`` when to ask for the next one. Return when it was probably made."""
+        lookout, state = self._lookout, self._state
+        record, node = state.latest.record, self._host.node
+        # A node that the last commit had to do without, and that hasn't waited for this one, may be rounds behind.
+        was_merged = record is not None and any(one.node == node for one in record.participants)
+        self._may_be_behind = not was_merged and lookout.missed_at <= (state.waiting_since or -math.inf)
+        if state.waiting_since is not None:
+            self._lookout = lookout.for_next_round(state.waiting_since, self._host.timeouts.heartbeat_interval)
+        return estimate_commit_time(now, lookout.missed_at, state.latest.expected_interval)
+
+    def _next_listing_at(self, listed_at: float) -> float:
         """Return when to list the round's snapshots, which only a node does that follows a number of others."""
-        latest = self._state.latest
+        latest, interval = self._state.latest, self._host.timeouts.heartbeat_interval
         if latest.expected_interval is None or not self._prompter.is_following():
-            return NEVER
-        if not listings:
-            return snapshots_due_at(latest, None)
-        delay = commit_poll_delay(listings - 1, latest.expected_interval)
-        return listed_at + self._host.add_jitter(min(delay, self._host.timeouts.heartbeat_interval))
+            return math.inf
+        return Lookout(asked_at=listed_at).next_request_at(snapshots_due_at(latest, interval), PAID, interval)
 
     # -- taking over ---------------------------------------------------------------------------------------
 
@@ -120,14 +112,14 @@ class Follower:
         can_aggregate = self._run_view.can_aggregate or (is_last and self._host.can_commit(self._host.node))
         may_aggregate = self._run.manifest.create_guarantee != "none" and can_aggregate
         if not may_aggregate or (self._run_view.leaving and round.own_snapshot is None):
-            return NEVER, ""
+            return math.inf, ""
         seen_since = max(latest.committed_at, self._state.joined_at)
         reason = self._run_view.nodes.unavailable_reason(latest.next_aggregator, seen_since)
         if reason is not None:
             round.quorum_known_at = round.quorum_known_at or now
             take_over_at = round.quorum_known_at
         else:
-            take_over_at = NEVER if self._run.has_single_aggregator else self._overdue_at(now)
+            take_over_at = math.inf if self._run.has_single_aggregator else self._overdue_at(now)
         if now < take_over_at:
             return take_over_at, reason or "the round is overdue"
         return take_over_at + self._seconds_before_turn(), reason or "the round is overdue"
@@ -142,7 +134,7 @@ class Follower:
             nodes -= self._run_view.leaving_nodes()
         if len(nodes) < self._state.quorum_needed():
             round.quorum_known_at = None
-            return NEVER
+            return math.inf
         if round.quorum_known_at is None:
             round.quorum_known_at = now
         seconds = overdue_after(latest, self._host.timeouts.lease)
@@ -166,7 +158,7 @@ class Follower:
 
     @property
     def _turn_seconds(self) -> float:
-        return max(self._state.latest.estimates.commit_seconds, MIN_TURN_SECONDS)
+        return max(self._state.latest.estimates.commit_seconds, 1.0)  # a claim takes a few requests
 
     async def _take_over(self, reason: str) -> RoundOutcome | None:
         """Claim the round and aggregate it; return None if another node's claim is valid."""

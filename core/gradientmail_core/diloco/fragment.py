@@ -11,26 +11,30 @@ from dataclasses import replace
 from functools import partial
 from statistics import median_low
 
+from gradientmail_core.algorithms.diloco import AUTOMATIC
+from gradientmail_core.algorithms.number_formats import EXACT
 from gradientmail_core.algorithms.outer_optimizers import CommittedState
 from gradientmail_core.clock import DeadlineExceeded, smooth
 from gradientmail_core.diloco.aggregator import Aggregator, RoundOutcome
 from gradientmail_core.diloco.alignment import AlignmentPolicy, MergeOutcome
+from gradientmail_core.diloco.counters import is_poison
 from gradientmail_core.diloco.follower import Follower
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter, RoundState
 from gradientmail_core.diloco.garbage_collection import GarbageCollector
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.learner import LearnerLink, LoadedCommit, RestoredBase, Snapshot, is_poison
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.merging import OuterState
+from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, RestoredBase, Snapshot
+from gradientmail_core.diloco.pace import Pace
 from gradientmail_core.diloco.repair import PayloadRepairer
 from gradientmail_core.diloco.snapshots import EncodedSnapshot, FragmentFeedback, encode_snapshot
 from gradientmail_core.diloco.timing import own_upload_delay
 from gradientmail_core.diloco.versions import HeldVersion, load_commit
+from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.token_accounting import UNKNOWN_PARTICIPANTS, count_round
 from gradientmail_core.events import CommitSkipped, SnapshotPublished, SnapshotRefused
-from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mapped_files import surviving
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.committed_payloads import load_participants
@@ -40,9 +44,6 @@ from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.error_feedback import ErrorFeedback
 from gradientmail_core.tensors.model import FlatArray
-
-PARTICIPANTS_READ_ATTEMPTS = 5
-UPLOAD_SMOOTHING = 0.3
 
 
 class Fragment:
@@ -57,6 +58,7 @@ class Fragment:
         self.feedback = FragmentFeedback(run, run_view)
         prompter = PublishPrompter(state, learner)
         self._aggregator = Aggregator(state, prompter)
+        self.copies = self._aggregator.copies
         self._follower = Follower(state, prompter, self._aggregator)
         self._repairer = PayloadRepairer(state)
         self._garbage_collector = GarbageCollector(host, run, run_view)
@@ -71,9 +73,13 @@ class Fragment:
         """Encode the learner's snapshot and upload it, unless its round ends before."""
         started_at, feedback = self._host.clock.now(), self.feedback.current
         # What a node trains alone is committed as it is, so that it trains as it would without the run.
-        is_alone = {self._host.node}.issuperset(self._run_view.nodes.live_learners())
-        keep_trained = is_alone and self.state.is_aggregator
-        own = await self.state.repeat_after_faults(partial(self._encode, snapshot, feedback, keep_trained))
+        keep_trained = self._run_view.nodes.is_alone and self.state.is_aggregator
+        pace = Pace(self._host, self._run, max(len(self._run_view.nodes.live_learners()), 2))
+        codec = pace.choose_delta_codec(snapshot.clock, snapshot.step_seconds, is_alone=keep_trained)
+        if self._run.settings.error_feedback is None and (codec == EXACT or keep_trained):
+            feedback = None
+            self.feedback.reset()
+        own = await self.state.repeat_after_faults(partial(self._encode, snapshot, feedback, keep_trained, codec))
         fragment, version, steps, tokens = snapshot.fragment, snapshot.version, snapshot.steps, snapshot.tokens
         del snapshot  # the next one may use its memory
         if self.state.latest.version != version:
@@ -83,19 +89,23 @@ class Fragment:
         if not await self._can_skip_upload(round):
             if self.state.is_aggregator:
                 started_at = self._host.clock.now()
-            uploaded_bytes = await self._upload(round, own.body)
+            uploaded_bytes = await self._upload(round, own)
             self._run_view.published_at = self._host.clock.now()
             upload_seconds = self._run_view.published_at - started_at
-            self.state.upload_seconds = smooth(self.state.upload_seconds, upload_seconds, UPLOAD_SMOOTHING)
+            self.state.upload_seconds = smooth(self.state.upload_seconds, upload_seconds)
         self._run_view.nodes.mark_active([self._host.node])
         seconds = self._host.clock.now() - started_at
         self._host.emit(SnapshotPublished(fragment, round.number, steps, tokens, uploaded_bytes, seconds))
 
-    async def _encode(self, snapshot: Snapshot, feedback: ErrorFeedback | None, keep_trained: bool) -> EncodedSnapshot:
+    async def _encode(
+        self, snapshot: Snapshot, feedback: ErrorFeedback | None, keep_trained: bool, codec: str
+    ) -> EncodedSnapshot:
         if self.state.latest.version == snapshot.version:  # the learner's base may be lost with a disk
             snapshot = replace(snapshot, base=self.state.parameters)
         return await self._host.clock.compute(
-            partial(encode_snapshot, self._host, self._run, snapshot, feedback, keep_trained=keep_trained)
+            partial(
+                encode_snapshot, self._host, self._run, snapshot, feedback, keep_trained=keep_trained, delta_codec=codec
+            )
         )
 
     def set_own_snapshot(self, snapshot: EncodedSnapshot) -> None:
@@ -116,9 +126,9 @@ class Fragment:
             await self._host.clock.within(seconds, round.ended.wait())
         return self.state.round is not round
 
-    async def _upload(self, round: RoundState, body: Body) -> int:
+    async def _upload(self, round: RoundState, snapshot: EncodedSnapshot) -> int:
         """Upload a snapshot, compressed if that pays; return its size in bytes."""
-        codec = wire_codec(self.state.layout, self._run.settings.delta_codec)
+        body, codec = snapshot.body, wire_codec(self.state.layout, snapshot.codec)
         uploader, compression = self._host.uploader, self._run.settings.compression
         packed = await self._host.clock.compute(lambda: uploader.compress_body(body, codec, compression))
         await uploader.upload(
@@ -130,7 +140,7 @@ class Fragment:
         """Replace this node's snapshot for the open round, which may have been altered."""
         round = self.state.round
         if round.own_snapshot is not None and not self.state.is_aggregator:
-            await self._upload(round, round.own_snapshot.body)
+            await self._upload(round, round.own_snapshot)
 
     # -- commits -------------------------------------------------------------------------------------------
 
@@ -201,6 +211,7 @@ class Fragment:
         round.ended.set()
         run_view.overdue_fragments.discard(latest.fragment)
         if is_own:
+            self.copies.note_commit()
             await self._garbage_collector.collect_after_commit(latest, sorted(round.collected.reported))
         self._is_finishing_round = False
 
@@ -212,7 +223,7 @@ class Fragment:
 
     async def _read_participants(self, commit: CommittedRound) -> tuple[CommittedRound, bool]:
         """Return the commit with all participants in its record, and whether they could be read."""
-        for _ in range(PARTICIPANTS_READ_ATTEMPTS):
+        for _ in range(MIN_FAILED_READS):
             record = await load_participants(self._host.mailbox, commit.record)
             if not isinstance(record, Rejected):
                 return replace(commit, record=record), True
@@ -260,6 +271,8 @@ class Fragment:
     ) -> MergeOutcome | None:
         """Return what :class:`Eager` needs to know of the latest merge in order to predict the next one."""
         state = self.state
+        if self._run.settings.commit_codec == AUTOMATIC and state.latest.section("parameters") is None:
+            return None  # such a commit has no outer state of its own
         if state.outer_state is None:
             outer_state = await state.repeat_after_faults(self._aggregator.read_outer_state)
             if isinstance(outer_state, Rejected):

@@ -5,15 +5,16 @@ crash loses nothing that other nodes need.
 """
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
 from gradientmail_core import large_arrays
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.learner import LearnerLink, LoadedCommit, PublishRequest, RoundOverdue
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.merging import OuterState
+from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, PublishRequest, RoundOverdue
 from gradientmail_core.diloco.quorum import CollectedSnapshots
 from gradientmail_core.diloco.snapshots import EncodedSnapshot
 from gradientmail_core.diloco.timing import overdue_after
@@ -22,13 +23,12 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView, Waker
 from gradientmail_core.errors import DiskFailed
 from gradientmail_core.mapped_files import count_faults
+from gradientmail_core.polling import FREE, PAID, PAUSED, Polling
 from gradientmail_core.protocol.keys import SnapshotKey, parse_live_key, snapshot_prefix
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 
 T = TypeVar("T")
-
-NEVER = float("inf")
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class RoundState:
 
     number: int
     snapshot_taken: bool = False
-    paused_until: float = -NEVER
+    paused_until: float = -math.inf
     own_snapshot: EncodedSnapshot | None = None
     collected: CollectedSnapshots = field(default_factory=CollectedSnapshots)
     quorum_known_at: float | None = None
@@ -149,13 +149,26 @@ class FragmentState:
         return self.run_view.can_aggregate and self.latest.next_aggregator == self.host.node
 
     @property
-    def paused_since(self) -> float | None:
-        """When training stopped to wait for the open round (by ``overlap_steps``, or at its end); otherwise None."""
-        own, is_paused = self.round.own_snapshot, self.run.settings.overlap_steps == 0 or self.run_view.leaving
-        if (resting_since := self.run_view.resting_since) is not None:
-            return own.encoded_at if own is not None else max(resting_since, self.latest.committed_at)
-        is_paused = is_paused or self.host.clock.now() < self.round.paused_until
-        return own.encoded_at if own is not None and is_paused else None
+    def waiting_since(self) -> float | None:
+        """Since when this node has waited for the open round: with a snapshot, or with no step left. Otherwise None."""
+        if (own := self.round.own_snapshot) is not None:
+            return own.encoded_at
+        resting_since = self.run_view.resting_since
+        return None if resting_since is None else max(resting_since, self.latest.committed_at)
+
+    def choose_polling(self) -> tuple[Polling, float]:
+        """Return how often to ask for the open round's objects, and the longest pause."""
+        host, run_view = self.host, self.run_view
+        # Rounds that follow each other quickly can't wait long for a request. Slow ones needn't pay for many.
+        floor = min(max((self.latest.expected_interval or 1.0) / 16, PAUSED.floor), 2 * PAID.floor)
+        paid = Polling(PAID.share, floor)
+        if self.waiting_since is None:  # then nothing here waits for them, and the first round may take an hour
+            return paid, host.timeouts.heartbeat_interval if self.latest.expected_interval else host.timeouts.lease
+        if host.has_free_requests:
+            return FREE, min(1.0, host.timeouts.heartbeat_interval)
+        has_stopped = bool(run_view.leaving) or run_view.resting_since is not None
+        is_paused = has_stopped or self.run.settings.overlap_steps == 0 or host.clock.now() < self.round.paused_until
+        return PAUSED if is_paused else paid, host.timeouts.heartbeat_interval
 
     @property
     def reported_nodes(self) -> set[str]:
@@ -191,9 +204,9 @@ class PublishPrompter:
     def prompt_if_due(self, now: float, *, has_quorum: bool = False) -> float:
         """Ask for an early snapshot if it is time, or if the round has a quorum; return when to check again."""
         early_at = self._publish_early_at()
-        if early_at < NEVER and (now >= early_at or has_quorum):
+        if early_at < math.inf and (now >= early_at or has_quorum):
             self._learner.set_publish_early(self._state.latest.fragment, True)
-            return NEVER
+            return math.inf
         return early_at
 
     def is_following(self) -> bool:
@@ -207,17 +220,17 @@ class PublishPrompter:
         """Return when to publish early: shortly before the round is probably aggregated, or after others have."""
         latest, settings = self._state.latest, self._state.run.settings
         if self._state.round.own_snapshot is not None:
-            return NEVER
+            return math.inf
         if self._state.has_leaving_participant:  # it would have to wait until the round is due
-            return -NEVER
+            return -math.inf
         if settings.follow is False:
-            return NEVER
+            return math.inf
         if settings.follow is not None:
-            return NEVER if self.is_following() else -NEVER
+            return math.inf if self.is_following() else -math.inf
         if latest.expected_interval is None:
-            return NEVER
+            return math.inf
         if settings.overlap_steps == 0:  # this node would pause at once, and the others would wait for it
-            return NEVER
+            return math.inf
         return latest.next_expected_at - self._state.upload_seconds
 
     def _nodes_to_follow(self) -> set[str]:

@@ -9,20 +9,20 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from heapq import nsmallest
 
+from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.versions import find_full_version
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.keys import BLOBS, ClaimKey, CommitHintKey, SnapshotKey, is_blob_key, parse_blob_round
 from gradientmail_core.protocol.records import Section
+from gradientmail_core.protocol.transfers import PARALLEL_TRANSFERS
 
-HINT_SECONDS = 15.0
-HINT_INTERVALS = 3.5  # about every fourth commit, since intervals vary a little
-KEPT_VERSIONS = 2
-PARAMETER_SECTIONS = frozenset({"parameters", "change"})
-ORPHAN_SCAN_VERSIONS = 100
-MAX_PARALLEL_DELETES = 8
+KEPT_VERSIONS = 2  # a node may be loading the one before the newest
+PARAMETER_SECTIONS = frozenset({"parameters", "change", "copy"})
+ORPHAN_SCAN_VERSIONS = 100  # orphans need a crash, and finding them needs a listing and the newest records
 
 
 class GarbageCollector:
@@ -74,17 +74,17 @@ class GarbageCollector:
             return []
         keeps_payloads = self._run_view.nodes.has_joining_node()
         deletable = (key for key in self._to_delete if not (keeps_payloads and key.startswith(BLOBS)))
-        return nsmallest(MAX_PARALLEL_DELETES, deletable)
+        return nsmallest(2 * PARALLEL_TRANSFERS, deletable)
 
     async def write_hint(self, latest: LatestCommit, *, force: bool = False) -> None:
         """Write a hint at the latest commit, from which nodes that join start to search, and replace older ones.
 
-        Without ``force`` this happens at most every 15 seconds and every fourth commit.
+        Without ``force`` this happens at most once a heartbeat and every fourth commit.
         """
         if self._hinted_round == latest.round:
             return
         now = self._host.clock.now()
-        min_seconds = max(HINT_SECONDS, HINT_INTERVALS * (latest.expected_interval or 0.0))
+        min_seconds = max(self._host.timeouts.heartbeat_interval, 3.5 * (latest.expected_interval or 0.0))
         if not force and self._hinted_at is not None and now - self._hinted_at < min_seconds:
             return
         self._hinted_at, self._hinted_round = now, latest.round
@@ -95,10 +95,15 @@ class GarbageCollector:
 
     # -- obsolete payloads ---------------------------------------------------------------------------------
 
+    @property
+    def _longest_gap(self) -> int:
+        """The usual limit for versions between two full ones. A copy in the background takes its time."""
+        return self._run.settings.full_every * (2 if self._run.settings.commit_codec == AUTOMATIC else 1)
+
     def remember_sections(self, latest: LatestCommit) -> None:
         """Remember what a version names, so that its record need not be read again."""
         self._sections[latest.version] = latest.sections
-        kept = (KEPT_VERSIONS + 1) * self._run.settings.full_every + KEPT_VERSIONS
+        kept = (KEPT_VERSIONS + 1) * self._longest_gap + KEPT_VERSIONS
         self._sections.pop(latest.version - kept, None)
 
     async def _find_obsolete_outer_state(self, latest: LatestCommit) -> set[str]:
@@ -111,18 +116,20 @@ class GarbageCollector:
     async def _find_obsolete_parameters(self, latest: LatestCommit) -> set[str]:
         """Return parameters and changes from before the second newest full version.
 
-        Returns nothing if ``latest`` is not a full version, or if a record is missing.
+        Returns nothing unless ``latest`` is the first to name a full version, or if a record is missing.
         """
-        if not self._is_full_version(latest.fragment, latest.version, latest.sections):
+        newest = find_full_version(latest.sections, latest.fragment_count)
+        before = await self._read_sections(latest.fragment, latest.version - 1)
+        if newest is None or newest == find_full_version(before, latest.fragment_count):
             return set()
-        oldest_kept = await self._find_full_version_before(latest)
+        oldest_kept = await self._find_full_version_before(latest, newest)
         if oldest_kept is None:
             return set()
         kept: set[str] = set()
         for version in range(oldest_kept, latest.version + 1):
             kept |= (await self._read_keys(latest, version))[0]
         obsolete: set[str] = set()
-        first = max(oldest_kept - self._run.settings.full_every, self._collected_version + 1, 1)
+        first = max(oldest_kept - self._longest_gap, self._collected_version + 1, 1)
         for version in range(first, oldest_kept):
             obsolete |= (await self._read_keys(latest, version))[0]
         self._collected_version = oldest_kept - 1
@@ -133,18 +140,16 @@ class GarbageCollector:
         round, fragments = parse_blob_round(key), self._run.fragment_count
         return round is not None and fragments <= round < latest.round and round % fragments == latest.fragment
 
-    async def _find_full_version_before(self, latest: LatestCommit) -> int | None:
-        """Return the newest full version before ``latest``, or None if a record is missing."""
+    async def _find_full_version_before(self, latest: LatestCommit, newest: int) -> int | None:
+        """Return the last full version before the ``newest`` one, or None if a record is missing."""
         for version in range(latest.version - 1, 0, -1):
             sections = await self._read_sections(latest.fragment, version)
             if not sections:
                 return None
-            if self._is_full_version(latest.fragment, version, sections):
-                return version
+            full = find_full_version(sections, latest.fragment_count)
+            if full is not None and full < newest:
+                return full
         return 0
-
-    def _is_full_version(self, fragment: int, version: int, sections: Sequence[Section]) -> bool:
-        return is_full_version(version * self._run.fragment_count + fragment, sections)
 
     async def _read_keys(self, latest: LatestCommit, version: int) -> tuple[set[str], set[str]]:
         """Return the keys of a version's parameters and changes, and those of its outer state.
@@ -169,11 +174,6 @@ class GarbageCollector:
         return self._sections[version]
 
 
-def is_full_version(round: int, sections: Sequence[Section]) -> bool:
-    """Return whether a round has written all parameters, and not only a change or nothing."""
-    return any(section.name == "parameters" and parse_blob_round(section.key) == round for section in sections)
-
-
 # -- orphans -----------------------------------------------------------------------------------------------
 
 
@@ -192,11 +192,13 @@ async def delete_orphans(host: Host, run: Run, run_view: RunView) -> None:
             return
         referenced |= payloads
     keys = [entry.key async for entry in host.mailbox.list(BLOBS)]
+    # A commit may be about to name a copy that was uploaded in the background.
+    kept_versions = KEPT_VERSIONS + (run.settings.full_every if run.settings.commit_codec == AUTOMATIC else 0)
     for key in keys:
         round = parse_blob_round(key)
         if round is None or key in referenced or round < run.fragment_count or not is_blob_key(key):
             continue
-        if round + KEPT_VERSIONS * run.fragment_count < run_view.open_rounds[round % run.fragment_count]:
+        if round + kept_versions * run.fragment_count < run_view.open_rounds[round % run.fragment_count]:
             if run_view.nodes.has_joining_node():
                 return
             await host.mailbox.delete(key)
@@ -210,14 +212,14 @@ async def read_referenced_payloads(
     Returns None if a record is missing: then any payload may be needed.
     """
     referenced: set[str] = set()
-    full_versions = 0
+    full_versions: set[int] = set()
     for version in range(newest, 0, -1):
-        round = version * fragment_count + fragment
-        found = await read_round(mailbox, run, round)
+        found = await read_round(mailbox, run, version * fragment_count + fragment)
         if not isinstance(found, CommittedRound):
             return None
         referenced.update(section.key for section in found.record.sections)
-        full_versions += is_full_version(round, found.record.sections)
-        if full_versions == KEPT_VERSIONS:
+        if (full := find_full_version(found.record.sections, fragment_count)) is not None:
+            full_versions.add(full)
+        if sum(full >= version for full in full_versions) >= KEPT_VERSIONS:
             break
     return referenced

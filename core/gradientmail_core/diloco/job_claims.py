@@ -14,10 +14,12 @@ from gradientmail_core.algorithms import job_shares
 from gradientmail_core.clock import smooth
 from gradientmail_core.diloco.job_ledger import intersect, read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.learner import STEP_TIMES_KEPT
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import JobStepsFreed, suggest_url
+from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import find_latest_commit
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.job import (
@@ -31,10 +33,6 @@ from gradientmail_core.protocol.job import (
 from gradientmail_core.protocol.liveness import PAUSED_STATES
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
-STEP_TIMES_KEPT = 64
-"""Their median ignores evaluations, and follows a change of speed within half as many steps."""
-CLAIM_SMOOTHING = 0.3
-CREATOR_POLL_SECONDS = 0.5
 RECONNECT_INTERVALS = 3
 """After an outage, other nodes get so many heartbeat intervals to show that they are up before they lose steps."""
 LATE_COMMIT_SECONDS = 15.0
@@ -92,7 +90,7 @@ class JobClaims:
         # The run began with the parameters of its creator, so only that node knows which steps they contain.
         give_up_at = clock.now() + self._host.timeouts.lease
         while earlier and not is_creator and not self._assignment.nonce and clock.now() < give_up_at:
-            await clock.sleep(CREATOR_POLL_SECONDS)
+            await clock.sleep(PAID.floor)
             await self._read()
         while (found := self._assignment).job != job or not found.nonce:
             if found.nonce:
@@ -178,7 +176,7 @@ class JobClaims:
             if await self._write(planned):
                 self._reserve |= self._describe_own(planned).steps - self._describe_own(before).steps
                 self._report_freed(before, planned)
-                self._claim_seconds = smooth(self._claim_seconds, self._host.clock.now() - started_at, CLAIM_SMOOTHING)
+                self._claim_seconds = smooth(self._claim_seconds, self._host.clock.now() - started_at)
                 return
 
     def _plan_claim(self) -> Assignment | None:
@@ -288,8 +286,7 @@ class JobClaims:
         gone, count = self._find_newly_gone(), self._run.fragment_count
         # Any snapshot counts: an aggregator keeps its own in memory, and its commit may land after it has crashed.
         # But only another node would merge one that an earlier process of this node has left.
-        is_alone = {self._host.node}.issuperset(self._run_view.nodes.live_aggregators())
-        ignored = {self._host.node} if is_alone else set()
+        ignored = set() if {*self._run_view.nodes.live_aggregators()} - {self._host.node} else {self._host.node}
         waiting = {round for round, nodes in self._run_view.snapshot_nodes.items() if nodes - ignored}
         committed: list[int] = []
         for latest in self._get_commits() if gone else ():

@@ -14,11 +14,15 @@ from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 @dataclass(frozen=True, slots=True)
 class FragmentSteps:
-    """The steps in a fragment's last commit, in the node's outstanding snapshot, and only in its model."""
+    """The steps in a fragment's last commit, in the node's outstanding snapshot, and only in its model.
+
+    After a rollback, the model no longer ``has_published`` steps, although they may still be merged.
+    """
 
     merged: StepSet
     published: StepSet = NO_STEPS
     unpublished: StepSet = NO_STEPS
+    has_published: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,8 +72,15 @@ def add_snapshot(ledger: JobLedger, fragment: int) -> JobLedger:
 def add_commit(ledger: JobLedger, latest: LatestCommit, *, keeps_published: bool, keeps_rest: bool) -> JobLedger:
     """Record a commit, after which the model still has the training in its last snapshot or since then, or not."""
     steps = ledger.fragments[latest.fragment]
+    keeps_published = keeps_published and steps.has_published
     kept = (steps.published if keeps_published else NO_STEPS) | (steps.unpublished if keeps_rest else NO_STEPS)
     return _replace_fragment(ledger, latest.fragment, FragmentSteps(read_merged_steps(latest), unpublished=kept))
+
+
+def roll_back(ledger: JobLedger) -> JobLedger:
+    """Record that the model was set back to its commits. Outstanding snapshots are lost only if they aren't merged."""
+    fragments = (FragmentSteps(one.merged, one.published, has_published=False) for one in ledger.fragments)
+    return replace(ledger, fragments=tuple(fragments))
 
 
 def drop_unmerged(ledger: JobLedger) -> JobLedger:

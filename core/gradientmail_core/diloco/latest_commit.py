@@ -9,8 +9,6 @@ from gradientmail_core.protocol.commit_log import CommittedRound
 from gradientmail_core.protocol.limits import Schedule, limit_record
 from gradientmail_core.protocol.records import Estimates, RoundRecord, Section
 
-INTERVAL_SMOOTHING = 0.3
-
 
 @dataclass(frozen=True, slots=True)
 class LatestCommit:
@@ -85,7 +83,7 @@ class LatestCommit:
         measured_interval: float | None = None
         if self.version > 0 or version == 1:  # else this node has just joined and read its first record
             interval = (now - self.committed_at) / max(version - self.version, 1)
-            measured_interval = smooth(self.measured_interval, interval, INTERVAL_SMOOTHING)
+            measured_interval = smooth(self.measured_interval, interval)
         latest = replace(
             self,
             version=version,

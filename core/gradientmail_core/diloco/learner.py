@@ -1,14 +1,13 @@
-"""The part of a node on the training thread: counts steps, takes snapshots, and loads commits into the model.
+"""The part of a node on the training thread: takes snapshots, and loads commits into the model.
 
-The counters are a frozen value that the functions here update; :class:`Learner` copies fragments out of the model and
-writes them back. A step with nothing due costs an addition and two comparisons.
+A step with nothing due costs an addition and two comparisons.
 """
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from statistics import median
-from typing import TypeAlias, assert_never
+from typing import assert_never
 
 from gradientmail_core.algorithms.alignment import Carry, KeptWork
 from gradientmail_core.algorithms.diloco import AUTOMATIC, Automatic
@@ -18,373 +17,54 @@ from gradientmail_core.diloco.alignment import (
     Aligner,
     AlignmentPolicy,
     AlignmentState,
-    MergeOutcome,
-    PreparedChange,
+)
+from gradientmail_core.diloco.counters import (
+    NEVER,
+    LearnerState,
+    account_for_commit,
+    compute_fragment_tokens,
+    count_poisoned,
+    count_step,
+    counts_inherited_tokens,
+    drop_unpublished,
+    find_due_fragments,
+    find_next_due_step,
+    is_blocked,
+    is_poison,
+    make_initial_state,
+    mark_aligned,
+    mark_overdue,
+    mark_published,
 )
 from gradientmail_core.diloco.job_ledger import FragmentSteps, JobLedger
-from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.messages import (
+    LoadedCommit,
+    Message,
+    PublishRequest,
+    RestoredBase,
+    RoundOverdue,
+    Snapshot,
+)
 from gradientmail_core.diloco.waiting import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.engine.learner_interface import MAX_POISONED
+from gradientmail_core.engine.leaving import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import (
     NODE_LEFT,
-    RESTARTED,
     ROLLED_BACK,
     UNKNOWN_PARTICIPANTS,
     FragmentTokens,
-    PendingTokens,
-    TokenTotals,
-    add_to_totals,
-    classify_tokens,
-    make_zero_totals,
 )
 from gradientmail_core.events import TokensAccounted
 from gradientmail_core.large_arrays import ArrayPool, is_readable
-from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.tensors.error_feedback import RESET_REASONS
 from gradientmail_core.tensors.model import FlatArray, Model
-from gradientmail_core.tensors.model_formats import ModelArray, RoundedSpan, read_fragment
+from gradientmail_core.tensors.model_formats import ModelArray, read_fragment
 from gradientmail_core.tensors.schema import FragmentLayout
 
-NEVER = 2**62
-STEP_TIMES_KEPT = 32
-LAGS_KEPT = 8
-WARMUP_STEPS = 5
-CLOCK_TOLERANCE = 8  # clocks may differ by this part of an interval
-POISON_REASONS = RESET_REASONS
+STEP_TIMES_KEPT = 32  # their median ignores evaluations, and soon follows a change of speed
+LAGS_KEPT = 8  # fewer than step times, because merges are rarer
+WARMUP_STEPS = 5  # the first steps compile kernels and fill caches
 RESUMED_AGE = 1000  # a node that resumes a checkpoint is not new: its inner optimizer is warm
-
-
-# -- what learner and engine tell each other ---------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class Snapshot:
-    """The trained ``values`` of a fragment, on their way to the other nodes.
-
-    ``base`` are the parameters of the commit that they were trained from, of which the model has rounded the
-    ``rounded_spans``. Its record has the digest ``record_digest``. A snapshot is ``early`` if it was taken before its
-    due step, ``final`` if it is the last one of a node that leaves, and ``preempted`` if that node doesn't wait for the
-    merge. ``age`` is the number of commits of the fragment that the node has loaded since it joined, ``clock`` its step
-    on the run's clock, and ``lag_steps`` the steps that it usually makes until a commit arrives. Training pauses for
-    this one for at most ``wait_seconds``. ``job_steps`` are the steps of a shared job that it contains.
-    """
-
-    fragment: int
-    version: int
-    record_digest: str
-    base: FlatArray
-    values: ModelArray
-    steps: int
-    tokens: int
-    local_step: int
-    step_seconds: float
-    early: bool
-    final: bool = False
-    preempted: bool = False
-    age: int = 0
-    clock: int = 0
-    lag_steps: int = 0
-    wait_seconds: float = 0.0
-    rounded_spans: tuple[RoundedSpan, ...] = ()
-    job_steps: StepSet | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class LoadedCommit:
-    """A commit and its parameters, on their way into the model.
-
-    ``merged`` is True if it contains this node's snapshot. ``refusal`` is the reason if the record refuses it.
-    ``tokens`` is what the record counts for this node, possibly for an earlier process of it; None if it names no
-    snapshot of this node. If the parameters were lost, ``skipped_version`` is the commit's version and ``parameters``
-    are older ones. ``outcome`` is set if the alignment predicts the next commit (``Eager``). ``is_own_training`` is
-    True if the parameters are those that this node's snapshot was taken from, perhaps rounded. ``change`` is what the
-    engine has prepared for the training thread.
-    """
-
-    latest: LatestCommit
-    parameters: FlatArray
-    merged: bool
-    refusal: str | None = None
-    outcome: MergeOutcome | None = None
-    tokens: int | None = None
-    skipped_version: int | None = None
-    is_own_training: bool = False
-    change: PreparedChange | None = None
-
-    def counts_inherited_tokens(self, counters: "FragmentCounters") -> bool:
-        """Return whether an earlier process sent what was merged, and this one holds it too, from a checkpoint."""
-        return not self.merged and bool(self.tokens) and counters.inherited_tokens > 0
-
-
-@dataclass(frozen=True, slots=True)
-class RoundOverdue:
-    """The round of the fragment's outstanding snapshot is overdue, so it no longer holds up other fragments."""
-
-    fragment: int
-
-
-@dataclass(frozen=True, slots=True)
-class PublishRequest:
-    """Asks for a snapshot now, even if no step was trained, because other nodes wait for it."""
-
-    fragment: int
-
-
-@dataclass(frozen=True, slots=True)
-class RestoredBase:
-    """The parameters of a fragment's latest commit, which were lost with a disk."""
-
-    fragment: int
-    version: int
-    parameters: FlatArray
-
-
-Message: TypeAlias = LoadedCommit | RoundOverdue | PublishRequest | RestoredBase
-
-
-@dataclass(frozen=True, slots=True)
-class LearnerLink:
-    """How a fragment's task reaches this node's learner. The defaults are for a syncer, which has no learner.
-
-    ``prepare`` does a part of the training thread's work on another one, and is None if there is nothing to prepare.
-    """
-
-    deliver: Callable[[Message], None] = lambda message: None
-    set_publish_early: Callable[[int, bool], None] = lambda fragment, early: None
-    prepare: Callable[[LoadedCommit], LoadedCommit] | None = None
-
-
-# -- counters ----------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class OutstandingSnapshot:
-    """A snapshot whose round is open, with the node's counters when it was taken.
-
-    ``claimed_tokens`` were trained since the commit before. An overdue snapshot doesn't count for ``in_flight``.
-    """
-
-    local_step: int
-    tokens: int = 0
-    is_overdue: bool = False
-    claimed_tokens: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class FragmentCounters:
-    """The commit that a fragment of the model was last aligned with, and the node's counters at that moment.
-
-    ``inherited_tokens`` were trained since then by an earlier process, and came with a checkpoint.
-    """
-
-    version: int
-    record_digest: str
-    due_step: int
-    aligned_step: int = 0
-    aligned_tokens: int = 0
-    outstanding: OutstandingSnapshot | None = None
-    inherited_tokens: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class LearnerState:
-    """The counters of a node: its own steps and tokens, and those of each fragment.
-
-    The run's clock is ``step_offset`` ahead of the node's own steps; it was ``joined_at_step`` when the node joined.
-    ``poisoned_snapshots`` were refused in a row
-    because of their values.
-    """
-
-    counters: tuple[FragmentCounters, ...]
-    local_step: int = 0
-    tokens: int = 0
-    step_offset: int = 0
-    joined_at_step: int = 0
-    poisoned_snapshots: int = 0
-    token_totals: tuple[TokenTotals, ...] = ()
-
-    @property
-    def global_step(self) -> int:
-        """The step on the run's clock, which jumps forward to that of a commit and never goes back."""
-        return self.local_step + self.step_offset
-
-    @property
-    def reached_step(self) -> int:
-        """The step that this node tells the others.
-
-        It leaves out where the clock jumped forward, or nodes of varying speeds would push each other's clocks ahead of
-        all real steps.
-        """
-        return self.local_step + self.joined_at_step
-
-
-def make_initial_state(commits: Sequence[LatestCommit]) -> LearnerState:
-    """Return the state of a node that has just loaded ``commits``."""
-    counters = tuple(FragmentCounters(latest.version, latest.digest, latest.due_step) for latest in commits)
-    step_offset = max(latest.newest_step for latest in commits)
-    return LearnerState(
-        counters, step_offset=step_offset, joined_at_step=step_offset, token_totals=make_zero_totals(len(counters))
-    )
-
-
-def count_step(state: LearnerState, tokens: int) -> LearnerState:
-    """Count one optimizer step on so many tokens or samples."""
-    return replace(state, local_step=state.local_step + 1, tokens=state.tokens + tokens)
-
-
-def find_due_fragments(state: LearnerState, in_flight: int, early: frozenset[int] = frozenset()) -> tuple[int, ...]:
-    """Return the fragments to publish now, longest due first.
-
-    They are due or in ``early``, were trained, and have no snapshot outstanding. With those outstanding they are at
-    most ``in_flight``.
-    """
-    outstanding = [counters.outstanding for counters in state.counters if counters.outstanding is not None]
-    free = in_flight - sum(not snapshot.is_overdue for snapshot in outstanding)
-    due = sorted(
-        (counters.due_step, fragment)
-        for fragment, counters in enumerate(state.counters)
-        if counters.outstanding is None
-        and state.local_step > counters.aligned_step
-        and (state.global_step >= counters.due_step or fragment in early)
-    )
-    return tuple(fragment for _, fragment in due[: max(free, 0)])
-
-
-def find_next_due_step(state: LearnerState) -> int:
-    """Return the first local step at which :func:`find_due_fragments` can find one if no message arrives before."""
-    due_steps = [
-        max(counters.due_step - state.step_offset, counters.aligned_step + 1)
-        for counters in state.counters
-        if counters.outstanding is None
-    ]
-    return min(due_steps, default=NEVER)
-
-
-def is_blocked(state: LearnerState, overlap_steps: int | None) -> bool:
-    """Return whether a snapshot has been outstanding for as many steps as training may run ahead."""
-    return overlap_steps is not None and any(
-        counters.outstanding is not None and state.local_step - counters.outstanding.local_step >= overlap_steps
-        for counters in state.counters
-    )
-
-
-def replace_counters(state: LearnerState, fragment: int, counters: FragmentCounters) -> LearnerState:
-    """Replace the counters of one fragment."""
-    return replace(state, counters=(*state.counters[:fragment], counters, *state.counters[fragment + 1 :]))
-
-
-def mark_published(state: LearnerState, fragment: int) -> LearnerState:
-    """Record that a snapshot of the fragment was taken."""
-    counters = state.counters[fragment]
-    claimed_tokens = state.tokens - counters.aligned_tokens
-    outstanding = OutstandingSnapshot(state.local_step, state.tokens, claimed_tokens=claimed_tokens)
-    return replace_counters(state, fragment, replace(counters, outstanding=outstanding))
-
-
-def mark_overdue(state: LearnerState, fragment: int) -> LearnerState:
-    """Record that the round of the fragment's outstanding snapshot is overdue."""
-    counters = state.counters[fragment]
-    if counters.outstanding is None:
-        return state
-    outstanding = replace(counters.outstanding, is_overdue=True)
-    return replace_counters(state, fragment, replace(counters, outstanding=outstanding))
-
-
-def is_poison(refusal: str | None) -> bool:
-    """Return whether a snapshot was refused because of its values, so that something is wrong with the training."""
-    return refusal in POISON_REASONS
-
-
-def count_poisoned(state: LearnerState, merged: bool, refusal: str | None) -> LearnerState:
-    """Count snapshots that were refused because of their values; a merged one resets the counter."""
-    if is_poison(refusal):
-        return replace(state, poisoned_snapshots=state.poisoned_snapshots + 1)
-    return replace(state, poisoned_snapshots=0) if merged else state
-
-
-def choose_due_step(global_step: int, latest: LatestCommit, steps_since_commit: int) -> int:
-    """Return the step on this node's clock at which the fragment is due next, given its clock now.
-
-    All nodes get a commit at about the same time. So a node whose clock differs from the others' counts its steps from
-    the commit. Otherwise it would publish earlier than they do, and its training would wait longer for every merge.
-    """
-    due_step = global_step - steps_since_commit + latest.steps_until_due
-    tolerance = max(latest.steps_until_due // CLOCK_TOLERANCE, 1)
-    return latest.due_step if abs(due_step - latest.due_step) <= tolerance else due_step
-
-
-def mark_aligned(
-    state: LearnerState, latest: LatestCommit, kept: KeptWork = KeptWork.NOTHING, steps_since_commit: int = 0
-) -> LearnerState:
-    """Record that a fragment was aligned with a commit: its counters restart, except for the work that was kept."""
-    counters = state.counters[latest.fragment]
-    snapshot = counters.outstanding or OutstandingSnapshot(state.local_step, state.tokens)
-    steps = kept.count_kept(state.local_step - counters.aligned_step, state.local_step - snapshot.local_step)
-    tokens = kept.count_kept(state.tokens - counters.aligned_tokens, state.tokens - snapshot.tokens)
-    step_offset = max(state.step_offset, latest.newest_step - state.local_step)
-    due_step = choose_due_step(state.local_step + step_offset, latest, steps_since_commit)
-    aligned = FragmentCounters(latest.version, latest.digest, due_step, state.local_step - steps, state.tokens - tokens)
-    return replace(replace_counters(state, latest.fragment, aligned), step_offset=step_offset)
-
-
-# -- token accounting --------------------------------------------------------------------------------------
-
-
-def count_pending_tokens(state: LearnerState, fragment: int) -> PendingTokens:
-    """Return the fragment's tokens that no round has merged or dropped yet."""
-    counters, snapshot = state.counters[fragment], state.counters[fragment].outstanding
-    if snapshot is None:
-        return PendingTokens(0, state.tokens - counters.aligned_tokens)
-    return PendingTokens(snapshot.claimed_tokens, state.tokens - max(counters.aligned_tokens, snapshot.tokens))
-
-
-def compute_fragment_tokens(state: LearnerState) -> tuple[FragmentTokens, ...]:
-    """Return for each fragment where its tokens are."""
-    tokens = []
-    for fragment, totals in enumerate(state.token_totals):
-        pending = count_pending_tokens(state, fragment)
-        tokens.append(
-            FragmentTokens(state.tokens, totals.merged, pending.in_flight, pending.carried, dict(totals.dropped))
-        )
-    return tuple(tokens)
-
-
-def account_for_commit(
-    before: LearnerState, after: LearnerState, commit: LoadedCommit
-) -> tuple[LearnerState, TokensAccounted]:
-    """Add to ``after`` what became of the tokens that were pending ``before`` it was aligned with ``commit``."""
-    fragment, record = commit.latest.fragment, commit.latest.record
-    pending, kept = count_pending_tokens(before, fragment), count_pending_tokens(after, fragment).carried
-    merged, counted, cause = commit.merged, commit.tokens, commit.refusal
-    if commit.counts_inherited_tokens(before.counters[fragment]):
-        merged, cause = True, RESTARTED
-        counted = min(commit.tokens or 0, before.counters[fragment].inherited_tokens)
-    merged_tokens, dropped = classify_tokens(pending, merged=merged, counted=counted, kept=kept, cause=cause)
-    totals = list(after.token_totals)
-    totals[fragment] = add_to_totals(totals[fragment], merged_tokens, dropped)
-    event = TokensAccounted(fragment, record.round if record is not None else 0, merged_tokens, kept, dropped)
-    return replace(after, token_totals=tuple(totals)), event
-
-
-def drop_unpublished(state: LearnerState, cause: str) -> LearnerState:
-    """Drop all training that is in no snapshot, so that no later snapshot claims it."""
-    totals = []
-    for fragment, fragment_totals in enumerate(state.token_totals):
-        dropped = count_pending_tokens(state, fragment).carried
-        totals.append(add_to_totals(fragment_totals, 0, [(cause, dropped)] if dropped else []))
-    counters = tuple(
-        replace(counters, aligned_step=state.local_step, aligned_tokens=state.tokens) for counters in state.counters
-    )
-    return replace(state, counters=counters, token_totals=tuple(totals))
-
-
-def count_merged_tokens(record: RoundRecord | None) -> int:
-    """Return the tokens of all nodes that a round has merged."""
-    return sum(participant.tokens for participant in record.participants) if record is not None else 0
-
-
-# -- the model ---------------------------------------------------------------------------------------------
 
 
 class Learner:
@@ -429,7 +109,8 @@ class Learner:
         self._request_restore = request_restore
         self._lost_commits: dict[int, list[LoadedCommit]] = {}
         self._inbox: deque[Message] = deque()
-        self._finishing = self._is_preempted = self._has_left = False
+        self._leaving: Leaving | None = None
+        self._has_left = False
         self._ages = [RESUMED_AGE if resumed_state is not None else 0] * len(layouts)
         self._early_fragments: frozenset[int] = frozenset()
         self._snapshot_memory = ArrayPool(in_files=False)
@@ -489,7 +170,7 @@ class Learner:
         versions = self.versions
         while self._inbox:
             self._handle(self._inbox.popleft())
-            if self._finishing and not self._has_left:
+            if self._leaving and not self._has_left:
                 self._publish_all()  # here nothing refers to the message, so a snapshot can use its memory
         self._next_due_step = find_next_due_step(self.state)
         return versions != self.versions
@@ -511,7 +192,7 @@ class Learner:
                 # Unless training stops until a merge, each node publishes in time by itself. Publishing before that
                 # would leave out the steps until the round is due.
                 has_published = self.state.counters[message.fragment].outstanding is not None
-                if self._overlap_steps is not None and not has_published and not self._finishing:
+                if self._overlap_steps is not None and not has_published and not self._leaving:
                     self._publish_one(message.fragment)
             case _:
                 assert_never(message)
@@ -535,11 +216,12 @@ class Learner:
         fragment, record, before = commit.latest.fragment, commit.latest.record, self.state
         is_shared = record is not None and len(record.participants) > 1
         self._waiting = end_wait(self._waiting, self._now(), is_shared=is_shared)
-        self._slowest_step_seconds = commit.latest.estimates.slowest_step_seconds
+        if is_shared:  # a much slower node misses many rounds
+            self._slowest_step_seconds = commit.latest.estimates.slowest_step_seconds
         # Whether these tokens were merged is unknown, or they were merged for an earlier process. If they were kept,
         # the next snapshot would claim them again.
         is_uncertain = commit.refusal == UNKNOWN_PARTICIPANTS
-        is_uncertain = is_uncertain or commit.counts_inherited_tokens(before.counters[fragment])
+        is_uncertain = is_uncertain or counts_inherited_tokens(commit, before.counters[fragment])
         if commit.is_own_training and self._aligners[fragment].continues_snapshot:
             kept = self._aligners[fragment].keep_training(commit.parameters)
         else:
@@ -561,7 +243,7 @@ class Learner:
         steps_since_commit = sum(ended_at > commit.latest.committed_at for ended_at in self._step_ends)
         if outstanding is not None:  # the time of the commit is an estimate, but it came after the snapshot
             steps_since_commit = min(steps_since_commit, before.local_step - outstanding.local_step)
-            if not self._finishing:
+            if not self._leaving:
                 self._lags.append(before.local_step - outstanding.local_step)
         after = mark_aligned(before, commit.latest, kept, steps_since_commit)
         self.state, event = account_for_commit(before, after, commit)
@@ -579,7 +261,7 @@ class Learner:
             aligner.roll_back()
         self.state = drop_unpublished(self.state, ROLLED_BACK)
         if self.job is not None:
-            self.job = job_ledger.drop_unmerged(self.job)
+            self.job = job_ledger.roll_back(self.job)
 
     def reset_step_timer(self) -> None:
         self._last_step_at = None
@@ -641,8 +323,8 @@ class Learner:
             local_step=self.state.local_step,
             step_seconds=median(self._step_times) if self._step_times else 0.0,
             early=self.state.global_step < counters.due_step,
-            final=self._finishing and not self._is_preempted,
-            preempted=self._is_preempted,
+            final=self._leaving is not None and not self._leaving.others_merge,
+            preempted=self._leaving is not None and self._leaving.others_merge,
             age=self._ages[fragment],
             clock=self.state.reached_step,
             lag_steps=int(median(self._lags)) if self._lags else 0,
@@ -665,14 +347,14 @@ class Learner:
 
     def resume(self) -> None:
         """Continue to train after :meth:`rest`."""
-        self._finishing = False
+        self._leaving = None
         self.reset_step_timer()
 
     # -- leaving -------------------------------------------------------------------------------------------
 
-    def finish(self, *, is_preempted: bool = False) -> None:
+    def finish(self, leaving: Leaving = FINISHED) -> None:
         """Publish what was trained since each fragment's last snapshot, as soon as the round of that one has ended."""
-        self._finishing, self._is_preempted = True, is_preempted
+        self._leaving = leaving
         self.align()
         self._publish_all()
 

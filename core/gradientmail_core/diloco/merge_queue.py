@@ -20,6 +20,8 @@ class MergeQueue:
     def __init__(self, layouts: Sequence[FragmentLayout]) -> None:
         slots = max(MAX_MERGING_ELEMENTS * len(layouts) // sum(layout.size for layout in layouts), 1)
         self.slots = asyncio.Semaphore(slots)
+        self.copy_slot = asyncio.Lock()
+        """Full copies are uploaded one at a time, which leaves most of the connection to the rounds."""
         self._most_waiting = max(len(layouts) - slots, 0)
         self._committed_at: dict[str, float] = {}
 

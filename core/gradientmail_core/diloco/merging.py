@@ -7,7 +7,7 @@ harm, because all nodes continue from the one result that is committed.
 import asyncio
 import math
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from statistics import median_low
 
@@ -15,41 +15,52 @@ import numpy as np
 
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.batch_shares import update_shares
-from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo, ResidualDtype
 from gradientmail_core.algorithms.merge import Contribution, MergeResult, Rda, WeightedMean
+from gradientmail_core.algorithms.number_formats import find_change_codec
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge, round_trip
 from gradientmail_core.algorithms.reduction import piece_squares
+from gradientmail_core.diloco.estimates import measure_speeds
 from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.quorum import (
-    AcceptedSnapshot,
-    CollectedSnapshots,
-    compute_merge_weights,
-    find_usual_norm,
-    measure_speeds,
-)
-from gradientmail_core.diloco.versions import apply_change, digest_parameters
+from gradientmail_core.diloco.outliers import find_usual_norm
+from gradientmail_core.diloco.quorum import AcceptedSnapshot, CollectedSnapshots
+from gradientmail_core.diloco.versions import apply_change, digest_result
+from gradientmail_core.diloco.weights import compute_merge_weights
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.protocol.committed_payloads import put_section
-from gradientmail_core.protocol.records import BatchShare, Estimates, Participant, Refusal, RoundRecord, Section
+from gradientmail_core.protocol.records import (
+    BatchShare,
+    Estimates,
+    Participant,
+    Refusal,
+    RoundRecord,
+    Section,
+)
 from gradientmail_core.protocol.step_sets import MAX_RANGES, NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import MAX_COUNT
-from gradientmail_core.tensors.codec_buffers import buffer_spans
+from gradientmail_core.tensors.changes import encode_change
+from gradientmail_core.tensors.codec_buffers import buffer_spans, wire_codec
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment
+from gradientmail_core.tensors.error_feedback import Residual
 from gradientmail_core.tensors.kernels import add, is_finite, subtract
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
-MAX_REFUSALS = 1000
+MAX_REFUSALS = 1000  # more only come from garbage in the mailbox, and every node would download their list
 
 
 @dataclass(frozen=True, slots=True)
 class OuterState:
-    """The outer optimizer's state, and the rounding error of the committed parameters."""
+    """The outer optimizer's state, and the rounding error of the committed parameters.
+
+    That error is the stored ``residual``, or with ``commit_codec="auto"`` a ``remainder`` that only this node has.
+    """
 
     arrays: tuple[FlatArray, ...]
     residual: FlatArray | None = None
+    remainder: Residual = field(default_factory=Residual, compare=False)
 
     @property
     def all_arrays(self) -> tuple[FlatArray, ...]:
@@ -90,8 +101,13 @@ def merge_snapshots(
     training ends, if this node knows it.
     """
     settings, layout = run.settings, run.layouts[latest.fragment]
+    is_lean = settings.commit_codec == AUTOMATIC
+    change_codec = find_change_codec(snapshot.record.codec for snapshot in accepted) if is_lean else None
+    if trained is not None and change_codec is not None:
+        lone = _commit_change(layout, change_codec, parameters, large_arrays.copy(trained), outer_state.arrays, None)
+        return lone and replace(lone, is_own_training=True)
     if trained is not None:
-        is_exact = settings.commit_codec is None and settings.master_dtype == "F32"
+        is_exact = settings.commit_codec in (None, AUTOMATIC) and settings.master_dtype == "F32"
         values = trained if is_exact else large_arrays.copy(trained)
         result = quantize_result(settings, parameters, values, outer_state.arrays, None, full=has_buffers(layout))
         result = replace(result, outer_state=OuterState(outer_state.arrays), is_own_training=True)
@@ -129,13 +145,33 @@ def merge_snapshots(
         for array in state:
             for span, _ in buffer_means:
                 array[span] = 0.0
-        if state and settings.momentum_dtype != "F32":  # continue from what other aggregators would read
+        # A state that is stored with the commit continues from what other aggregators would read.
+        if state and settings.momentum_dtype != "F32" and change_codec is None:
             encoded_state = encode_fragment(get_codec(settings.momentum_dtype), flat_state)
             encoded_state.read(0, flat_state.size, flat_state)
     for span, mean in buffer_means:
         stepped[span] = mean
+    if change_codec is not None:
+        changed = _commit_change(layout, change_codec, parameters, stepped, state, outer_state.remainder)
+        return changed and replace(changed, cosine=merged.cosine)
     result = quantize_result(settings, parameters, stepped, state, merged.cosine, full=has_buffers(layout))
     return replace(result, encoded_state=encoded_state) if all(map(is_finite, (result.parameters, *state))) else None
+
+
+def _commit_change(
+    layout: FragmentLayout,
+    codec: str,
+    previous: FlatArray,
+    stepped: FlatArray,
+    outer_arrays: tuple[FlatArray, ...],
+    remainder: Residual | None,
+) -> AggregationResult | None:
+    """Round the way to the ``stepped`` parameters, which are overwritten. Without a ``remainder``, none is kept."""
+    dtype: ResidualDtype | None = None if remainder is None else "BF16"
+    encoded = encode_change(wire_codec(layout, codec), previous, stepped, remainder or Residual(), dtype)
+    if encoded is None:
+        return None
+    return AggregationResult(stepped, OuterState(outer_arrays, remainder=encoded.remainder), None, encoded.change)
 
 
 def _measure_merge(
@@ -170,13 +206,13 @@ def quantize_result(
     With ``full`` they are committed without a change to the ``previous`` ones.
     """
     master, change = get_codec(settings.master_dtype), None
-    if settings.commit_codec is None or full:
+    if settings.commit_codec in (None, AUTOMATIC) or full:
         parameters = large_arrays.copy(exact) if settings.keeps_residual else exact
         round_trip(parameters, master)
     else:
         difference = large_arrays.empty(exact.size) if settings.keeps_residual else exact
         subtract(exact, previous, difference)
-        change = encode_fragment(get_codec(settings.commit_codec), difference)
+        change = encode_fragment(get_codec(str(settings.commit_codec)), difference)
         parameters = apply_change(previous, change, master, out=difference)
     residual = None
     if settings.keeps_residual and (change is not None or settings.master_dtype != "F32"):
@@ -215,32 +251,44 @@ async def write_sections(
     """Write the payloads of the version after ``latest`` in parallel; return what the record says of them.
 
     Where changes are committed, all parameters are written too if ``full`` is set or it is their turn (``full_every``).
+    With ``commit_codec="auto"``, that turn and the outer state are left to :mod:`gradientmail_core.diloco.copies`.
     """
     settings, layout, outer_state = run.settings, run.layouts[latest.fragment], result.outer_state
     put = partial(put_section, host.mailbox, host.clock, uploader=host.uploader, compression=settings.compression)
     round, node = latest.next_round, host.node
 
     async def put_change(change: InMemoryFragment) -> Section:
-        master = get_codec(settings.master_dtype)
         section, result_digest = await asyncio.gather(
             put("change", round, node, layout, change, codec=change.codec.name),
-            host.clock.compute(lambda: digest_parameters(result.parameters, master)),
+            host.clock.compute(lambda: digest_result(run.manifest, result.parameters)),
         )
         return replace(section, result_sha256=result_digest)
 
+    if settings.commit_codec == AUTOMATIC and result.change is not None and not full:
+        return (await put_change(result.change),)
     writes = []
     if full or result.change is None or (latest.version + 1) % settings.full_every == 0:
         writes.append(put("parameters", round, node, layout, result.parameters, codec=settings.master_dtype))
     if result.change is not None:
         writes.append(put_change(result.change))
     if outer_state.arrays:
-        arrays = outer_state.arrays
-        flat = result.encoded_state or (arrays[0] if len(arrays) == 1 else np.concatenate(arrays))
-        outer_layout = make_outer_layout(layout, settings.outer.state_names())
-        writes.append(put("outer_state", round, node, outer_layout, flat, codec=settings.momentum_dtype))
+        writes.append(put_outer_state(host, run, round, outer_state.arrays, result.encoded_state))
     if outer_state.residual is not None and settings.residual_dtype is not None:
         writes.append(put("residual", round, node, layout, outer_state.residual, codec=settings.residual_format))
     return tuple(await asyncio.gather(*writes))
+
+
+async def put_outer_state(
+    host: Host, run: Run, round: int, arrays: tuple[FlatArray, ...], encoded: InMemoryFragment | None = None
+) -> Section:
+    """Upload the outer optimizer's state after a round."""
+    settings = run.settings
+    layout = make_outer_layout(run.layouts[round % run.fragment_count], settings.outer.state_names())
+    flat = encoded or (arrays[0] if len(arrays) == 1 else np.concatenate(arrays))
+    return await put_section(
+        host.mailbox, host.clock, "outer_state", round, host.node, layout, flat,
+        codec=settings.momentum_dtype, uploader=host.uploader, compression=settings.compression,
+    )  # fmt: skip
 
 
 def make_round_record(
@@ -258,13 +306,13 @@ def make_round_record(
     skipped_version: int | None = None,
     live_learners: Collection[str] = (),
     least_seconds: float = 0.0,
-    last_step: int | None = None,
+    busy_seconds: float = 0.0,
 ) -> RoundRecord:
     """Return the record that commits the round after ``latest``.
 
     ``newest_step`` is the furthest step on the run's clock that was trained, and ``expected_step`` the furthest one
     that participants have probably reached by now. ``aggregator`` is the node that aggregates the next round, which is
-    due in ``least_seconds`` at the earliest. ``last_step`` is the step at which training ends, if this node knows it.
+    due in ``least_seconds`` at the earliest. For ``busy_seconds`` see :meth:`DiLoCo.choose_due_step`.
     """
     newest_step = min(newest_step, latest.schedule.latest_step())
     # Merged a little early, the round still counts as the one that was due. Nodes that leave may end it long before.
@@ -295,7 +343,8 @@ def make_round_record(
             latest.fragment,
             estimates,
             least_seconds,
-            last_step if run.splits_work else None,
+            busy_seconds,
+            max(reached_step - round(estimates.lag_steps), min(latest.due_step, reached_step)),
         ),
         newest_step=newest_step,
         reached_step=reached_step,

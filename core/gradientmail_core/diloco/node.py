@@ -16,20 +16,14 @@ from gradientmail_core.algorithms.batch_shares import current_shares
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.alignment import AlignmentPolicy
-from gradientmail_core.diloco.budget import find_shortfall
+from gradientmail_core.diloco.counters import count_merged_tokens
 from gradientmail_core.diloco.fragment import Fragment
 from gradientmail_core.diloco.job_claims import JobClaims
 from gradientmail_core.diloco.job_ledger import read_merged_steps
-from gradientmail_core.diloco.learner import (
-    Learner,
-    LearnerLink,
-    LoadedCommit,
-    Message,
-    Snapshot,
-    count_merged_tokens,
-)
+from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.merge_queue import MergeQueue
-from gradientmail_core.diloco.quorum import count_per_step, find_mixed_units
+from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, Message, Snapshot
+from gradientmail_core.diloco.pace import Pace
 from gradientmail_core.diloco.resuming import (
     NodeCheckpoint,
     ResumedState,
@@ -39,7 +33,10 @@ from gradientmail_core.diloco.resuming import (
     resume_from,
 )
 from gradientmail_core.diloco.versions import load_latest_commits
+from gradientmail_core.diloco.weights import count_per_step, find_mixed_units
+from gradientmail_core.engine.base_model import BaseUploader, find_held_parts, list_held_parts
 from gradientmail_core.engine.join import FoundRun, accept_model, create_run, open_run, report_adopted
+from gradientmail_core.engine.leaving import FINISHED, Leaving
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
@@ -62,16 +59,15 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.mapped_files import surviving
+from gradientmail_core.polling import PAID, PAUSED
 from gradientmail_core.protocol.keys import LIVE
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout, Schema
 
 IDENTICAL_COSINE = 0.9999
-LEAVE_POLL_SECONDS = 0.05
-MIN_WATCH_SECONDS = 0.5
-COMMON_END_POLL_SECONDS = 0.25
+"""Deltas from different data never agree this well."""
 MAX_COMMON_END_SECONDS = 10.0
-COMMON_END_FACTOR = 2.0
+"""Nodes that started together finish within a few seconds of each other. Waiting longer would feel like a hang."""
 
 
 class Node(NodeBase[Learner]):
@@ -92,7 +88,6 @@ class Node(NodeBase[Learner]):
         self._settings = settings
         self._syncer = syncer
         self._uploads_running = self._publications_running = 0
-        self._is_preempted = False
         self.fragments: list[Fragment] = []
         self._run: Run | None = None
         self._commits: list[LoadedCommit] = []
@@ -104,6 +99,8 @@ class Node(NodeBase[Learner]):
         self._has_reported_units = self._has_reported_data = self._has_reported_shortfall = False
         self._merged_steps = Counter[str]()
         self._started_at = self._finished_at = 0.0
+        self._base: BaseUploader | None = None
+        self._base_upload: asyncio.Task[None] | None = None
         self._rest: asyncio.Task[None] | None = None
 
     # -- joining -------------------------------------------------------------------------------------------
@@ -119,7 +116,7 @@ class Node(NodeBase[Learner]):
     ) -> list[LoadedCommit]:
         """Join the run as :class:`NodeBase` describes; return the latest commit of each fragment."""
         if self._settings is not None:
-            self._settings = self._settings.for_model(schema, splits_work=self._host.splits_work)
+            self._settings = self._settings.for_model(schema)
         heartbeats = asyncio.ensure_future(self._heartbeats.keep_sending())
         try:
             if found is None:
@@ -135,8 +132,15 @@ class Node(NodeBase[Learner]):
             self._check_splitting(run)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
             await self._heartbeats.list_nodes()
-            own = parameters if run.splits_work and tuple(layouts) == run.layouts else ()
-            self._commits = commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds, own)
+            own = parameters if run.manifest.base and tuple(layouts) == run.layouts else ()
+            if found.is_own:
+                held = list_held_parts(run.manifest, run.layouts, own)
+            else:
+                held = await find_held_parts(self._host.clock, run.manifest, run.layouts, own)
+            self._base = BaseUploader(self._host, self.run_view.nodes, held, run.settings.compression)
+            self._base_upload = self._start_task(self._base.upload())
+            commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds, own, held)
+            self._commits = commits
         finally:
             heartbeats.cancel()
         self.run_view.newest_step = max(commit.latest.newest_step for commit in commits)
@@ -261,6 +265,7 @@ class Node(NodeBase[Learner]):
         ]
         for fragment in self.fragments:
             self._start_task(fragment.run())
+            self._start_task(fragment.copies.keep_uploading())
         self._start_task(self._heartbeats.keep_sending())
         self._start_task(self._maintain())
         others = self.run_view.nodes.other_active_nodes()
@@ -293,7 +298,7 @@ class Node(NodeBase[Learner]):
         record = commit.latest.record
         if self._has_reported_shortfall or record is None or self._run is None:
             return
-        if (warning := find_shortfall(self._run, record, self._host.prices, self._host.timeouts)) is not None:
+        if (warning := Pace(self._host, self._run, record.participant_count).find_shortfall(commit.latest)) is not None:
             self._has_reported_shortfall = True
             self._host.emit(warning)
 
@@ -421,11 +426,10 @@ class Node(NodeBase[Learner]):
             is_merged = not learner.outstanding and not learner.has_unpublished_steps
             if state != (state := "e" if is_merged else "w"):
                 await self._heartbeats.send("e" if is_merged else "w")
-            pause = min(MIN_WATCH_SECONDS + (listed_at - changed_at) / 4, self._host.timeouts.heartbeat_interval)
-            if clock.now() >= listed_at + max(pause, MIN_WATCH_SECONDS):
+            if clock.now() >= listed_at + PAID.pause(listed_at - changed_at, self._host.timeouts.heartbeat_interval):
                 await self._heartbeats.list_nodes()
                 listed_at = clock.now()
-            await clock.sleep(LEAVE_POLL_SECONDS)
+            await clock.sleep(PAUSED.floor)
 
     @property
     def _has_finished_job(self) -> bool:
@@ -445,23 +449,21 @@ class Node(NodeBase[Learner]):
         nodes = self.run_view.nodes
         return tuple(sorted({*nodes.live_learners(), *nodes.finishing_nodes()} - {self._host.node}))
 
-    def hurry(self) -> bool:
-        self.is_hurried = True
-        others = {*self.run_view.nodes.live_aggregators()} - {self._host.node}
-        self._is_preempted = bool(others) and not self.dependent_nodes
-        return self._is_preempted
+    @property
+    def can_others_merge(self) -> bool:
+        return bool({*self.run_view.nodes.live_aggregators()} - {self._host.node}) and not self.dependent_nodes
 
     @property
     def has_published_all(self) -> bool:
         return not self._publications_running and self._learner is not None and not self._learner.has_unpublished_steps
 
-    def prepare_to_leave(self) -> None:
+    def prepare_to_leave(self, leaving: Leaving = FINISHED) -> None:
         self._stop_resting()
-        self.run_view.leaving = True
+        self.run_view.leaving = leaving
         self._finished_at = self._host.clock.now()
         for fragment in self.fragments:
             fragment.state.round.ended.set()  # a snapshot whose upload waits for the end of its round is uploaded now
-        if self._is_preempted:  # the others merge its last snapshots when their next rounds are due
+        if self._leaving.others_merge:  # the others merge its last snapshots when their next rounds are due
             return
         self._start_task(self._announce_leaving())
         self._start_task(self._watch_others())
@@ -477,7 +479,7 @@ class Node(NodeBase[Learner]):
             lambda: bool(self._uploads_running) or learner.has_unpublished_steps, self._host.timeouts.lease / 2
         )
         while self._uploads_running:
-            await self._host.clock.sleep(LEAVE_POLL_SECONDS)
+            await self._host.clock.sleep(PAUSED.floor)
         await self._heartbeats.send("d")
 
     async def _wait_while(self, must_wait: Callable[[], bool], patience: float) -> None:
@@ -485,17 +487,16 @@ class Node(NodeBase[Learner]):
         clock, rounds = self._host.clock, [(fragment.state, fragment.state.round) for fragment in self.fragments]
         give_up_at = clock.now() + patience
         while must_wait() and clock.now() < give_up_at:
-            await clock.sleep(LEAVE_POLL_SECONDS)
+            await clock.sleep(PAUSED.floor)
             still_open = [(state, round) for state, round in rounds if state.round is round]
-            if len(still_open) < len(rounds) and not self.is_hurried:
+            if len(still_open) < len(rounds) and not self._leaving.is_hurried:
                 rounds, give_up_at = still_open, clock.now() + patience
 
     async def _watch_others(self) -> None:
         """List the nodes often while this one waits for its last rounds: an aggregator may leave at the same time."""
         started_at = self._host.clock.now()
         while True:
-            waited = self._host.clock.now() - started_at
-            seconds = min(MIN_WATCH_SECONDS + waited / 4, self._host.timeouts.heartbeat_interval)
+            seconds = PAID.pause(self._host.clock.now() - started_at, self._host.timeouts.heartbeat_interval)
             await self._host.clock.sleep(self._host.add_jitter(seconds))
             await self._heartbeats.list_nodes()
 
@@ -505,8 +506,9 @@ class Node(NodeBase[Learner]):
         Then wait a moment for nodes that finish at the same time, so that all of them end on the same model.
         """
         await self._wait_while(lambda: any(map(self._must_finish_round, self.fragments)), patience)
+        await self._finish_base(patience)
         await self.stop()
-        if self._is_preempted:
+        if self._leaving.others_merge:
             await self._heartbeats.send("x")
             self._host.emit(SessionEnded(self._host.node, self.rounds_seen, ""))
             return
@@ -514,15 +516,27 @@ class Node(NodeBase[Learner]):
         for fragment in self.fragments:
             await self._within(patience, fragment.write_hint())
         await self._heartbeats.send("x")
-        if not self.is_hurried and not self._has_finished_job:
+        if not self._leaving.is_hurried and not self._has_finished_job:
             await self._load_last_commits(patience)
         self._host.emit(SessionEnded(self._host.node, self.rounds_seen, ""))
 
+    async def _finish_base(self, patience: float) -> None:
+        """Wait until the store has the initial parameters: without them, the run can't be exported."""
+        upload = self._base_upload
+        if upload is None or upload.done() or self._leaving.others_merge:
+            return
+        self._host.emit(NodeWaiting("uploading the rest of the initial model, so that the run can be exported"))
+        await self._within(patience if self._leaving.is_hurried else math.inf, asyncio.wait([upload]))
+
+    @property
+    def progress(self) -> int:
+        return self.rounds_seen - (self._base.parts_left if self._base is not None else 0)
+
     def _must_finish_round(self, fragment: Fragment) -> bool:
         """Return whether this node has to commit a round before it leaves. Others take over from a preempted node."""
-        return fragment.state.round.is_merging if self._is_preempted else fragment.is_aggregating
+        return fragment.state.round.is_merging if self._leaving.others_merge else fragment.is_aggregating
 
-    async def _within(self, seconds: float, work: Coroutine[object, object, None]) -> None:
+    async def _within(self, seconds: float, work: Coroutine[object, object, object]) -> None:
         """Do ``work``, or stop it after so many seconds."""
         with contextlib.suppress(DeadlineExceeded):
             await self._host.clock.within(seconds, work)
@@ -537,7 +551,7 @@ class Node(NodeBase[Learner]):
                 await fragment.state.restore_lost_memory()
 
         with contextlib.suppress(DeadlineExceeded), surviving():
-            for fragments in [self.fragments] if self.is_hurried else [[one] for one in self.fragments]:
+            for fragments in [self.fragments] if self._leaving.is_hurried else [[one] for one in self.fragments]:
                 await self._host.clock.within(patience, load(fragments))
 
     async def _load_last_commits(self, patience: float) -> None:
@@ -552,10 +566,10 @@ class Node(NodeBase[Learner]):
     async def _wait_for_last_commits(self, patience: float) -> bool:
         """Wait until nodes have left that finish now or in a few seconds; return whether there were any.
 
-        Their last rounds may take as long as those of this node have, which is minutes if the connection is slow.
+        Their last rounds may take twice as long as those of this node have, which is minutes if the connection is slow.
         """
         started_at, has_waited = self._host.clock.now(), False
-        usual = COMMON_END_FACTOR * (started_at - self._finished_at)
+        usual = 2 * (started_at - self._finished_at)
         # Leaving may take twice the patience. A quarter of that remains for loading the others' commits.
         longest = max(min(usual, 1.5 * patience), MAX_COMMON_END_SECONDS)
         while self._host.clock.now() - started_at < longest:
@@ -564,7 +578,7 @@ class Node(NodeBase[Learner]):
             if not nodes.finishing_nodes() and not is_anyone_close:
                 break
             has_waited = True
-            await self._host.clock.sleep(COMMON_END_POLL_SECONDS)
+            await self._host.clock.sleep(PAID.floor)
             await self._heartbeats.list_nodes()
             for fragment in self.fragments:  # maybe nobody else has the parameters that were committed last
                 await fragment.repair()

@@ -19,8 +19,8 @@ import numpy as np
 
 from gradientmail_core.algorithms.alignment import AdaptiveState
 from gradientmail_core.diloco.alignment import AlignmentState
+from gradientmail_core.diloco.counters import FragmentCounters, LearnerState, count_pending_tokens
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.learner import FragmentCounters, LearnerState, count_pending_tokens
 from gradientmail_core.diloco.snapshots import SavedResidual
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.token_accounting import (
@@ -33,14 +33,21 @@ from gradientmail_core.engine.token_accounting import (
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.committed_payloads import load_participants
-from gradientmail_core.protocol.strict_json import HEX, SHA256, Fields, InvalidField, Rejected, parse_or_reject
+from gradientmail_core.protocol.keys import MAX_FRAGMENTS
+from gradientmail_core.protocol.strict_json import (
+    HEX,
+    MAX_COUNT,
+    SHA256,
+    Fields,
+    InvalidField,
+    Rejected,
+    parse_or_reject,
+)
 from gradientmail_core.tensors.error_feedback import Residual
 from gradientmail_core.tensors.kernels import is_finite
 
-MAX_FRAGMENTS = 1000
 NO_TOKENS: Mapping[int, int] = MappingProxyType({})
 FORMAT_VERSION = 1
-MAX_TEXT_LENGTH = 2**36
 BF16_INFINITY = 0x7F80
 RESIDUAL_DTYPES: Mapping[str, np.dtype[Any]] = {"F32": np.dtype("<f4"), "BF16": np.dtype("<u2")}
 
@@ -242,7 +249,7 @@ def parse_residual(raw: object) -> SavedResidual | None:
     if dtype is None:
         raise InvalidField("a residual has an unknown dtype")
     try:
-        body = base64.b64decode(fields.text("values", longest=MAX_TEXT_LENGTH), validate=True)
+        body = base64.b64decode(fields.text("values", longest=MAX_COUNT), validate=True)
     except binascii.Error:
         raise InvalidField("a residual is not in base64") from None
     if len(body) % dtype.itemsize:

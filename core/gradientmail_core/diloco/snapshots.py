@@ -12,12 +12,14 @@ from functools import partial
 
 import numpy as np
 
+from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.merge import fragment_norm
+from gradientmail_core.algorithms.number_formats import EXACT, FORMATS
 from gradientmail_core.algorithms.reduction import encoded_squares
 from gradientmail_core.algorithms.spool import Spool
 from gradientmail_core.diloco.alignment import subtract_part
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.learner import Snapshot
+from gradientmail_core.diloco.messages import Snapshot
 from gradientmail_core.diloco.quorum import AcceptedSnapshot
 from gradientmail_core.engine.run import Host, Run, Signer
 from gradientmail_core.engine.run_view import RunView
@@ -49,6 +51,7 @@ from gradientmail_core.tensors.payload import (
     parse_payload,
     read_metadata,
 )
+from gradientmail_core.tensors.schema import FragmentLayout
 
 SNAPSHOT_METADATA = "gradientmail"  # the metadata field that holds the record
 SIGNATURE_METADATA = "signature"
@@ -69,17 +72,25 @@ class EncodedSnapshot:
     encoded_at: float
     residual: Residual | None = None
     trained: FlatArray | None = None
+    codec: str = EXACT
 
 
 def encode_snapshot(
-    host: Host, run: Run, snapshot: Snapshot, feedback: ErrorFeedback | None = None, *, keep_trained: bool = False
+    host: Host,
+    run: Run,
+    snapshot: Snapshot,
+    feedback: ErrorFeedback | None = None,
+    *,
+    keep_trained: bool = False,
+    delta_codec: str | None = None,
 ) -> EncodedSnapshot:
     """Encode a snapshot, with the residual in ``feedback`` added to it.
 
-    The result includes the parameters themselves if it is to ``keep_trained`` ones.
+    The result includes the parameters themselves if it is to ``keep_trained`` ones. ``delta_codec`` is one of
+    :func:`list_delta_codecs`; by default the finest.
     """
     layout = run.layouts[snapshot.fragment]
-    codec = wire_codec(layout, run.settings.delta_codec)
+    codec = wire_codec(layout, delta_codec or list_delta_codecs(run.settings)[-1])
     record_text = ""
 
     def make_metadata(data_digest: str) -> dict[str, str]:
@@ -113,15 +124,38 @@ def encode_snapshot(
     if feedback is None:
         body = encode_payload(layout, codec, compute, make_metadata)
     else:
-        earlier = use_codec(feedback, codec.name).current
+        earlier = use_codec(feedback, _name_codec(run)).current
         residual = allocate_residual(layout.size, run.settings.residual_format)
         encoder = FeedbackEncoder(codec, earlier, residual, run.settings.feedback_decay or 0.0)
         body = encode_payload(layout, codec, encoder.encode(layout.size, compute), make_metadata)
     trained = copy_as_fp32(snapshot.values) if keep_trained else None
-    return EncodedSnapshot(digest(record_text), body, host.clock.now(), residual, trained)
+    return EncodedSnapshot(digest(record_text), body, host.clock.now(), residual, trained, codec.name)
 
 
 # -- checking ----------------------------------------------------------------------------------------------
+
+
+def list_delta_codecs(settings: DiLoCo) -> tuple[str, ...]:
+    """Return the formats that a run's deltas may have, the largest last."""
+    return FORMATS if settings.delta_codec == AUTOMATIC else (settings.delta_codec,)
+
+
+def max_snapshot_bytes(layout: FragmentLayout, settings: DiLoCo) -> int:
+    """Return the largest size of a valid snapshot."""
+    return max(max_payload_bytes(layout, wire_codec(layout, codec)) for codec in list_delta_codecs(settings))
+
+
+def _name_codec(run: Run) -> str:
+    """Return the name under which a residual is kept. With ``"auto"``, it outlasts changes of the format."""
+    return AUTOMATIC if run.settings.delta_codec == AUTOMATIC else get_codec(run.settings.delta_codec).name
+
+
+def _find_codec(plain: Body, run: Run) -> str:
+    """Return the format that a snapshot's record names, if the run allows it. Otherwise one that it does allow."""
+    codecs = list_delta_codecs(run.settings)
+    metadata = read_metadata(plain) if len(codecs) > 1 else {}
+    record = None if isinstance(metadata, Malformed) else parse_snapshot(metadata.get(SNAPSHOT_METADATA, ""), run.id)
+    return record.codec if isinstance(record, SnapshotRecord) and record.codec in codecs else codecs[-1]
 
 
 def check_snapshot(
@@ -133,10 +167,10 @@ def check_snapshot(
     aggregator decides alike.
     """
     layout = run.layouts[latest.fragment]
-    codec = wire_codec(layout, run.settings.delta_codec)
-    plain = decompress_if_needed(body, max_payload_bytes(layout, codec))
+    plain = decompress_if_needed(body, max_snapshot_bytes(layout, run.settings))
     if isinstance(plain, Malformed):
         return Refusal(node, "", "", "corrupt")
+    codec = wire_codec(layout, _find_codec(plain, run))
     payload = parse_payload(plain, layout, codec)
     if isinstance(payload, Malformed):
         return _refuse_malformed(plain, node, run)
@@ -154,7 +188,7 @@ def check_snapshot(
         reason = "nonfinite"
     if reason is not None:
         return Refusal(node, record.incarnation, digest(text), reason)
-    record = _limit_claims(record, latest, run)
+    record = _limit_claims(replace(record, codec=codec.name), latest, run)
     return AcceptedSnapshot(record, digest(text), _spool_delta(delta, spool), norm, tuple(squares.tolist()))
 
 
@@ -223,8 +257,10 @@ class FragmentFeedback:
     def __init__(self, run: Run, run_view: RunView) -> None:
         self._run_view = run_view
         self._is_on = run.settings.feedback_decay is not None
-        self._feedback = ErrorFeedback(get_codec(run.settings.delta_codec).name)
+        self._feedback = ErrorFeedback(_name_codec(run))
         self._rollbacks_seen = 0
+        # By default it is a third of the last few steps, and would add two bytes a parameter to each checkpoint.
+        self._is_saved = run.settings.error_feedback is not None
 
     @property
     def current(self) -> ErrorFeedback | None:
@@ -251,7 +287,7 @@ class FragmentFeedback:
     def save(self, latest: LatestCommit) -> SavedResidual | None:
         """Return what a checkpoint keeps; None if there is no residual."""
         feedback = self.current
-        if feedback is None or feedback.current.values is None:
+        if feedback is None or feedback.current.values is None or not self._is_saved:
             return None
         return SavedResidual(latest.digest, feedback.codec, feedback.current)
 

@@ -1,9 +1,11 @@
 """Reads the committed parameters of a fragment back from the store.
 
-A record names its parameters in full (``theta``), as a change to the version before (``change``), or both. A node that
+A record names its ``parameters`` in full, as a ``change`` to the version before, or both. A node that
 holds a recent version downloads only the changes since; a node that joins downloads the newest full version and the
 changes after it. Both get the exact bytes that were committed: a change is added elementwise in fp32 and rounded to the
 run's master format, as the aggregator did, and the record holds the digest of the result.
+
+A record may also name a ``copy`` of an earlier version, which was uploaded in the background and counts as full.
 
 A round in which nothing was merged names the sections of the version before it, so two versions in a row may name the
 same change. It counts once.
@@ -18,11 +20,12 @@ from typing import get_args
 import numpy as np
 
 from gradientmail_core import large_arrays
-from gradientmail_core.algorithms.diloco import Dtype
+from gradientmail_core.algorithms.diloco import AUTOMATIC, Dtype
 from gradientmail_core.algorithms.outer_optimizers import round_trip
 from gradientmail_core.clock import Clock
 from gradientmail_core.diloco.latest_commit import LatestCommit, make_initial_commit
-from gradientmail_core.diloco.learner import LoadedCommit
+from gradientmail_core.diloco.messages import LoadedCommit
+from gradientmail_core.engine.base_model import BaseReader, HeldPart
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.errors import RunMismatch
@@ -30,19 +33,17 @@ from gradientmail_core.events import CommitSkipped, ObjectIgnored
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.commit_log import CommittedRound, find_latest_commit, read_round
 from gradientmail_core.protocol.committed_payloads import get_encoded_section, get_section
-from gradientmail_core.protocol.keys import MissingPayloadKey
-from gradientmail_core.protocol.records import Manifest, Section
+from gradientmail_core.protocol.keys import MissingPayloadKey, parse_blob_round
+from gradientmail_core.protocol.records import LEAN_FORMAT, Manifest, Section
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.protocol.transfers import transfer_each
+from gradientmail_core.protocol.transfers import PARALLEL_TRANSFERS, transfer_each
 from gradientmail_core.tensors.codecs import Codec, get_codec
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment, is_plain_fp32
-from gradientmail_core.tensors.kernels import SPAN, for_spans, scratch
+from gradientmail_core.tensors.kernels import SPAN, checksum, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
-MAX_CHANGES = 3  # a node further behind than this downloads a full version
-MAX_OLDER_VERSIONS = 3
-LOAD_RETRY_SECONDS = 1.0
+MAX_EXTRA_CHANGES = 3  # with 8 bits, one more would be as large as a full version
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,12 +54,18 @@ class VersionSource:
     clock: Clock
     manifest: Manifest
     layout: FragmentLayout
+    base: BaseReader | None = None
+
+    async def read_full(self, section: Section) -> FlatArray | Rejected:
+        """Return the parameters that a section names in full."""
+        if self.manifest.base and section == self.manifest.parameters[self.layout.fragment]:
+            return await (self.base or BaseReader(self.mailbox, self.clock, self.manifest)).read(self.layout)
+        return await get_section(self.mailbox, self.clock, section, self.layout)
 
     @property
     def master_codec(self) -> Codec:
         """The format of the committed parameters."""
-        name = self.manifest.algorithm.get("master_dtype")
-        return get_codec(name if isinstance(name, str) and name in get_args(Dtype) else "F32")
+        return _find_master_codec(self.manifest)
 
     async def read_sections(self, version: int) -> Sequence[Section] | None:
         """Return the sections that the version's record names, or None if there is no such record."""
@@ -79,19 +86,21 @@ class HeldVersion:
 
 
 async def load_latest_commits(
-    host: Host, run: Run, hints: Mapping[int, int], own: Sequence[FlatArray] = ()
+    host: Host, run: Run, hints: Mapping[int, int], own: Sequence[FlatArray] = (), held: Sequence[HeldPart] = ()
 ) -> list[LoadedCommit]:
     """Load the newest commit of every fragment, as a node does that joins.
 
     ``hints`` maps fragments to rounds that were probably committed, so that finding the newest takes few requests.
-    A fragment without commits isn't downloaded if the node's ``own`` parameters are those that the run began with.
+    Of the initial parameters, the parts aren't downloaded that are ``held`` in the node's ``own`` model. If no node
+    supplies the others, the run continues from that model.
     Raises :class:`RunMismatch` if the store has lost the parameters of a fragment.
     """
-    return await transfer_each(run.layouts, lambda layout: _load_latest_commit(host, run, layout, hints, own))
+    base = BaseReader(host.mailbox, host.clock, run.manifest, held)
+    return await transfer_each(run.layouts, lambda layout: _load_latest_commit(host, run, layout, hints, own, base))
 
 
 async def _load_latest_commit(
-    host: Host, run: Run, layout: FragmentLayout, hints: Mapping[int, int], own: Sequence[FlatArray]
+    host: Host, run: Run, layout: FragmentLayout, hints: Mapping[int, int], own: Sequence[FlatArray], base: BaseReader
 ) -> LoadedCommit:
     latest = make_initial_commit(run, layout.fragment, host.clock.now())
     hint = hints.get(layout.fragment)
@@ -101,14 +110,13 @@ async def _load_latest_commit(
             latest = latest.advance(state, host.clock.now())
     latest = await _find_newer_commit(host, run, latest) or latest
     latest = await _limit_by_previous_commit(host, run, latest)
-    source = VersionSource(host.mailbox, host.clock, run.manifest, layout)
-    if latest.version == 0 and own and is_plain_fp32(source.master_codec):
-        values = own[layout.fragment]
-        if (
-            await host.clock.compute(partial(digest_parameters, values, source.master_codec))
-            == latest.sections[0].sha256
-        ):
-            return LoadedCommit(latest.restart_timing(host.clock.now()), values, merged=False)
+    source = VersionSource(host.mailbox, host.clock, run.manifest, layout, base)
+    is_lean = run.manifest.algorithm.get("commit_codec") == AUTOMATIC
+    full_version = find_full_version(latest.sections, run.fragment_count)
+    is_from_base = full_version == 0 or (full_version is None and (is_lean or latest.version < run.settings.full_every))
+    initial = await base.wait_for(host, layout, asks=bool(own)) if run.manifest.base and is_from_base else None
+    if isinstance(initial, Rejected):
+        return _continue_without_base(host, latest, own, initial)
     latest, parameters = await load_commit(host, run, source, latest)
     skipped_version = None
     if isinstance(parameters, Rejected):
@@ -124,6 +132,17 @@ async def _load_latest_commit(
     return LoadedCommit(
         latest.restart_timing(host.clock.now()), parameters, merged=False, skipped_version=skipped_version
     )
+
+
+def _continue_without_base(host: Host, latest: LatestCommit, own: Sequence[FlatArray], why: Rejected) -> LoadedCommit:
+    if not own:
+        raise RunMismatch(
+            f"The initial parameters of the run at {host.mailbox.url} are incomplete: a part is {why.reason}.",
+            "Its nodes were ended before they had uploaded them. Start the training script once more, on any machine.",
+        )
+    host.emit(CommitSkipped(latest.fragment, latest.round, "no node has the parameters with which the run began"))
+    latest = latest.restart_timing(host.clock.now())
+    return LoadedCommit(latest, own[latest.fragment], merged=False, skipped_version=latest.version)
 
 
 async def load_commit(
@@ -144,7 +163,7 @@ async def load_commit(
         host.emit(ObjectIgnored(latest.sections[0].key, rejected.reason))
         await request_repair(host, latest.round)
 
-    retry_seconds = min(LOAD_RETRY_SECONDS, host.timeouts.heartbeat_interval)
+    retry_seconds = min(1.0, host.timeouts.heartbeat_interval)
     while True:
         joining = held is None  # several nodes may join at once
         found: FlatArray | LatestCommit | Rejected = await read_until_lost(
@@ -174,7 +193,7 @@ async def _limit_by_previous_commit(host: Host, run: Run, latest: LatestCommit) 
 
 async def _load_older_parameters(source: VersionSource, latest: LatestCommit) -> FlatArray | None:
     """Return the parameters of the newest version before ``latest`` that can be read, or None."""
-    for version in range(latest.version - 1, max(latest.version - MAX_OLDER_VERSIONS, -1) - 1, -1):
+    for version in range(latest.version - 1, max(latest.version - MAX_EXTRA_CHANGES, -1) - 1, -1):
         sections = await source.read_sections(version)
         parameters = await load_parameters(source, version, sections) if sections else Rejected("no record")
         if not isinstance(parameters, Rejected):
@@ -193,7 +212,9 @@ async def load_parameters(
     """Return the parameters of ``version``, whose record names ``sections``, or why they can't be read now."""
     if held is not None and has_same_parameters(sections, held.sections):
         return held.parameters
-    if held is not None and version - held.version <= MAX_CHANGES:
+    since_full = version - (find_full_version(sections, len(source.manifest.plan)) or 0)
+    is_lean = source.manifest.algorithm.get("commit_codec") == AUTOMATIC
+    if held is not None and version - held.version <= MAX_EXTRA_CHANGES + since_full * is_lean:
         changes = await _find_changes_since(source, version, sections, held)
         if changes:
             parameters = await _apply_changes(source, held.parameters, changes)
@@ -221,14 +242,18 @@ async def _load_from_full_version(
 ) -> FlatArray | Rejected:
     """Load the newest full version up to ``version``, and apply the changes after it."""
     changes: list[Section] = []
+    copies: dict[int | None, Section] = {}
     named: Sequence[Section] | None = sections
     while named is not None:
         full, change = find_section(named, "parameters"), find_section(named, "change")
-        if full is not None:
-            parameters = await get_section(source.mailbox, source.clock, full, source.layout)
-            if isinstance(parameters, Rejected):
+        if (copy := find_section(named, "copy")) is not None:
+            copies[find_full_version([copy], len(source.manifest.plan))] = copy
+        if (start := full or copies.get(version)) is not None:
+            parameters = await source.read_full(start)
+            if not isinstance(parameters, Rejected):
+                return await _apply_changes(source, parameters, [later for later in changes if later != change])
+            if full is not None:  # if only a copy is lost, an older one will do
                 return parameters
-            return await _apply_changes(source, parameters, [later for later in changes if later != change])
         if change is None:
             return Rejected("no parameters are named")
         if change not in changes:
@@ -242,15 +267,14 @@ async def _apply_changes(
     source: VersionSource, parameters: FlatArray, changes: Sequence[Section]
 ) -> FlatArray | Rejected:
     """Return ``parameters`` after the changes, oldest first, if the result has the digest that the last one names."""
-    downloaded = await transfer_each(
-        changes, lambda change: get_encoded_section(source.mailbox, source.clock, change, source.layout)
-    )
-    for change in downloaded:
-        if isinstance(change, Rejected):
-            return change
-        parameters = await source.clock.compute(partial(apply_change, parameters, change, source.master_codec))
+    download = partial(get_encoded_section, source.mailbox, source.clock, layout=source.layout)
+    for first in range(0, len(changes), PARALLEL_TRANSFERS):
+        for change in await transfer_each(changes[first : first + PARALLEL_TRANSFERS], download):
+            if isinstance(change, Rejected):
+                return change
+            parameters = await source.clock.compute(partial(apply_change, parameters, change, source.master_codec))
     if changes:
-        result = await source.clock.compute(partial(digest_parameters, parameters, source.master_codec))
+        result = await source.clock.compute(partial(digest_result, source.manifest, parameters))
         if result != changes[-1].result_sha256:
             return Rejected("the changes make other parameters than the record names")
     return parameters
@@ -271,6 +295,18 @@ def apply_change(
     return result
 
 
+def digest_result(manifest: Manifest, parameters: FlatArray) -> str:
+    """Return what a record says of the parameters that result from its change."""
+    if manifest.format >= LEAN_FORMAT:
+        return checksum(parameters)
+    return digest_parameters(parameters, _find_master_codec(manifest))
+
+
+def _find_master_codec(manifest: Manifest) -> Codec:
+    name = manifest.algorithm.get("master_dtype")
+    return get_codec(name if isinstance(name, str) and name in get_args(Dtype) else "F32")
+
+
 def digest_parameters(parameters: FlatArray, codec: Codec) -> str:
     """Return the digest that a payload of these parameters in ``codec`` would have."""
     assert codec.elementwise, "other codecs don't store parameters"
@@ -289,6 +325,13 @@ def digest_parameters(parameters: FlatArray, codec: Codec) -> str:
 def find_section(sections: Sequence[Section], name: str) -> Section | None:
     """Return the section of that name, if there is one."""
     return next((section for section in sections if section.name == name), None)
+
+
+def find_full_version(sections: Sequence[Section], fragments: int) -> int | None:
+    """Return the version whose parameters these sections name in full; None if they only name a change."""
+    full = find_section(sections, "parameters") or find_section(sections, "copy")
+    round = None if full is None else parse_blob_round(full.key)
+    return None if round is None else round // fragments
 
 
 def has_same_parameters(sections: Sequence[Section], others: Sequence[Section]) -> bool:

@@ -8,14 +8,16 @@ as all its waits together stay short. This is for models of one fragment. Times 
 import math
 from dataclasses import dataclass, replace
 
-LONGEST_WAIT = 0.5
+LONGEST_WAIT = 0.5  # a merge that takes longer is on a slow connection, and the next one will be too
 LONGEST_FIRST_WAIT = 1.5
 """Nodes never start at quite the same moment."""
 ALLOWANCE, ALLOWED_SHARE = 5.0, 0.02
 """In any period, a node waits at most so many seconds, plus this share of the period."""
 LONG_INTERVAL_STEPS, LONG_INTERVAL_SECONDS = 20, 1.0
-SIMILAR_SPEED = 1.3
+"""A quick merge leaves only a small share of such an interval stale."""
+SIMILAR_SPEED = 1.3  # waiting for a node that is slower than this raised the loss for a given time
 BACKOFF, MOST_SKIPPED = 4, 255
+"""After waits in vain a node tries ever more rarely: a crash then costs 2.5 s, not the allowance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +45,6 @@ def is_worth_waiting(steps: int, step_seconds: float, slowest_step_seconds: floa
 
     The times are those of a step on this node, and on the slowest one; 0 if they were not measured yet.
     """
-    # A quick merge leaves only a small share of a long interval stale.
     is_long = steps >= LONG_INTERVAL_STEPS and steps * step_seconds >= LONG_INTERVAL_SECONDS
     return not is_long and slowest_step_seconds <= SIMILAR_SPEED * (step_seconds or math.inf)
 

@@ -14,11 +14,13 @@ optimizer consists of averages over many steps.
 """
 
 import asyncio
+import math
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
+from gradientmail_core.engine.remote_checkpoint import MAX_BYTES, MAX_PARTS, PART_BYTES
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import HandoverSkipped
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
@@ -34,15 +36,12 @@ from gradientmail_core.protocol.strict_json import (
     parse_object,
     parse_or_reject,
 )
+from gradientmail_core.protocol.transfers import PARALLEL_TRANSFERS
 
 HANDOVERS = "handovers/"
 RECORD = "step-"
-PART_BYTES = 64 * 2**20
-MAX_PART_BYTES = 16 * 2**30
-MAX_PARTS = 10_000
-PARALLEL_UPLOADS = 4
-FIRST_REFRESH_SECONDS = 60.0
-REFRESH_CYCLE_SECONDS = 900.0
+FIRST_REFRESH_SECONDS = 60.0  # an optimizer that has run for less is quickly rebuilt
+REFRESH_CYCLE_SECONDS = 900.0  # a state of this age still fits: it averages over many steps
 MAX_REFRESH_SHARE = 0.2
 """Most of the time that a node spends on keeping its handover up to date."""
 _KEY = re.compile(rf"{HANDOVERS}([^/]+)-[0-9a-f]+/(claim|\d{{6}}|{RECORD}\d{{12}})", re.ASCII)
@@ -152,7 +151,9 @@ class HandoverWriter:
                 await self._upload(waiting.pop())
                 await self._write_record()
 
-        await asyncio.gather(*(upload_next() for _ in range(PARALLEL_UPLOADS)))
+        # Parts that share a slow connection would all arrive late. A store gives one request 20 MB/s or more.
+        parallel = math.ceil((self._host.uploader.bytes_per_second or 1e9) / 20e6)
+        await asyncio.gather(*(upload_next() for _ in range(min(parallel, PARALLEL_TRANSFERS))))
 
     def _oldest_first(self, groups: Sequence[tuple[str, ...]]) -> list[tuple[str, ...]]:
         return sorted(groups, key=lambda group: self._parts[group].number if group in self._parts else -1)
@@ -248,5 +249,5 @@ def _parse_part(item: object) -> StoredPart:
     match item:
         case [int() as number, int() as size, str() as text] if SHA256.match(text):
             fields = Fields({"number": number, "size": size})
-            return StoredPart(fields.count("number"), fields.count("size", MAX_PART_BYTES), text)
+            return StoredPart(fields.count("number"), fields.count("size", MAX_BYTES), text)
     raise InvalidField("damaged")

@@ -11,17 +11,15 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import NodeWaiting, count_of, join_names
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.polling import PAUSED
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, LiveKey, NodeState, parse_live_key
 from gradientmail_core.protocol.limits import MAX_HEARTBEAT_GAP
 from gradientmail_core.protocol.liveness import encode_heartbeat, without_impossible
 
-HEARTBEATS_KEPT = 2
-MAX_HEARTBEATS_KEPT = 64
-MAX_MISSED_LISTINGS = 3
-MAX_LATE_HEARTBEATS = 3
-WAITING_POLL_SECONDS, FIRST_WAITING_POLL_SECONDS = 1.0, 0.05
-WAITING_REPORT_SECONDS = 10.0
-WAITING_REPORT_GROWTH = 2.0
+HEARTBEATS_KEPT = 2  # a listing that misses the newest one still shows the node
+MAX_HEARTBEATS_KEPT = 64  # twenty minutes: no store lists an object later
+MAX_LATE_HEARTBEATS = 3  # so many may land late, or be missed by listings, on a store that works
+WAITING_REPORT_SECONDS = 10.0  # soon enough that nobody takes the wait for a hang; then ever more rarely
 REFUSED_WAIT_SECONDS = 20.0
 """How long others wait for a node that couldn't join. A launcher restarts it in that time; a person can join later."""
 
@@ -151,13 +149,12 @@ class Heartbeats:
                         f"another machine with the mailbox {host.mailbox.url}{_describe_refused(refused)}"
                     )
                 )
-                report_at, pause = now + pause, pause * WAITING_REPORT_GROWTH
+                report_at, pause = now + pause, pause * 2
             if now >= send_at:
                 await self.send(state)
                 send_at = now + host.timeouts.heartbeat_interval
             # The last node starts at once. The later this one follows, the more steps that one makes without a merge.
-            seconds = max((now - started_at) / 20, FIRST_WAITING_POLL_SECONDS)
-            await host.clock.sleep(min(seconds, WAITING_POLL_SECONDS, host.timeouts.heartbeat_interval / 5))
+            await host.clock.sleep(PAUSED.pause(now - started_at, host.timeouts.heartbeat_interval / 20))
 
     def _find_refused(self, accepted: Collection[str]) -> list[HeartbeatKey]:
         """Return the last heartbeats of the nodes that have left without a step, and weren't seen to be accepted."""
@@ -199,7 +196,7 @@ class Heartbeats:
             self._missed_listings, kept = 0, self.newest.number - newest + HEARTBEATS_KEPT
         else:
             self._missed_listings += 1
-            is_late = self._missed_listings >= MAX_MISSED_LISTINGS  # any single listing may miss some objects
+            is_late = self._missed_listings >= MAX_LATE_HEARTBEATS  # any single listing may miss some objects
             kept = len(self._written) + 1 if is_late else self._kept
         self._kept = min(max(kept, HEARTBEATS_KEPT), MAX_HEARTBEATS_KEPT)
 

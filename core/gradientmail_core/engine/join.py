@@ -1,21 +1,22 @@
 """Finds the run at a prefix, or creates it, and checks that this node fits it.
 
-A run is created by one node. It creates the claim ``creation/{n}``, uploads the initial parameters, and then creates
-the manifest, which names them. The other nodes wait for the manifest; if the creator shows no sign of life for the
+A run is created by one node. It creates the claim ``creation/{n}``, and then the manifest, which names the initial
+parameters. The other nodes wait for the manifest; if the creator shows no sign of life for the
 lease time-out, the next claim is free. A manifest is never replaced, so a node that starts late can't overwrite what
 the run has trained.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo, settings_difference
 from gradientmail_core.algorithms.settings import AlgorithmSettings
+from gradientmail_core.engine.base_model import delete_unused_base, store_initial_parameters
 from gradientmail_core.engine.handover import HANDOVERS
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS, read_until_lost
 from gradientmail_core.engine.run import Host, Run
-from gradientmail_core.engine.same_model import JoiningModel, check_same_model
+from gradientmail_core.engine.same_model import MAX_LINES, JoiningModel, check_same_model
 from gradientmail_core.engine.store_capabilities import StoreCapabilities, adapt_mailbox, probe_capabilities
 from gradientmail_core.errors import ConfigurationError, MailboxError, RunMismatch, SchemaMismatch
 from gradientmail_core.events import NodeWaiting, RunCreated, SettingsAdopted
@@ -23,26 +24,24 @@ from gradientmail_core.mailbox import ListBeforeReadMailbox
 from gradientmail_core.mailbox.diagnosis import DOCTOR_PREFIX
 from gradientmail_core.mailbox.probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import MAX_PROTECTION_BYTES, PROTECTION
-from gradientmail_core.protocol.committed_payloads import put_section
+from gradientmail_core.polling import PAID, PAUSED
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.description import DESCRIPTIONS, description_key
 from gradientmail_core.protocol.formats import check_format
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema, manifest_layouts, manifest_schema
-from gradientmail_core.protocol.keys import HEARTBEATS, JOB, MANIFEST, HeartbeatKey, creation_key, parse_live_key
+from gradientmail_core.protocol.keys import BASE, HEARTBEATS, JOB, MANIFEST, HeartbeatKey, creation_key, parse_live_key
 from gradientmail_core.protocol.liveness import KnownNodes, is_alive, observe_heartbeats
 from gradientmail_core.protocol.records import (
     DESCRIBED_FORMAT,
-    JOB_FORMAT,
+    LEAN_FORMAT,
     MAX_MANIFEST_BYTES,
     Claim,
     Manifest,
-    Section,
     digest,
     parse_claim,
     parse_manifest,
 )
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.protocol.transfers import transfer_each
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import RUNNING_STATISTICS, FragmentLayout, Schema, schema_difference
 
@@ -53,6 +52,7 @@ RUN_PREFIXES = (
     "commits/",
     "live/",
     "blobs/",
+    BASE,
     "units/",
     "ranks/",
     "orders/",
@@ -65,19 +65,23 @@ RUN_PREFIXES = (
     PROBE_PREFIX,
     DOCTOR_PREFIX,
 )
-MAX_DIFFERENCES_SHOWN = 12
-CREATION_POLL_SECONDS = 0.2
-MAX_CREATION_POLL_SECONDS = 2.0
-CREATION_POLL_GROWTH = 1.5
 
 
 @dataclass(frozen=True, slots=True)
 class FoundRun:
-    """A run's manifest, the digest of its bytes, and the fragments that it describes."""
+    """A run's manifest, the digest of its bytes, and the fragments that it describes.
+
+    It ``is_own`` if this process has just created it.
+    """
 
     manifest: Manifest
     digest: str
     layouts: tuple[FragmentLayout, ...]
+    is_own: bool = field(default=False, compare=False)
+
+    def choose_layouts_to_read(self, schema: Schema) -> tuple[FragmentLayout, ...]:
+        """Return the fragments that a node with this model reads before it joins, to download less."""
+        return self.layouts if self.manifest.base and manifest_schema(self.manifest).digest == schema.digest else ()
 
 
 # -- finding a run -----------------------------------------------------------------------------------------
@@ -157,11 +161,11 @@ def check_same_run(found: FoundRun, settings: S, schema: Schema, frozen: str | N
     run_schema = manifest_schema(found.manifest)
     if run_schema.digest != schema.digest and not _keeps_statistics_local(run_schema, schema):
         lines = schema_difference(schema, run_schema)
-        hidden = len(lines) - MAX_DIFFERENCES_SHOWN
+        hidden = len(lines) - MAX_LINES
         more = f"\n  and {hidden} more" if hidden > 0 else ""
         raise SchemaMismatch(
             f"The trainable tensors of this model differ from those of the run at {url}:\n  "
-            + "\n  ".join(lines[:MAX_DIFFERENCES_SHOWN])
+            + "\n  ".join(lines[:MAX_LINES])
             + more
             + "\n",
             "Build the same model on every node. For a new run, use another mailbox.",
@@ -295,27 +299,11 @@ async def _create_manifest(
     parameters: Sequence[FlatArray],
     model: JoiningModel | None,
 ) -> FoundRun:
-    """Upload the initial parameters, then create the manifest; return the run, which may be another node's."""
+    """Upload what must exist before the manifest, then create it; return the run, which may be another node's."""
     existing = await find_run(host)
     if existing is not None:
         return existing
-
-    async def upload(part: tuple[FragmentLayout, FlatArray]) -> Section:
-        layout, values = part
-        return await put_section(
-            host.mailbox,
-            host.clock,
-            "parameters",
-            layout.fragment,
-            host.node,
-            layout,
-            values,
-            codec=settings.master_dtype,
-            uploader=host.uploader,
-            compression=settings.compression if isinstance(settings, DiLoCo) else None,
-        )
-
-    sections = await transfer_each(zip(layouts, parameters, strict=True), upload)
+    sections, base = await store_initial_parameters(host, settings, layouts, parameters)
     manifest = Manifest(
         run=run_id,
         node=host.node,
@@ -326,10 +314,12 @@ async def _create_manifest(
         create_guarantee=capabilities.create_guarantee,
         aggregators=tuple(host.node for _ in layouts),
         frozen_fingerprint=frozen,
-        parameters=tuple(sections),
+        parameters=sections,
         list_before_get=capabilities.needs_listing,
         attribute=schema.attribute,
-        format=JOB_FORMAT if host.splits_work else DESCRIBED_FORMAT,
+        format=LEAN_FORMAT if isinstance(settings, DiLoCo) else DESCRIBED_FORMAT,
+        base=base,
+        splits_work=host.splits_work,
     )
     body = manifest.encode()
     if model is not None:
@@ -341,7 +331,7 @@ async def _create_manifest(
         stored = await bounded_get(host.mailbox, MANIFEST, MAX_MANIFEST_BYTES)
         return Rejected("missing") if stored is None else _open_manifest(host, stored)
 
-    found = await read_until_lost(host, read_back, CREATION_POLL_SECONDS)
+    found = await read_until_lost(host, read_back, PAID.floor)
     if isinstance(found, Rejected) or (isinstance(outcome, Created) and found.digest != digest(body)):
         raise RunMismatch(
             f"{host.mailbox.url} does not return the manifest that was written to it.",
@@ -349,13 +339,10 @@ async def _create_manifest(
         )
     if isinstance(outcome, Created):
         host.emit(RunCreated(run_id, host.mailbox.url, len(layouts), schema.elements))
-    else:
-        if model is not None:
-            await host.mailbox.delete(description_key(run_id))
-        used = {section.key for section in found.manifest.parameters}
-        for section in sections:
-            if section.key not in used:
-                await host.mailbox.delete(section.key)
+        return replace(found, is_own=True)
+    if model is not None:
+        await host.mailbox.delete(description_key(run_id))
+    await delete_unused_base(host, manifest, found.manifest)
     return found
 
 
@@ -378,7 +365,6 @@ async def _wait_for_manifest(host: Host, creator: str, incarnation: str | None =
     # A restarted creator no longer holds its claim, and may itself be waiting for a claim of this node.
     nodes = KnownNodes()
     started_at = list_at = host.clock.now()
-    poll_seconds = CREATION_POLL_SECONDS
     while True:
         if await _read_manifest(host) is not None:
             return await find_run(host)
@@ -393,8 +379,7 @@ async def _wait_for_manifest(host: Host, creator: str, incarnation: str | None =
             alive = is_alive(presence, now, host.timeouts) and incarnation in (None, presence.heartbeat.incarnation)
         if not alive:
             return None
-        await host.clock.sleep(host.add_jitter(poll_seconds))
-        poll_seconds = min(poll_seconds * CREATION_POLL_GROWTH, MAX_CREATION_POLL_SECONDS)
+        await host.clock.sleep(host.add_jitter(PAUSED.pause(now - started_at, host.timeouts.heartbeat_interval / 10)))
 
 
 async def list_lease_keys(host: Host) -> list[HeartbeatKey]:

@@ -6,6 +6,7 @@ Each algorithm has one. Its methods are called on the training thread.
 from collections.abc import Sequence
 from typing import Protocol
 
+from gradientmail_core.engine.leaving import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import FragmentTokens
 from gradientmail_core.tensors.model import FlatArray
 
@@ -47,10 +48,10 @@ class LearnerInterface(Protocol):
         """Publish what was trained so far, because training is about to stop for long."""
         ...
 
-    def finish(self, *, is_preempted: bool = False) -> None:
+    def finish(self, leaving: Leaving = FINISHED) -> None:
         """Publish the last results of a node that leaves; training is over.
 
-        If it ``is_preempted``, it doesn't wait until they are merged.
+        ``leaving`` says whether it waits until they are merged.
         """
         ...
 

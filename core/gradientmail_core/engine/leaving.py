@@ -17,11 +17,13 @@ class Leaving:
     * ``"interrupted"``: the user pressed Ctrl-C. It only publishes its last steps.
     * ``"aborted"``: it publishes nothing more.
 
-    ``deadline`` is a time on the node's clock, after which it waits for no merge.
+    ``deadline`` is a time on the node's clock, after which it waits for no merge. If ``others_merge`` its last
+    snapshots, it is done as soon as they are uploaded.
     """
 
     mode: Mode
     deadline: float = math.inf
+    others_merge: bool = False
 
     @property
     def is_hurried(self) -> bool:

@@ -6,7 +6,7 @@ from typing import TypeVar
 from gradientmail_core.engine.run import Host
 from gradientmail_core.protocol.strict_json import Rejected
 
-MIN_FAILED_READS = 5
+MIN_FAILED_READS = 5  # any single request may fail on a store that works; five in a row hardly do
 
 T = TypeVar("T")
 

@@ -24,7 +24,7 @@ from gradientmail_core.protocol.liveness import (
     observe_heartbeats,
 )
 
-LEASE_RETENTION_TIMEOUTS = 10
+LEASE_RETENTION_TIMEOUTS = 10  # a node that restarts meanwhile finds its heartbeats, and knows of its crash
 
 
 class Membership:
@@ -94,6 +94,11 @@ class Membership:
             self._live_learners = collect_live_learners(self.known, now, self._host.timeouts)
         return self._live_learners.learners
 
+    @property
+    def is_alone(self) -> bool:
+        """Whether no round waits for another node than this one."""
+        return self.live_learners() in ((), (self._host.node,))
+
     def active_nodes(self) -> list[str]:
         """Return the nodes that train or wait, in name order, even if their training makes no progress."""
         return self._nodes_in(LEARNING_STATES)
@@ -101,6 +106,10 @@ class Membership:
     def live_trainers(self) -> list[str]:
         """Return the nodes that train, wait or pause, in name order. A node pauses during validation, for example."""
         return self._nodes_in(LEARNING_STATES | PAUSED_STATES)
+
+    def present_nodes(self) -> set[str]:
+        """Return the nodes that are up, also those that join or leave."""
+        return self.known.heartbeats.keys() - absent_nodes(self.known, self._host.clock.now(), self._host.timeouts)
 
     def _nodes_in(self, states: Collection[NodeState]) -> list[str]:
         absent = absent_nodes(self.known, self._host.clock.now(), self._host.timeouts)

@@ -16,6 +16,7 @@ from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.heartbeats import Heartbeats
 from gradientmail_core.engine.join import FoundRun, check_run_exists, find_run, list_lease_keys
 from gradientmail_core.engine.learner_interface import LearnerInterface
+from gradientmail_core.engine.leaving import FINISHED, Leaving
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_view import RunView
@@ -23,6 +24,7 @@ from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import SessionEnded
 from gradientmail_core.mailbox.base import CreateGuarantee
+from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.keys import HEARTBEATS
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout, Schema
@@ -30,10 +32,8 @@ from gradientmail_core.tensors.schema import FragmentLayout, Schema
 T = TypeVar("T")
 L = TypeVar("L", bound=LearnerInterface, covariant=True)
 
-LEASE_RELEASE_SECONDS = 2.0
-LEAVE_MARGIN_SECONDS = 10.0
-JOINING_POLL_SECONDS = 1.0
-"""Nodes that start together train on the same samples of a global batch until they see each other."""
+LEASE_RELEASE_SECONDS = 2.0  # one request to a store that works
+LEAVE_MARGIN_SECONDS = 10.0  # for the requests after the last wait, and for nodes that end together
 
 
 class EngineLoop(Protocol):
@@ -77,8 +77,6 @@ class NodeBase(ABC, Generic[L]):
         self._on_failure: Callable[[BaseException], None] = lambda failure: None
         self.is_elected_syncer = False
         """True while this node aggregates for all others and its training must stand still."""
-        self.is_hurried = False
-        """True if the process is about to be ended, so that leaving must not take long."""
         self.failure: BaseException | None = None
 
     @property
@@ -130,8 +128,10 @@ class NodeBase(ABC, Generic[L]):
             await self._heartbeats.wait_for_nodes(self._min_nodes, earlier)
 
     async def _watch_joining_nodes(self) -> None:
+        """Nodes that start together train on the same samples of a global batch until they see each other."""
+        started_at = self._host.clock.now()
         while self.run_view.nodes.has_joining_node():
-            await self._host.clock.sleep(JOINING_POLL_SECONDS)
+            await self._host.clock.sleep(PAID.pause(self._host.clock.now() - started_at, ceiling=1.0))
             await self._heartbeats.list_nodes()
 
     def load_state_dict(self, state: Mapping[str, object] | None) -> None:
@@ -239,13 +239,14 @@ class NodeBase(ABC, Generic[L]):
 
     # -- leaving -------------------------------------------------------------------------------------------
 
-    def hurry(self) -> bool:
-        """Leave quickly from now on, because the process is about to be ended.
-
-        Returns whether the other nodes merge what this one has published, so that it needn't wait for that.
-        """
-        self.is_hurried = True
+    @property
+    def can_others_merge(self) -> bool:
+        """Whether other nodes would merge what this one has published, so that it needn't wait for that."""
         return False
+
+    @property
+    def _leaving(self) -> Leaving:
+        return self.run_view.leaving or FINISHED
 
     @property
     def has_published_all(self) -> bool:
@@ -253,12 +254,17 @@ class NodeBase(ABC, Generic[L]):
         return False
 
     @property
+    def progress(self) -> int:
+        """A number that grows for as long as leaving gets on."""
+        return self.rounds_seen
+
+    @property
     def dependent_nodes(self) -> tuple[str, ...]:
         """The other nodes that train or finish, if the run lets only this one aggregate. It should stay that long."""
         return ()
 
     @abstractmethod
-    def prepare_to_leave(self) -> None:
+    def prepare_to_leave(self, leaving: Leaving = FINISHED) -> None:
         """Tell the other nodes that this one leaves; rounds in progress still end."""
 
     @abstractmethod
@@ -269,18 +275,18 @@ class NodeBase(ABC, Generic[L]):
         """Leave, or abort if the mailbox doesn't answer in time.
 
         While a node trains, requests are repeated for as long as an outage takes. A node that leaves must end. But
-        the last rounds of a large model take long, so the time starts again if a round has ended in it.
+        the last rounds of a large model take long, so the time starts again if there was :attr:`progress` in it.
         """
         limit = 2 * patience if timeout is None else timeout - LEAVE_MARGIN_SECONDS
         leaving = asyncio.ensure_future(self.leave(patience))
         try:
             while True:
-                rounds_seen = self.rounds_seen
+                progress = self.progress
                 with contextlib.suppress(DeadlineExceeded):
                     return await self._host.clock.within(
                         max(limit, 0.0) + LEAVE_MARGIN_SECONDS, asyncio.shield(leaving)
                     )
-                if self.is_hurried or self.rounds_seen == rounds_seen:
+                if self._leaving.is_hurried or self.progress == progress:
                     break
         finally:
             leaving.cancel()

@@ -30,9 +30,9 @@ from gradientmail_core.protocol.strict_json import (
 
 REMOTE_CHECKPOINTS = "checkpoints/"
 NUMBER_DIGITS = 10
-PART_BYTES = 64 * 2**20
-MAX_PARTS = 4096
-MAX_BYTES = 64 * 2**30
+PART_BYTES = 64 * 2**20  # takes seconds on a usual connection, so an interrupted upload loses little
+MAX_PARTS = 10_000  # keys have four digits for them
+MAX_BYTES = 64 * 2**30  # bounds the memory that a false record can make a node allocate
 FALLBACK_OLDER = "continuing from the checkpoint before it"
 FALLBACK_FRESH = "starting like a new node, from the run's newest parameters"
 _KEY = re.compile(r"checkpoints/([^/]+)/(\d{10}-[0-9a-f]{16})/(record|\d{4})\Z", re.ASCII)

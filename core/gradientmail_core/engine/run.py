@@ -12,7 +12,7 @@ from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import PayloadUploader
-from gradientmail_core.protocol.records import JOB_FORMAT, Manifest
+from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.tensors.schema import FragmentLayout
 
 
@@ -52,6 +52,8 @@ class Host:
     prices: Prices = OWN_STORE
     splits_work: bool = False
     """Whether this process trains a share of a job, instead of all its steps."""
+    scale: float = 1.0
+    """How many parameters each one of the model stands for. A simulation lets a tiny model behave like a large one."""
 
     def can_commit(self, node: str) -> bool:
         """Return False if ``node`` hasn't got the run's secret, which commits need."""
@@ -84,7 +86,12 @@ class Run:
     @property
     def splits_work(self) -> bool:
         """True if the nodes share one job."""
-        return self.manifest.format == JOB_FORMAT
+        return self.manifest.splits_work
+
+    @property
+    def is_patient(self) -> bool:
+        """True if every node should be in every merge: they are few steps apart, or missed ones are trained again."""
+        return self.splits_work or not self.settings.sync_every
 
     @property
     def has_single_aggregator(self) -> bool:

@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from gradientmail_core.clock import Clock, DeadlineExceeded
+from gradientmail_core.engine.leaving import Leaving
 from gradientmail_core.engine.membership import Membership
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.token_accounting import NodeTotals
@@ -23,7 +24,7 @@ from gradientmail_core.protocol.keys import (
 )
 from gradientmail_core.protocol.step_sets import StepSet
 
-MAX_IGNORED_KEYS = 10_000
+MAX_IGNORED_KEYS = 10_000  # bounds the memory that garbage in the mailbox can take
 
 
 class Waker:
@@ -53,7 +54,7 @@ class RunView:
 
         # This node itself.
         self.can_aggregate = can_aggregate
-        self.leaving = False
+        self.leaving: Leaving | None = None
         self.resting_since: float | None = None
         """Since when a shared job has had no step for this node."""
         self.job_steps: StepSet | None = None

@@ -21,8 +21,8 @@ from gradientmail_core.protocol.records import Manifest
 logger = logging.getLogger("gradientmail")
 
 JOIN_ANYWAY: Final = "GRADIENTMAIL_JOIN_ANYWAY"
-MAX_LINES: Final = 8
-MAX_VALUE_LENGTH: Final = 100
+MAX_LINES: Final = 8  # more differences say nothing new about their cause
+MAX_VALUE_LENGTH: Final = 100  # fits into a line
 
 _ROUNDING: Final = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24, "float64": 0.0}
 """The largest relative error of rounding to each dtype."""

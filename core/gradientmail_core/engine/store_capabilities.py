@@ -12,6 +12,7 @@ joins.
 
 from dataclasses import dataclass
 
+from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import MailboxUnavailable, MailboxUnsupported
 from gradientmail_core.mailbox import (
@@ -27,7 +28,6 @@ from gradientmail_core.mailbox.base import CreateOutcome
 from gradientmail_core.mailbox.probe import PROBE_PREFIX, caches_missing_keys
 from gradientmail_core.protocol.records import Manifest
 
-MAX_PROBE_ATTEMPTS = 5
 REMEDY = (
     "Use a store that supports conditional writes (check it with `gradientmail doctor URL`), "
     "or name one node as syncer=... on every node."
@@ -55,7 +55,7 @@ async def probe_capabilities(host: Host) -> StoreCapabilities:
 
 async def _probe_with_retries(host: Host) -> ProbeResult:
     """Return the first probe that comes to a result. Raises the error of the last attempt if none does."""
-    for attempt in range(MAX_PROBE_ATTEMPTS - 1):
+    for attempt in range(MIN_FAILED_READS - 1):
         try:
             return await probe_store(host.mailbox, key=_probe_key(host, f"race-{attempt}"))
         except MailboxUnavailable:

@@ -14,7 +14,7 @@ from gradientmail_core.protocol.keys import SYNCERS, NodeState, parse_syncer_key
 from gradientmail_core.protocol.liveness import is_alive
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES, Claim, parse_claim
 
-MAX_TERMS_READ = 8
+MAX_TERMS_READ = 8  # the syncers of older terms have long been replaced
 TRAINER_STATES: frozenset[NodeState] = frozenset({"t", "w", "e", "l", "v", "p"})
 SYNCER_STATES: frozenset[NodeState] = frozenset({"s"})
 

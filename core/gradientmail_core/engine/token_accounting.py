@@ -17,8 +17,8 @@ from gradientmail_core.events import TokensAccounted
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.strict_json import Fields
 
-MAX_CAUSES = 64
-MAX_NODES = 10_000
+MAX_CAUSES = 64  # bounds what a damaged checkpoint can hold; there are about ten
+MAX_NODES = 10_000  # bounds the memory of a run whose nodes keep getting new names
 
 # Causes for which tokens are dropped. The reasons for refused snapshots are causes too.
 LATE = "late"

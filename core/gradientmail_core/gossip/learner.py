@@ -15,6 +15,7 @@ import numpy as np
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.mixing import Nothing
 from gradientmail_core.engine.learner_interface import MAX_POISONED
+from gradientmail_core.engine.leaving import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import (
     ROLLED_BACK,
     TOO_FAR_BEHIND,
@@ -278,7 +279,7 @@ class GossipLearner:
     def reset_step_timer(self) -> None:
         """Nothing to do: steps are not timed."""
 
-    def finish(self, *, is_preempted: bool = False) -> None:
+    def finish(self, leaving: Leaving = FINISHED) -> None:
         """End the last round with the steps it has, and start another one, which publishes the result.
 
         If the mixed start of the last round has not arrived, the round ends in :meth:`align` once it has, or after

@@ -16,6 +16,7 @@ from gradientmail_core.algorithms.gossip import ALGORITHM_NAME, FactoredGossip
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.heartbeats import Heartbeats
 from gradientmail_core.engine.join import FoundRun, accept_model, check_same_run, create_run, report_adopted
+from gradientmail_core.engine.leaving import FINISHED, Leaving
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
@@ -268,8 +269,8 @@ class GossipNode(NodeBase[GossipLearner]):
 
     # -- leaving -------------------------------------------------------------------------------------------
 
-    def prepare_to_leave(self) -> None:
-        self.run_view.leaving = True
+    def prepare_to_leave(self, leaving: Leaving = FINISHED) -> None:
+        self.run_view.leaving = leaving
         self._start_task(self._heartbeats.send("d"))
         self._start_task(self._limit_wait_for_mix())
 

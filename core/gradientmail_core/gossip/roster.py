@@ -167,7 +167,9 @@ def build_roster(context: GossipContext, round: int, publishers: Collection[str]
     silent = set(view.nodes.known.nodes) - {*publishers, host.node} if publishers else set()
     members = tuple(Member(node, incarnations[node], node in silent) for node in sorted(incarnations))
     active = [member.node for member in members if not member.silent]
-    has_global_mean = isinstance(run.settings.mix1, All) or view.leaving or round % ROUNDS_PER_GLOBAL_MEAN == 0
+    has_global_mean = (
+        isinstance(run.settings.mix1, All) or view.leaving is not None or round % ROUNDS_PER_GLOBAL_MEAN == 0
+    )
     return RosterRecord(
         run=run.id,
         round=round,

@@ -5,14 +5,15 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import accumulate
 
+from gradientmail_core.algorithms.number_formats import count_bytes
+from gradientmail_core.diloco.budget import guess_delta_codec
 from gradientmail_core.events import REFUSAL_EXPLANATIONS, join_names
 from gradientmail_core.inspect.history import Merge, RunHistory
 from gradientmail_core.inspect.run_reader import NodeActivity, find_node_activity
 from gradientmail_core.inspect.status import format_age
 from gradientmail_core.mailbox.prices import Prices, find_prices
-from gradientmail_core.protocol.keys import NodeState, SnapshotKey, parse_live_key
+from gradientmail_core.protocol.keys import NodeState, SnapshotKey, parse_blob_round, parse_live_key
 from gradientmail_core.protocol.liveness import TRAINING_STATES
-from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import FragmentLayout
 
 RECENT_MERGES = 24
@@ -201,15 +202,13 @@ def _estimate_traffic(merge: Merge, layouts: Sequence[FragmentLayout], delta_cod
     if record.is_void:
         return 0, 0
     payloads = {
-        section.name: _count_bytes(section.codec, size) for section in record.sections if section.codec != "JSON"
+        section.name: count_bytes(section.codec, size)
+        for section in record.sections
+        if section.codec != "JSON" and parse_blob_round(section.key) == record.round
     }
-    deltas = others * _count_bytes(delta_codec, size)
+    deltas = others * count_bytes(guess_delta_codec(delta_codec, record.sections), size)
     loaded = payloads.get("change", payloads.get("parameters", 0))
     return merge.rounds * (deltas + sum(payloads.values())), merge.rounds * (deltas + others * loaded)
-
-
-def _count_bytes(codec: str, size: int) -> int:
-    return sum(part.nbytes for part in get_codec(codec).parts(size))
 
 
 def _describe_waits(history: RunHistory, nodes: Mapping[str, NodeActivity], lease_timeout: float) -> Iterator[str]:

@@ -31,6 +31,7 @@ from gradientmail_core.protocol.gossip import (
     parse_roster,
 )
 from gradientmail_core.protocol.keys import (
+    BASE,
     BLOBS,
     LIVE,
     CommitHintKey,
@@ -100,7 +101,7 @@ class RunContents:
         url: The mailbox.
         definition: The manifest and the fragments that it describes.
         now: The store's clock, in seconds since 1970.
-        objects: All objects below ``live/`` and ``blobs/``.
+        objects: All objects below ``live/``, ``blobs/`` and ``base/``.
         chains: The newest commits of each fragment; empty for a gossip run.
         gossip: The progress of a gossip run; None for others.
     """
@@ -137,8 +138,8 @@ async def read_run(host: Host, now: float) -> RunContents | None:
     definition = await find_run(host)
     if definition is None:
         return None
-    live, blobs = await asyncio.gather(list_objects(host.mailbox, LIVE), list_objects(host.mailbox, BLOBS))
-    objects = (*live, *blobs)
+    prefixes = (LIVE, BLOBS, BASE) if definition.manifest.base else (LIVE, BLOBS)
+    objects = tuple(itertools.chain(*await asyncio.gather(*(list_objects(host.mailbox, one) for one in prefixes))))
     # The estimate of the clock may be behind; the store's clock is never behind the newest object.
     now = max([now, *(entry.modified for entry in objects if entry.modified is not None)])
     is_gossip = definition.manifest.algorithm.get("name") == ALGORITHM_NAME
@@ -260,7 +261,7 @@ def count_bytes_by_kind(run: RunContents) -> dict[str, int]:
     sizes = {"payloads": 0, "snapshots": 0, "gossip": 0, "heartbeats and others": 0}
     for entry in run.objects:
         kind = "heartbeats and others"
-        if entry.key.startswith(BLOBS):
+        if entry.key.startswith((BLOBS, BASE)):
             kind = "payloads"
         elif entry.key.startswith(GOSSIP):
             kind = "gossip"

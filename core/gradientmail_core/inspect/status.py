@@ -5,9 +5,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 
 from gradientmail_core.algorithms.diloco import parse_diloco
-from gradientmail_core.diloco.budget import estimate_merge_cost
+from gradientmail_core.diloco.budget import MergeCost, guess_delta_codec
 from gradientmail_core.diloco.job_ledger import intersect
-from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.inspect.run_reader import (
     RECENT_ROUNDS,
@@ -21,7 +21,6 @@ from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.job import find_newer_assignment
 from gradientmail_core.protocol.keys import NodeState
 from gradientmail_core.protocol.liveness import LEARNING_STATES, MAX_HEARTBEAT_BYTES, TRAINING_STATES, parse_framework
-from gradientmail_core.protocol.records import JOB_FORMAT
 from gradientmail_core.protocol.step_sets import NO_STEPS
 
 MAX_FRAMEWORKS_READ = 32  # one request each
@@ -154,7 +153,7 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
 
 async def _count_job_steps(host: Host, run: RunContents) -> tuple[int, int] | None:
     manifest = run.definition.manifest
-    if manifest.format != JOB_FORMAT:
+    if not manifest.splits_work:
         return None
     _, assignment = await find_newer_assignment(host.mailbox, manifest.run, 0)
     if assignment is None:
@@ -171,9 +170,10 @@ def _estimate_dollars(run: RunContents, prices: Prices) -> float:
         return 0.0
     nodes = max((record.participant_count for chain in run.chains for record in chain.records), default=0)
     merges = sum(chain.version for chain in run.chains) / run.fragment_count
-    return (
-        merges * nodes * estimate_merge_cost(Run(found.manifest, found.digest, found.layouts, settings), nodes, prices)
-    )
+    sections = [section for chain in run.chains for record in chain.records[:1] for section in record.sections]
+    codec = guess_delta_codec(settings.delta_codec, sections)
+    parameters = sum(layout.size for layout in found.layouts)
+    return merges * nodes * MergeCost(settings, parameters, nodes, codec).count_dollars(prices)
 
 
 def format_age(seconds: float | None) -> str:

@@ -19,6 +19,7 @@ from gradientmail_core.protocol.records import (
     shorten_record,
 )
 from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import Codec, get_codec
 from gradientmail_core.tensors.compression import decompress_if_needed
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, is_plain_fp32
@@ -60,7 +61,7 @@ async def put_section(
     compression: Compression | None = None,
 ) -> Section:
     """Encode and upload ``values``, and return the section that names them in a record."""
-    uploader, wire_format = uploader or PayloadUploader(), get_codec(codec)
+    uploader, wire_format = uploader or PayloadUploader(), _find_codec(name, layout, codec)
 
     def encode() -> tuple[Body, bool, str]:
         plain, sha256 = encode_section(name, layout, wire_format, values)
@@ -71,6 +72,10 @@ async def put_section(
     key = blob_key(round, node, content_digest(name, sha256), compressed=compressed)
     await uploader.upload(mailbox, clock, key, body)
     return Section(name, key, sha256, wire_format.name)
+
+
+def _find_codec(name: SectionName, layout: FragmentLayout, codec: str) -> Codec:
+    return wire_codec(layout, codec) if name == "change" else get_codec(codec)
 
 
 def content_digest(name: SectionName, sha256: str) -> str:
@@ -108,7 +113,7 @@ async def get_encoded_section(
 ) -> InMemoryFragment | Rejected:
     """Download a section and return its values in their stored format, or why they can't be used."""
     try:
-        codec = get_codec(section.codec)
+        codec = _find_codec(section.name, layout, section.codec)
     except ConfigurationError:
         return Rejected(f"unknown codec {section.codec[:40]!r}")
     body = await get_payload(mailbox, section.key, max_payload_bytes(layout, codec))

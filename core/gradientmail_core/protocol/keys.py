@@ -17,6 +17,8 @@ Written with a plain put::
     live/missing/{round:010d}                               request: a payload of this round can't be read
     blobs/{round:010d}/{node}-{sha256}.safetensors[.zst]    a committed payload, named by its content
     blobs/{round:010d}/{node}-{sha256}.json                 participants of a round that are too many for its record
+    base/{sha256}.safetensors                               a part of the initial parameters; never deleted
+    base/{sha256}.wanted                                    request: a joining node waits for this part
 
 The round ``version * P + p`` creates ``version`` of fragment ``p``, where ``P`` is the number of fragments. Version 0
 is the manifest, so the initial parameters of fragment ``p`` are stored under ``blobs/{p:010d}/``.
@@ -36,12 +38,14 @@ LIVE = "live/"
 HEARTBEATS = "live/heartbeats/"
 SNAPSHOTS = "live/deltas/"
 BLOBS = "blobs/"
+BASE = "base/"
 COMMITS = "commits/"
 MEMBERS = "live/members/"
 SYNCERS = "syncer/"
 JOB = "job/"
 ROUNDS_PER_DIRECTORY = 10_000
 MAX_ROUND = 10**10
+MAX_CLAIMS = MAX_FRAGMENTS = 1000  # keys have three digits for them
 
 NodeState: TypeAlias = Literal["j", "t", "w", "e", "l", "v", "p", "s", "d", "x"]
 """What a node is doing:
@@ -204,6 +208,11 @@ def parse_blob_round(key: str) -> int | None:
 def blob_key(round: int, node: str, sha256: str, *, compressed: bool = False) -> str:
     """Return the key of a committed payload. ``sha256`` comes from :func:`committed_payloads.content_digest`."""
     return f"{blob_prefix(round)}{node}-{sha256}.safetensors{'.zst' if compressed else ''}"
+
+
+def base_key(sha256: str, *, wanted: bool = False) -> str:
+    """Return the key of a part of the initial parameters, or that of a request for it."""
+    return f"{BASE}{sha256}.{'wanted' if wanted else 'safetensors'}"
 
 
 def participants_key(round: int, node: str, sha256: str) -> str:

@@ -32,12 +32,18 @@ SPEEDS_BY_WIDTH = {
 
 
 class PayloadUploader:
-    """Uploads a node's payloads and measures how fast. ``bytes_per_second`` is None before the first large upload."""
+    """Uploads a node's payloads and measures how fast. ``measured_speed`` is None before the first large upload."""
 
-    def __init__(self, bytes_per_second: float | None = None) -> None:
-        self.bytes_per_second = bytes_per_second
+    def __init__(self, bytes_per_second: float | None = None, *, is_measured: bool = False) -> None:
+        self._expected_speed = bytes_per_second
+        self.measured_speed = bytes_per_second if is_measured else None
         self._running = 0
         self._shared_seconds = self._counted_at = 0.0
+
+    @property
+    def bytes_per_second(self) -> float | None:
+        """The measured speed, or the expected one until then."""
+        return self.measured_speed or self._expected_speed
 
     def compress_body(self, body: Body, codec: Codec, compression: Compression | None) -> Body:
         """Return ``body``, compressed if ``compression`` asks for it and the result is smaller."""
@@ -71,4 +77,6 @@ class PayloadUploader:
         """Update the measured speed after an upload of ``size`` bytes."""
         if size < MIN_MEASURED_BYTES or seconds <= 0:
             return
-        self.bytes_per_second = smooth(self.bytes_per_second, size / seconds, SPEED_SMOOTHING)
+        # An average of speeds would hardly notice that a fast connection has become slow.
+        usual = 1 / self.measured_speed if self.measured_speed else None
+        self.measured_speed = 1 / smooth(usual, seconds / size, SPEED_SMOOTHING)

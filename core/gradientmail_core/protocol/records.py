@@ -35,9 +35,12 @@ FORMAT = 1
 """The format of records, unless a run needs another one of :data:`FORMATS`."""
 
 DESCRIBED_FORMAT = 2
-"""The format in the manifest of a new run, which has a description. Its other records are as in format 1."""
+"""The format in the manifest of a gossip run, which has a description. Its other records are as in format 1."""
 JOB_FORMAT = 3
 """The format of a run whose nodes share a job: its snapshots and commits name the job's steps that they contain."""
+LEAN_FORMAT = 4
+"""The format in the manifest of a new DiLoCo run: its formats may vary by round, and all parameters are uploaded in the
+background. Its other records have the fields of format 1, or of format 3 if its nodes share a job."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
 MAX_RECORD_BYTES = 2**20
@@ -49,12 +52,13 @@ MAX_LISTED = 64
 MAX_DIMENSIONS = 64
 MAX_SECONDS = 1e6
 
-SectionName: TypeAlias = Literal["parameters", "change", "outer_state", "residual", "participants"]
+SectionName: TypeAlias = Literal["parameters", "change", "copy", "outer_state", "residual", "participants"]
 """What a committed payload contains:
 
 * ``parameters``: the fragment's parameters.
 * ``change``: the difference to the parameters of the version before, in a smaller format.
-* ``outer_state``: the state of the outer optimizer, such as its momentum.
+* ``copy``: the parameters of an earlier version, namely that of the round in its key. From format 4 on.
+* ``outer_state``: the state of the outer optimizer, such as its momentum. Beside a ``copy``, it is as old as that.
 * ``residual``: what rounding left out of the parameters; it is added before the next outer step.
 * ``participants``: the complete lists of participants and refusals, as JSON.
 """
@@ -78,7 +82,8 @@ class Section:
     * ``key``: where it is stored.
     * ``sha256``: digest of its data before compression.
     * ``codec``: the format of its numbers, such as ``"BF16"``.
-    * ``result_sha256``: only for a ``change``: digest of the parameters that result from applying it.
+    * ``result_sha256``: only for a ``change``: digest of the parameters that result from applying it. From format 4
+      on, it is their :func:`~gradientmail_core.tensors.kernels.checksum`.
     """
 
     name: SectionName
@@ -86,6 +91,18 @@ class Section:
     sha256: str
     codec: str
     result_sha256: str | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class BasePart:
+    """Some ``pieces`` of a fragment's initial parameters, by their positions in the plan, stored one after the other.
+
+    ``sha256`` is the digest of their values in ``codec``, which is the shortest format that holds them exactly.
+    """
+
+    pieces: tuple[int, ...]
+    sha256: str
+    codec: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +188,9 @@ class Manifest:
     * ``parameters``: for each fragment, the initial parameters.
     * ``list_before_get``: nodes read only keys that a listing shows, because the store may remember that a key was
       missing.
+    * ``base``: for each fragment, the parts in which nodes upload the initial parameters after the manifest. Then
+      ``parameters`` only stand for these, and no object has their keys. Empty if they were uploaded before.
+    * ``splits_work``: the nodes share a job. Before format 4, the number of the format says so.
     """
 
     run: str
@@ -186,10 +206,15 @@ class Manifest:
     list_before_get: bool = False
     attribute: str | None = None
     format: int = FORMAT
+    base: tuple[tuple[BasePart, ...], ...] = ()
+    splits_work: bool = False
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
-        return canonical_json(self if self.format == 1 else asdict(self) | {READABLE_SINCE: FORMATS[self.format]})
+        fields = asdict(self) | ({READABLE_SINCE: FORMATS[self.format]} if self.format > 1 else {})
+        if self.format < LEAN_FORMAT:
+            del fields["base"], fields["splits_work"]
+        return canonical_json(fields)
 
 
 @dataclass(frozen=True, slots=True)
@@ -471,13 +496,27 @@ def _parse_pieces(item: object) -> tuple[tuple[str, int, int], ...]:
     return tuple(_parse_rows(piece) for piece in item)
 
 
+def _parse_base_parts(item: object) -> tuple[BasePart, ...]:
+    if not isinstance(item, list):
+        raise InvalidField("a fragment of the base is not a list of parts")
+    return tuple(_parse_base_part(Fields(part, "a part of the base")) for part in item)
+
+
+def _parse_base_part(fields: Fields) -> BasePart:
+    items, codec = fields.items("pieces", 10**6), fields.text("codec")
+    pieces = tuple(piece for piece in items if type(piece) is int)
+    if len(pieces) != len(items) or codec not in ("F32", "BF16"):
+        raise InvalidField("a part of the base has invalid pieces or an unknown codec")
+    return BasePart(pieces, fields.text("sha256", SHA256), codec)
+
+
 def parse_manifest(body: bytes) -> Manifest | Rejected:
     """Return the manifest in ``body``. Whether its plan fits its schema is checked by ``manifest_layouts``."""
 
     def parse() -> Manifest:
         fields = parse_object(body, MAX_MANIFEST_BYTES)
         _check_format(fields)
-        guarantee = fields.text("create_guarantee")
+        guarantee, number = fields.text("create_guarantee"), fields.count("format")
         if guarantee not in get_args(CreateGuarantee):
             raise InvalidField(f"unknown create guarantee {guarantee[:20]!r}")
         manifest = Manifest(
@@ -493,8 +532,13 @@ def parse_manifest(body: bytes) -> Manifest | Rejected:
             parameters=_parse_sections(fields, "parameters", 1000),
             list_before_get=fields.flag("list_before_get"),
             attribute=fields.optional_text("attribute"),
-            format=fields.count("format"),
+            format=number,
+            base=tuple(map(_parse_base_parts, fields.items("base", 1000))) if number >= LEAN_FORMAT else (),
+            splits_work=fields.flag("splits_work") if number >= LEAN_FORMAT else number == JOB_FORMAT,
         )
+        covered = [sorted(piece for part in parts for piece in part.pieces) for parts in manifest.base]
+        if covered and covered != [list(range(len(pieces))) for pieces in manifest.plan]:
+            raise InvalidField("the base doesn't contain each piece of the plan exactly once")
         if not len(manifest.plan) == len(manifest.aggregators) == len(manifest.parameters) > 0:
             raise InvalidField("plan, aggregators and parameters must have one entry for each fragment")
         return manifest

@@ -24,9 +24,9 @@ from gradientmail_core.tensors.schema import Schema
 Algorithm: TypeAlias = DiLoCo | FactoredGossip
 
 
-def choose_algorithm(algorithm: Algorithm, schema: Schema, *, splits_work: bool = False) -> Algorithm:
+def choose_algorithm(algorithm: Algorithm, schema: Schema) -> Algorithm:
     """Return the algorithm with settings chosen for the model where they are automatic."""
-    return algorithm.for_model(schema, splits_work=splits_work) if isinstance(algorithm, DiLoCo) else algorithm
+    return algorithm.for_model(schema) if isinstance(algorithm, DiLoCo) else algorithm
 
 
 def with_budget(algorithm: Algorithm, max_cost: float | str | None) -> Algorithm:

@@ -71,7 +71,8 @@ def _enter_run(parts: Parts, waiting: Waiting, *, is_resumed: bool) -> None:
         )
         schema = schema.inside_model()
         layouts = algorithm.partition.layouts(schema, algorithm.fragments)
-    parameters = [_read_parameters(model, layout) for layout in layouts] if found is None else []
+    layouts = layouts if found is None else found.choose_layouts_to_read(schema)
+    parameters = [_read_parameters(model, layout) for layout in layouts]
     frozen = model.frozen_fingerprint
     own = describe_joining(model, host.node, is_resumed=is_resumed)
     waiting.run(engine.join(found, schema, frozen, layouts, parameters, own))

@@ -4,6 +4,7 @@ import logging
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from dataclasses import replace
 
 from gradientmail_core.engine.leaving import ABORTED, FINISHED, Leaving
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS
@@ -50,7 +51,7 @@ def finish(parts: Parts, joined: Joined, timeout: float, pause: Callable[[], Abs
     """Leave after the last step, with the merged model. Gives up after ``timeout`` seconds without progress."""
     keep_unreported = _save_unreported_training(parts, joined)
     _aggregate_for_others(parts, joined, pause)
-    _publish_and_leave(parts, joined, FINISHED, timeout, others_merge=False)
+    _publish_and_leave(parts, joined, FINISHED, timeout)
     _load_merged(parts, joined)
     if keep_unreported is not None:
         joined.waiting.update_model(keep_unreported)
@@ -67,22 +68,22 @@ def hurry(parts: Parts, joined: Joined, resuming: Resuming, leaving: Leaving, ti
         resuming.begin_handover(joined.learner.state.global_step, joined.patterns.data_order)
     else:
         host.emit(NodeInterrupted(host.node, round(seconds, 1)))
-    others_merge = waiting.loop.call(parts.engine.hurry)
-    _publish_and_leave(parts, joined, leaving, min(timeout, seconds), others_merge=others_merge)
+    leaving = replace(leaving, others_merge=waiting.loop.call(lambda: parts.engine.can_others_merge))
+    _publish_and_leave(parts, joined, leaving, min(timeout, seconds))
     if leaving.mode == "preempted":
         waiting.run(resuming.finish_handover(leaving.seconds_left(host.clock.now()) - LEASE_RELEASE_SECONDS))
-    if not others_merge:
+    if not leaving.others_merge:
         _load_merged(parts, joined)
 
 
-def _publish_and_leave(parts: Parts, joined: Joined, leaving: Leaving, timeout: float, *, others_merge: bool) -> None:
+def _publish_and_leave(parts: Parts, joined: Joined, leaving: Leaving, timeout: float) -> None:
     """One time limit holds for all the waits together, so that a store that is down can't use up each of them."""
     engine, now, learner, waiting = parts.engine, parts.host.clock.now, joined.learner, joined.waiting
-    waiting.update_model(lambda: learner.finish(is_preempted=others_merge))
-    waiting.loop.call_soon(engine.prepare_to_leave)
+    waiting.update_model(lambda: learner.finish(leaving))
+    waiting.loop.call_soon(lambda: engine.prepare_to_leave(leaving))
 
     def is_done() -> bool:
-        return not learner.outstanding or (others_merge and waiting.loop.call(lambda: engine.has_published_all))
+        return not learner.outstanding or (leaving.others_merge and waiting.loop.call(lambda: engine.has_published_all))
 
     reserve = timeout / 10  # for giving back the claims and the lease
     _, progressed_at = waiting.for_merges(learner, is_done, timeout - reserve, leaving.deadline - reserve)

@@ -14,14 +14,25 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.keyring import member_of, parse_invitation
 from gradientmail_core.mailbox.probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import Contents, ProtectedMailbox
-from gradientmail_core.protocol.keys import BLOBS, COMMITS, JOB, MANIFEST, MEMBERS, SNAPSHOTS
+from gradientmail_core.protocol.keys import BASE, BLOBS, COMMITS, JOB, MANIFEST, MEMBERS, SNAPSHOTS
 from gradientmail_core.session.environment import ENV_PREFIX
 from gradientmail_core.user_text import clean_text, read_saved_text
 
 RUN_CONTENTS: Final = Contents(
     permanent=(MANIFEST, COMMITS),
-    self_verifying=(BLOBS, SNAPSHOTS),
-    shared=(BLOBS, "live/latest/", "live/missing/", "units/", "ranks/", "orders/", "barriers/", JOB, PROBE_PREFIX),
+    self_verifying=(BLOBS, BASE, SNAPSHOTS),
+    shared=(
+        BLOBS,
+        BASE,
+        "live/latest/",
+        "live/missing/",
+        "units/",
+        "ranks/",
+        "orders/",
+        "barriers/",
+        JOB,
+        PROBE_PREFIX,
+    ),
     owned=re.compile(r"(?:live/heartbeats/|live/deltas/\d{10}/|checkpoints/)([a-z0-9._-]+)"),
     members=MEMBERS,
     unprotected_run=MANIFEST,

@@ -194,7 +194,7 @@ class Session:
         self._model = adapt_model(model, trains=True)
         self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
         algorithm = with_budget(algorithm or DiLoCo(), max_cost)
-        algorithm = choose_algorithm(algorithm, self._model.schema, splits_work=split_work)
+        algorithm = choose_algorithm(algorithm, self._model.schema)
         meter, statistics = MeteredMailbox(resolve_mailbox(mailbox)), SessionStatistics(self.node)
         self._clock = SystemClock()
         self._host = make_host(

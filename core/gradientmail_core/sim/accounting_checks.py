@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from gradientmail_core.diloco.learner import compute_fragment_tokens
+from gradientmail_core.diloco.counters import compute_fragment_tokens
 from gradientmail_core.protocol.records import Participant, RoundRecord
 from gradientmail_core.sim.node import NodeProcess, SimulatedNode
 

@@ -6,6 +6,7 @@ would continue from different bytes.
 
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 
+from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merging import OuterState, make_outer_layout
@@ -49,7 +50,9 @@ async def compare_with_store(node: SimulatedNode, source: VersionSource) -> Asyn
     committed = await load_parameters(source, latest.version, latest.sections)
     if not isinstance(committed, Rejected) and committed.tobytes() != parameters.tobytes():
         yield f"{node.name} has other parameters of version {latest.version} than the store"
-    if outer_state is not None:
+    # Beside a change, only an earlier state is stored. And only the stored one is rounded then.
+    is_exact = latest.section("parameters") is not None and node.settings.momentum_dtype == "F32"
+    if outer_state is not None and (node.settings.commit_codec != AUTOMATIC or is_exact):
         stored = await _read_outer_state(source, latest, node.settings.outer.state_names())
         if stored is not None and stored != _outer_state_bytes(outer_state):
             yield f"{node.name} has another outer state of version {latest.version} than the store"

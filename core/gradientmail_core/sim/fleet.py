@@ -22,7 +22,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.mailbox.retrying import RetryPolicy
-from gradientmail_core.protocol.keys import MANIFEST, parse_blob_round, parse_commit_round
+from gradientmail_core.protocol.keys import BASE, MANIFEST, parse_blob_round, parse_commit_round
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import PayloadUploader
 from gradientmail_core.protocol.records import RoundRecord
@@ -70,6 +70,7 @@ class Fleet:
     prices: Prices = OWN_STORE
     faults: Schedule = ()
     seed: int = 0
+    trains_on_cpu: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -264,12 +265,13 @@ class FleetRun(SimulatedCluster):
             step_seconds=self._step_seconds[number],
             tokens=fleet.tokens,
             stride=fleet.stride,
-            prices=replace(fleet.prices, egress_byte=scale * fleet.prices.egress_byte),
+            prices=fleet.prices,
+            scale=scale,
             timeouts=Timeouts(lease=fleet.lease),
             model=self._make_model(),
             policy=RetryPolicy(deadline=deadline),
             records_events=False,
-            uploader=PayloadUploader(fleet.network.bandwidth if fleet.parameters else None),
+            uploader=PayloadUploader(fleet.network.bandwidth if fleet.parameters else None, is_measured=True),
         )
         self.nodes[number] = node = self._start(node)
         self._launched.append(node)
@@ -290,10 +292,14 @@ class FleetRun(SimulatedCluster):
 
     def _simulated_bytes(self, key: str, body: Body) -> int:
         """Return the size of an object; that of a payload without its header grows with the real model."""
-        is_scaled = key.startswith(("live/deltas/", "blobs/")) or re.fullmatch(r"handovers/[^/]+/\d+", key)
+        is_scaled = (
+            key.startswith(("live/deltas/", "blobs/"))
+            or _is_base_part(key)
+            or re.fullmatch(r"handovers/[^/]+/\d+", key)
+        )
         if not self._fleet.parameters or not is_scaled:
             return len(body)
-        if self._fleet.cycles and not self._committed and parse_blob_round(key) in range(self._fragments):
+        if self._fleet.cycles and (_is_base_part(key) or parse_blob_round(key) in range(self._fragments)):
             return len(body)
         data = len(body) - 8 - int.from_bytes(body[:8], "little")
         return data * self._fleet.parameters // (self._fleet.settings.fragments * SCALED_ELEMENTS)
@@ -329,6 +335,10 @@ class FleetRun(SimulatedCluster):
         )
 
 
+def _is_base_part(key: str) -> bool:
+    return key.startswith(BASE) and key.endswith(".safetensors")
+
+
 class ScaledModel(ToyModel):
     """A model whose payloads have the proportions of a large one, and whose steps take no time to compute.
 
@@ -337,6 +347,7 @@ class ScaledModel(ToyModel):
 
     def __init__(self, tensors: int, elements: int, parameters: int) -> None:
         super().__init__(tensors, elements)
+        self.spread()
         self._state_bytes = 8 * parameters // tensors
 
     def optimizer_bytes(self) -> Mapping[str, int]:

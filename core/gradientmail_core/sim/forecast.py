@@ -10,7 +10,6 @@ from typing import Final
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.schedule import ENOUGH_MERGES
 from gradientmail_core.diloco.budget import SECONDS_PER_DAY
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.planning import BYTES_MERGED, MAX_SIMULATED_FRAGMENTS, Estimate, PlanRequest, make_fleet
@@ -30,7 +29,7 @@ MAX_NODES, MAX_NODE_FRAGMENTS = 16, 64
 """Most simulated nodes, and most of them times the fragments. With more, a plan would take minutes."""
 MAX_NODES_WITH_BUDGET: Final = 4
 """A budget can put hours between two merges, in which each simulated node sends its heartbeats."""
-LEAST_STEPS, LEAST_CYCLES = 600, 12
+LEAST_STEPS, LEAST_CYCLES = 600, 72
 """The simulation lasts for so many steps of all nodes, and so many transfers of the model. By then, all have merged."""
 MAX_STRIDES: Final = 1000
 """Of all nodes together. With more steps, several are simulated at once."""
@@ -90,7 +89,7 @@ def estimate_worth(machines: float, merges: float) -> float:
 
 def make_steady_request(request: PlanRequest) -> PlanRequest:
     """Return the request with the nodes that are simulated, and with the steps of one: these decide its merges."""
-    fragments = min(DiLoCo().for_size(request.parameters, splits_work=True).fragments, MAX_SIMULATED_FRAGMENTS)
+    fragments = min(DiLoCo().for_size(request.parameters).fragments, MAX_SIMULATED_FRAGMENTS)
     nodes = min(
         request.nodes, MAX_NODES if request.max_cost is None else MAX_NODES_WITH_BUDGET, MAX_NODE_FRAGMENTS // fragments
     )
@@ -116,25 +115,30 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
         tokens=request.tokens,
     )
     strides = max(round(own_steps * nodes / stride), 1)
-    timing = time_job(replace(fleet, stride=stride, prices=request.prices, jitter=0.02), strides)
+    timing = time_job(
+        replace(fleet, stride=stride, prices=request.prices, jitter=0.02, trains_on_cpu=request.trains_on_cpu), strides
+    )
     simulated_steps = strides * stride / nodes
     later_steps = max(request.steps / request.nodes - simulated_steps, 0.0)
     # The simulation of the start and the end has no crashes.
     exposed_steps = later_steps + (simulated_steps if request.mtbf is not None else 0.0)
-    lost_steps = exposed_steps * (1 / min(max(steady.useful_share, 0.01), 1.0) - 1)
-    later_seconds = (later_steps + lost_steps) * request.step_seconds
+    useful_share = min(max(steady.useful_share, 0.01), 1.0)
+    if request.mtbf is not None:  # a few merges may well pass without a crash
+        useful_share = min(useful_share, request.mtbf / (request.mtbf + request.down))
+    later_merges = later_steps / max(steady.interval, 1)
+    training_seconds = (timing.seconds - timing.joining_seconds - timing.leaving_seconds) * speed
+    merge_seconds = max(training_seconds - timing.most_steps * request.step_seconds, 0.0) / max(timing.merges, 1.0)
+    later_seconds = (later_steps + exposed_steps * (1 / useful_share - 1)) * request.step_seconds
+    later_seconds += later_merges * merge_seconds
     seconds = timing.seconds * speed + later_seconds
-    # The steady state spares the connection. A job doesn't if it would have too few merges then.
-    job_interval = max(simulated_steps / max(timing.merges, 1.0), request.steps / request.nodes / ENOUGH_MERGES)
-    haste = max(steady.interval / job_interval, 1.0) if request.max_cost is None else 1.0
-    traffic, prices, later_days = timing.traffic, request.prices, haste * later_seconds / SECONDS_PER_DAY
+    traffic, prices, later_days = timing.traffic, request.prices, later_seconds / SECONDS_PER_DAY
     return Forecast(
         request=request,
         seconds=seconds,
         joining_seconds=timing.joining_seconds * speed,
         leaving_seconds=timing.leaving_seconds * speed,
         most_steps=min(timing.most_steps + later_steps, request.steps),
-        merges=timing.merges + haste * later_steps / max(steady.interval, 1),
+        merges=timing.merges + later_merges,
         egress_dollars=prices.cost(0, 0, traffic.bytes_down) * speed / nodes + steady.egress_dollars * later_days,
         request_dollars=prices.cost(traffic.puts + traffic.lists, traffic.gets, 0) / nodes
         + steady.request_dollars * (seconds - timing.seconds) / SECONDS_PER_DAY,

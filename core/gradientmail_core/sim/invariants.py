@@ -1,7 +1,8 @@
 """The protocol's invariants, checked during a simulated run and at its end.
 
 1. All nodes use the same content of each commit, and every commit follows its fragment's previous one.
-2. The two latest versions of every fragment are complete at all times.
+2. The two latest versions of every fragment are complete at all times: with the initial model that every node has, and
+   without it once a node has left normally.
 3. Without faults, every fragment commits in time while a node is alive.
 4. A snapshot is merged at most once, and only into the version after the one it was trained from. Its steps and tokens
    are counted once, or the node learns that they were lost (:mod:`~gradientmail_core.sim.accounting_checks`).
@@ -17,6 +18,7 @@
 12. Every processed token is merged, in flight, carried over or dropped, and the commit log agrees.
 """
 
+import copy
 import hashlib
 import json
 from collections import Counter
@@ -26,8 +28,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.learner import LoadedCommit, Snapshot
+from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.diloco.versions import VersionSource, load_parameters
+from gradientmail_core.engine.base_model import BaseReader, list_held_parts
 from gradientmail_core.events import Event, NodeGone, RoundTakenOver, SnapshotRefused
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
@@ -48,7 +51,7 @@ from gradientmail_core.sim.consistency_checks import (
     fragments_of,
 )
 from gradientmail_core.sim.deletion_checks import DeletionChecker
-from gradientmail_core.sim.node import NodeProcess, SimulatedNode
+from gradientmail_core.sim.node import NodeProcess, SimulatedNode, ToyModel
 from gradientmail_core.sim.resource_checks import (
     DELETION_RESUME_SECONDS,
     CalmPeriod,
@@ -89,6 +92,7 @@ class InvariantChecker:
         self._compared: set[tuple[str, str]] = set()
         self._write_times: dict[str, float] = {}
         self._deletions = DeletionChecker(settings.fragments)
+        self._initial_model: ToyModel | None = None
         self.may_leave = False
         self.violations: list[str] = []
 
@@ -99,6 +103,7 @@ class InvariantChecker:
     def on_launch(self, node: SimulatedNode) -> None:
         """Observe a new process of a node."""
         self._launched.append(node)
+        self._initial_model = self._initial_model or copy.deepcopy(node.model)
         node.on_commit = self.on_commit
         node.on_snapshot = lambda snapshot: self.on_snapshot(node, snapshot)
 
@@ -239,7 +244,16 @@ class InvariantChecker:
         manifest, _ = await read_manifest(self._shared)
         layouts = manifest_layouts(manifest)
         assert not isinstance(layouts, Rejected)
-        return [VersionSource(self._shared, self._clock, manifest, layout) for layout in layouts]
+        base = None
+        if manifest.base and self._initial_model is not None and not self._has_finished_node():
+            initial = [np.empty(layout.size, np.float32) for layout in layouts]
+            for layout, values in zip(layouts, initial, strict=True):
+                self._initial_model.read(layout, values)
+            base = BaseReader(self._shared, self._clock, manifest, list_held_parts(manifest, layouts, initial))
+        return [VersionSource(self._shared, self._clock, manifest, layout, base) for layout in layouts]
+
+    def _has_finished_node(self) -> bool:
+        return any(node.has_left and node.ends_at is None for node in self._launched)
 
     async def _check_complete(self) -> None:
         sources = await self._version_sources()
@@ -250,7 +264,9 @@ class InvariantChecker:
             versions[record.round % self._fragments].append(record.sections)
         for source, sections in zip(sources, versions, strict=True):
             for version in range(max(len(sections) - 2, 0), len(sections)):
-                present = [await self._shared.get(section.key) is not None for section in sections[version]]
+                stand_ins = source.manifest.parameters if source.manifest.base else ()
+                keys = [section.key for section in sections[version] if section not in stand_ins]
+                present = [await self._shared.get(key) is not None for key in keys]
                 if not all(present) or isinstance(await load_parameters(source, version, sections[version]), Rejected):
                     self.report_violation(f"fragment {source.layout.fragment} misses a payload of its latest versions")
 

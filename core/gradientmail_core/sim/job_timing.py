@@ -3,26 +3,21 @@
 Unlike in other simulations, the initial parameters take their time to travel, and merging takes time on the CPU.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final
 
-from gradientmail_core.diloco.merging import AggregationResult
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.protocol.job import Job
+from gradientmail_core.sim.computing import ComputingClock
 from gradientmail_core.sim.fleet import Fleet, FleetRun
 from gradientmail_core.sim.node import SimulatedNode, StridingLearner, wait_until_done
-from gradientmail_core.sim.store import Traffic
+from gradientmail_core.sim.store import SimulatedStore, Traffic
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
-T = TypeVar("T")
-
-OUTER_STEP_SECONDS: Final = 10e-9
-"""For each parameter, to merge and take the outer step on one core: see ``benchmarks/round_arithmetic.py``."""
-PASS_SECONDS: Final = 2e-9
-"""For each parameter, to encode, decode, average or hash it: about the 2 GB/s of ``encode_int4``."""
-ALIGN_SECONDS: Final = 5e-9
-"""For each parameter, what a merge takes from the training thread: 81 ms for 16 Mi in ``benchmarks/peers``."""
+ALIGN_SECONDS: Final = 1e-9
+"""For each parameter, what a merge takes from the training thread: a copy out of the model, and an addition."""
+REQUEST_SECONDS: Final = 2e-3
+"""The processor time of a request to S3."""
 REST_SHARE: Final = 0.1
 """A node without a step looks for news after this part of a stride or a transfer. Looking more often takes minutes."""
 
@@ -47,36 +42,26 @@ def time_job(fleet: Fleet, strides: int) -> JobTiming:
     return run_virtually(lambda loop: _JobRun(loop, fleet, strides).time())
 
 
-class ComputingClock(VirtualClock):
-    """A clock with one worker, whose work takes as long as it would on a fragment of so many ``parameters``."""
-
-    def __init__(self, loop: VirtualLoop, parameters: float) -> None:
-        super().__init__(loop)
-        self.parameters = parameters
-        self._free_at = 0.0
-
-    async def compute(self, work: Callable[[], T]) -> T:
-        """Run ``work``, and wait until the worker has done it."""
-        result = work()
-        # Only the outer optimizer leaves a new state. An average at the end is as quick as other passes.
-        has_stepped = isinstance(result, AggregationResult) and result.encoded_state is not None
-        seconds = self.parameters * (OUTER_STEP_SECONDS if has_stepped else PASS_SECONDS)
-        self._free_at = max(self._free_at, self.now()) + seconds
-        await self.sleep(self._free_at - self.now())
-        return result
-
-
 class _TimedNode(SimulatedNode):
-    """A node whose training pauses while it writes merged parameters into its model."""
+    """A node whose training pauses while it writes merged parameters into its model.
+
+    If it ``trains_on_cpu``, it also pauses for all other work of its processor.
+    """
 
     last_step_at = 0.0
+    trains_on_cpu = False
+    _lost_seconds = 0.0
 
     async def _count_step(self, engine: Node, learner: StridingLearner) -> None:
         assert isinstance(self.clock, ComputingClock)
         self.last_step_at, versions = self.clock.now(), sum(learner.versions)
         learner.steps_left *= self.stride  # the job counts strides
         await super()._count_step(engine, learner)
-        await self.clock.sleep((sum(learner.versions) - versions) * self.clock.parameters * ALIGN_SECONDS)
+        seconds = (sum(learner.versions) - versions) * self.clock.parameters * ALIGN_SECONDS
+        if self.trains_on_cpu and isinstance(self.mailbox, SimulatedStore):
+            lost = self.clock.busy_seconds + REQUEST_SECONDS * self.mailbox.traffic.requests
+            seconds, self._lost_seconds = seconds + lost - self._lost_seconds, lost
+        await self.clock.sleep(seconds)
 
 
 class _JobRun(FleetRun):
@@ -91,7 +76,9 @@ class _JobRun(FleetRun):
         transfer_seconds = self._fleet.parameters / self._fleet.network.bandwidth
         node.rest_seconds = max(node.rest_seconds, REST_SHARE * max(node.stride * node.step_seconds, transfer_seconds))
         values = {name: getattr(node, name) for name in SimulatedNode.__slots__}
-        return _TimedNode(**values | {"job": Job(self._strides)}).launch()
+        timed = _TimedNode(**values | {"job": Job(self._strides)})
+        timed.trains_on_cpu = self._fleet.trains_on_cpu
+        return timed.launch()
 
     async def time(self) -> JobTiming:
         for number in range(self._fleet.nodes):

@@ -14,9 +14,11 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.job_position import choose_position
 from gradientmail_core.diloco.alignment import AlignmentPolicy
 from gradientmail_core.diloco.job_share import JobShare
-from gradientmail_core.diloco.learner import STEP_TIMES_KEPT, Learner, LoadedCommit, Snapshot
+from gradientmail_core.diloco.learner import STEP_TIMES_KEPT, Learner
+from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.handover import Handover, HandoverWriter, OptimizerAccess, take_handover
+from gradientmail_core.engine.leaving import Leaving
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import Event
@@ -59,6 +61,10 @@ class ToyModel:
         for piece in layout.pieces:
             rows = slice(None) if piece.rows is None else slice(*piece.rows)
             self.values[piece.name][rows] = values[piece.offset : piece.offset + piece.elements].reshape(piece.shape)
+
+    def spread(self) -> None:
+        """Give each parameter another value, as a pretrained model has."""
+        self._flat += np.linspace(0.1, 0.2, self._flat.size, dtype=np.float32)
 
     def poison(self, value: float) -> None:
         """Set all parameters to ``value``, like a training run that diverged."""
@@ -124,6 +130,8 @@ class SimulatedNode:
     tokens: int = 8
     stride: int = 1
     prices: Prices = OWN_STORE
+    scale: float = 1.0
+    has_free_requests: bool = False
     min_nodes: int = 1
     role: Role = "both"
     syncer: str | None = None
@@ -215,10 +223,12 @@ class SimulatedNode:
             emit=self._emit,
             uploader=self.uploader,
             prices=self.prices,
+            scale=self.scale,
+            has_free_requests=self.has_free_requests,
             splits_work=self.job is not None,
             signer=self.mailbox if isinstance(self.mailbox, ProtectedMailbox) else None,
         )
-        self.settings = self.settings.for_model(self.model.schema, splits_work=host.splits_work)
+        self.settings = self.settings.for_model(self.model.schema)
         self.engine = engine = Node(host, self.settings, min_nodes=self.min_nodes, role=self.role, syncer=self.syncer)
         try:
             await self._train(engine, await self._join(engine))
@@ -229,7 +239,8 @@ class SimulatedNode:
     async def _join(self, engine: Node) -> StridingLearner:
         run = await engine.find_run()
         layouts = self.settings.partition.layouts(self.model.schema, self.settings.fragments)
-        parameters = [self._read_fragment(layout) for layout in layouts] if run is None else []
+        layouts = layouts if run is None else run.choose_layouts_to_read(self.model.schema)
+        parameters = [self._read_fragment(layout) for layout in layouts]
         commits = await engine.join(run, self.model.schema, None, layouts, parameters)
         await engine.wait_for_nodes()
         self.handover = await take_handover(engine.host, engine.run_id)
@@ -326,13 +337,13 @@ class SimulatedNode:
     async def _leave_in_time(self, engine: Node, learner: Learner, ends_at: float) -> None:
         assert self._writer is not None
         await self._writer.begin(learner.state.global_step, {"data": self.data_position})
-        is_preempted = engine.hurry()
-        learner.finish(is_preempted=is_preempted)
-        engine.prepare_to_leave()
+        leaving = Leaving("preempted", ends_at, others_merge=engine.can_others_merge)
+        learner.finish(leaving)
+        engine.prepare_to_leave(leaving)
         leaves_at = ends_at - LEAVING_SHARE * (ends_at - self.clock.now())
 
         def is_done() -> bool:
-            has_published = not learner.outstanding or (is_preempted and engine.has_published_all)
+            has_published = not learner.outstanding or (leaving.others_merge and engine.has_published_all)
             return has_published or self.clock.now() >= leaves_at
 
         await self._wait_until(engine, is_done)

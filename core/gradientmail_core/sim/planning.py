@@ -8,11 +8,11 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import product
-from typing import Any
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.number_formats import FORMATS
 from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL, choose_interval
-from gradientmail_core.diloco.budget import SECONDS_PER_DAY
+from gradientmail_core.diloco.budget import SECONDS_PER_DAY, MergeCost
 from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.sim.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet
@@ -23,8 +23,8 @@ CHOSEN = "no settings"
 MEASURED_CYCLES, LEAST_MEASURED_ROUNDS = 4, 12
 """Work that misses its merges is dropped with the fourth one."""
 STRIDES_PER_CYCLE = 60
-BYTES_MERGED = 3.0
-"""About how many bytes for each parameter a connection carries while the model is merged once."""
+BYTES_MERGED = 0.5
+"""About how many bytes for each parameter a slow connection carries while the model is merged once."""
 MAX_SIMULATED_NODES, MAX_SIMULATED_FRAGMENTS = 32, 8
 LEAST_USEFUL_SHARE = 0.95
 LEASE_SECONDS = Timeouts().lease
@@ -64,6 +64,7 @@ class PlanRequest:
     prices: Prices = field(default_factory=lambda: S3)
     max_cost: float | None = None
     url: str = ""
+    trains_on_cpu: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,7 +151,7 @@ def make_fleet(
 
 def simulate(request: PlanRequest, name: str, settings: DiLoCo, fragments: int = MAX_SIMULATED_FRAGMENTS) -> Estimate:
     """Simulate the steady state of a run with ``settings``, with at most so many of its ``fragments``."""
-    settings = settings.for_size(request.parameters, splits_work=True)
+    settings = settings.for_size(request.parameters)
     return Estimate(name, settings, run_fleet(make_steady_fleet(request, settings, fragments)), request.prices)
 
 
@@ -161,12 +162,12 @@ def make_steady_fleet(request: PlanRequest, settings: DiLoCo, fragments: int = M
     # A tenth of the fragments, with steps that take a tenth of the time, has rounds of the same size at the same rate.
     part = fragments / settings.fragments
     cycle_seconds = BYTES_MERGED * request.parameters / request.bandwidth
-    interval = settings.sync_every or choose_interval(
-        request.steps // 2, settings.first_interval, request.step_seconds, cycle_seconds
-    )
-    cycle_steps = max(interval, cycle_seconds / request.step_seconds)
+    interval = settings.sync_every or choose_interval(request.steps // 2, 2 * cycle_seconds / request.step_seconds)
+    cost = MergeCost(settings, request.parameters, nodes, FORMATS[0])
+    affordable = cost.find_affordable_interval(request.prices, Timeouts())
+    cycle_steps = max(interval, max(cycle_seconds, affordable) / request.step_seconds)
     cycles = max(MEASURED_CYCLES, LEAST_MEASURED_ROUNDS // fragments)
-    time_limit = 20 * cycles * max(cycle_steps, settings.longest_interval) * request.step_seconds * part
+    time_limit = 20 * cycles * cycle_steps * request.step_seconds * part
     faults: Schedule = ()
     if request.mtbf is not None:
         faults = draw_crashes(nodes, time_limit, request.mtbf * part, request.down * part, seed=0)
@@ -189,8 +190,8 @@ def _continue_from(first_step: int, settings: DiLoCo) -> DiLoCo:
     """Return settings with which a new run chooses its intervals like one that has reached ``first_step``."""
 
     class Continued(DiLoCo):
-        def choose_due_step(self, step: int, *arguments: Any, **keywords: Any) -> int:
-            return super().choose_due_step(first_step + step, *arguments, **keywords) - first_step
+        def find_wanted_interval(self, step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) -> int:
+            return super().find_wanted_interval(first_step + step, busy_steps, lag_steps)
 
     return Continued(**{setting.name: getattr(settings, setting.name) for setting in fields(DiLoCo)})
 

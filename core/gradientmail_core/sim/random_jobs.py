@@ -21,7 +21,7 @@ import numpy as np
 from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD
-from gradientmail_core.diloco.learner import Snapshot
+from gradientmail_core.diloco.messages import Snapshot
 from gradientmail_core.events import Event, JobStepsFreed
 from gradientmail_core.protocol.job import Job
 from gradientmail_core.protocol.records import RoundRecord
@@ -83,6 +83,7 @@ class RandomJob(RandomRun):
     def _make_node(self, number: int) -> SimulatedNode:
         node = super()._make_node(number)
         node.job, node.model = self._job, MarkedModel(tensors=4, elements=self._job.steps)
+        node.scale = self._scenario.parameters / node.model.schema.elements or 1.0
         node.on_job_step = lambda step: self._trainings.append((node.process, step))
         self._processes.append(node)
         return node

@@ -6,13 +6,16 @@ Nodes run the production engine on virtual time. First they join and faults happ
 """
 
 import asyncio
+import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from gradientmail_core.events import Event
 from gradientmail_core.mailbox.retrying import RetryPolicy
 from gradientmail_core.protocol.liveness import Timeouts
+from gradientmail_core.protocol.payload_uploader import PayloadUploader
 from gradientmail_core.sim.cluster import SimulatedCluster
+from gradientmail_core.sim.computing import ComputingClock
 from gradientmail_core.sim.invariants import InvariantChecker
 from gradientmail_core.sim.node import SimulatedNode, ToyModel
 from gradientmail_core.sim.scenario import FAULT_SECONDS, Scenario
@@ -23,6 +26,7 @@ LEASE_SECONDS = 6.0
 RECOVERY_SECONDS = 25.0
 DEADLINE_SECONDS = 3600.0
 REQUEST_DEADLINE_SECONDS = 5.0
+UPLOAD_SPEEDS = (1e6, 3e7, 1e9, 1e9)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +109,10 @@ class RandomRun(SimulatedCluster):
     def _make_node(self, number: int) -> SimulatedNode:
         self.process_count += 1
         seed = self._scenario.seed * 1000 + self.process_count
-        clock = VirtualClock(self.loop, offset=number * 1e5, rate=self._scenario.clock_rates[number])
+        parameters, rate = self._scenario.parameters, self._scenario.clock_rates[number]
+        clock = VirtualClock(self.loop, offset=number * 1e5, rate=rate)
+        if parameters:
+            clock = ComputingClock(self.loop, parameters / self._fragments, offset=number * 1e5, rate=rate)
         store = SimulatedStore(self.shared, clock, seed, self._network_of(number))
         self.set_connection(number, store)
         node = SimulatedNode(
@@ -121,6 +128,11 @@ class RandomRun(SimulatedCluster):
             model=ToyModel(tensors=4, elements=8),
             policy=RetryPolicy(deadline=REQUEST_DEADLINE_SECONDS),
         )
+        if parameters:
+            node.model.spread()
+            node.scale = parameters / node.model.schema.elements
+            # A process that restarts has another speed, so that the formats change during a run.
+            node.uploader = PayloadUploader(random.Random(seed).choice(UPLOAD_SPEEDS), is_measured=True)
         node.on_event = lambda event: self._on_event(node, event)
         return node
 

@@ -134,7 +134,8 @@ class Scenario:
     """Everything that determines a simulated run.
 
     The tuples hold one value per node. ``latency_factors`` multiply the latency in ``network``. With ``full_calm``, the
-    phase without faults at the end continues after the run has recovered, to find late problems.
+    phase without faults at the end continues after the run has recovered, to find late problems. With ``parameters``,
+    nodes choose formats, upload in the background and spend processor time as with a model of that size.
     """
 
     seed: int
@@ -147,6 +148,7 @@ class Scenario:
     faults: tuple[Fault, ...]
     full_calm: bool = False
     roles: tuple[Role, ...] = ()
+    parameters: int = 0
 
     def role(self, node: int) -> Role:
         """The role of a node."""
@@ -172,7 +174,24 @@ def draw_scenario(seed: int) -> Scenario:
         full_calm=seed % FULL_CALM_EVERY == 0,
         roles=_draw_roles(nodes, membership),
     )
-    return _sort_faults(_bias_to_corner_case(scenario, rng))
+    return _enlarge(_sort_faults(_bias_to_corner_case(scenario, rng)), random.Random(f"size {seed}"))
+
+
+def _enlarge(scenario: Scenario, rng: random.Random) -> Scenario:
+    """In half of the cases, let the model stand for a large one, mostly with the formats that the run chooses."""
+    if rng.random() < 1 / 2:
+        return scenario
+    settings = scenario.settings
+    if rng.random() < 3 / 4:
+        settings = replace(
+            settings,
+            delta_codec="auto",
+            error_feedback=None,
+            commit_codec="auto",
+            master_dtype="F32",
+            full_every=rng.choice((2, 5)),
+        )
+    return replace(scenario, settings=settings, parameters=rng.choice((2 * 10**6, 2 * 10**7)))
 
 
 def _draw_settings(rng: random.Random) -> DiLoCo:

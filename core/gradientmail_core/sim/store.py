@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from gradientmail_core.clock import Clock
+from gradientmail_core.clock import Clock, DeadlineExceeded
 from gradientmail_core.errors import MailboxUnavailable
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, MailboxThrottled, list_all
 from gradientmail_core.mailbox.memory import MemoryMailbox
@@ -126,6 +126,34 @@ class SharedStore(MemoryMailbox):
             self._on_delete(key)
 
 
+class SharedLink:
+    """One direction of a connection. Its running transfers share the bandwidth equally, as TCP connections do."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._running = 0
+        self._changed = asyncio.Event()
+
+    async def transfer(self, seconds: float) -> None:
+        """Wait for a transfer that would take so many ``seconds`` alone."""
+        self._count(1)
+        try:
+            while True:
+                started_at, sharing = self._clock.now(), self._running
+                try:
+                    await self._clock.within(seconds * sharing, self._changed.wait())
+                except DeadlineExceeded:
+                    return
+                seconds -= (self._clock.now() - started_at) / sharing
+        finally:
+            self._count(-1)
+
+    def _count(self, change: int) -> None:
+        self._running += change
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+
 class SimulatedStore:
     """One node's connection to the shared store.
 
@@ -150,7 +178,7 @@ class SimulatedStore:
         self.is_online = True
         self.traffic = Traffic()
         self.on_next_commit: Callable[[], None] | None = None
-        self._free_at = [0.0, 0.0]
+        self._links = SharedLink(clock), SharedLink(clock)
         self._delayed_writes: set[asyncio.Task[None]] = set()
 
     @property
@@ -247,7 +275,7 @@ class SimulatedStore:
 
     async def _send_request(self, size: int = 0) -> None:
         network = self.network
-        await self._clock.sleep(self._random.expovariate(2 / network.latency) + self._transfer_seconds(size, UPLOAD))
+        await self._transfer(size, UPLOAD)
         chance = self._random.random()
         if not self.is_online or chance < network.request_lost:
             raise MailboxUnavailable("The simulated store did not receive the request.")
@@ -258,15 +286,13 @@ class SimulatedStore:
 
     async def _receive_response(self, size: int = 0) -> None:
         network = self.network
-        await self._clock.sleep(self._random.expovariate(2 / network.latency) + self._transfer_seconds(size, DOWNLOAD))
+        await self._transfer(size, DOWNLOAD)
         if not self.is_online or self._random.random() < network.response_lost:
             raise MailboxUnavailable("The response of the simulated store was lost.")
 
-    def _transfer_seconds(self, size: int, direction: int) -> float:
-        """Seconds until a body is transferred. Large bodies in one direction wait for each other; small ones don't."""
-        seconds = size / self.network.bandwidth
-        if size < LARGE_BYTES:
-            return seconds
-        now = self._clock.now()
-        self._free_at[direction] = max(self._free_at[direction], now) + seconds
-        return self._free_at[direction] - now
+    async def _transfer(self, size: int, direction: int) -> None:
+        """Wait until a body is transferred. Large bodies in one direction slow each other down; small ones don't."""
+        seconds, is_large = size / self.network.bandwidth, size >= LARGE_BYTES
+        if is_large:
+            await self._links[direction].transfer(seconds)
+        await self._clock.sleep(self._random.expovariate(2 / self.network.latency) + (0.0 if is_large else seconds))

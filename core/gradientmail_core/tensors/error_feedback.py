@@ -148,10 +148,12 @@ class FeedbackEncoder:
         self.codec.decode(parts, start, stop, spare)
         kept = self.residual.values
         if kept is not None and kept.dtype == np.float32:
-            np.subtract(values, spare, out=kept[start:stop])
+            with np.errstate(invalid="ignore"):
+                np.subtract(values, spare, out=kept[start:stop])
         elif kept is not None:
             # Ties and NaN need no care here, which saves most of the time that rounding to bfloat16 takes.
-            bits = np.subtract(values, spare, out=values).view(np.uint32)
+            with np.errstate(invalid="ignore"):
+                bits = np.subtract(values, spare, out=values).view(np.uint32)
             bits += np.uint32(0x8000)
             bits >>= np.uint32(16)
             np.copyto(kept[start:stop], bits, casting="unsafe")

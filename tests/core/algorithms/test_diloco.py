@@ -107,10 +107,10 @@ def test_contradictory_settings_are_rejected(settings: dict[str, Any], message: 
         DiLoCo(**settings)
 
 
-def test_large_models_use_short_formats() -> None:
+def test_formats_stay_open_for_the_link_to_decide() -> None:
     small, large = DiLoCo(full_every=4).for_size(10**6), DiLoCo(full_every=4).for_size(10**9)
-    assert (small.delta_codec, small.commit_codec, small.full_every) == ("BF16", None, 1)
-    assert (large.delta_codec, large.commit_codec, large.full_every) == ("INT4", "INT8", 4)
+    assert (small.delta_codec, small.commit_codec, small.full_every) == ("auto", "auto", 4)
+    assert (large.delta_codec, large.commit_codec, large.full_every) == ("auto", "auto", 4)
     assert DiLoCo(delta_codec="F32", commit_codec=None).for_size(10**9).commit_codec is None
     assert DiLoCo().for_size(10**9).for_size(10**9) == DiLoCo().for_size(10**9)
 
@@ -248,10 +248,8 @@ def test_fragments_follow_model_size() -> None:
     assert DiLoCo(fragments=3).for_model(schema(2**20)).fragments == 3
 
 
-@pytest.mark.parametrize(
-    "choice", [{"delta_codec": "BF16"}, {"commit_codec": "INT4"}, {"master_dtype": "BF16"}, {"residual_dtype": "BF16"}]
-)
-def test_errors_of_commits_are_kept_where_they_matter(choice: dict[str, Any]) -> None:
+@pytest.mark.parametrize("choice", [{"commit_codec": "INT4"}, {"master_dtype": "BF16"}])
+def test_errors_of_commits_are_stored_only_with_fixed_formats(choice: dict[str, Any]) -> None:
     assert DiLoCo(**choice).for_size(10**9).keeps_residual
     assert not DiLoCo(error_feedback=True).for_size(10**9).keeps_residual
 

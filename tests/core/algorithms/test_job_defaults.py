@@ -1,7 +1,8 @@
-"""What a shared job chooses differently: its fragments, and how often it merges."""
+"""What a job of a real size chooses: its fragments, and how often it merges."""
 
 import math
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 
@@ -11,43 +12,53 @@ from gradientmail_core.sim.job_timing import _JobRun
 from gradientmail_core.sim.planning import make_fleet
 from gradientmail_core.sim.virtual_time import run_virtually
 
-SLOW_LINK = Estimates(step_seconds=1.0, commit_seconds=12.0, lag_steps=4.0)
-
 
 @pytest.mark.parametrize(
-    ("parameters", "alone", "in_job"), [(10**5, 1, 1), (5 * 10**6, 1, 4), (10**8, 2, 4), (10**9, 15, 15)]
+    ("parameters", "fragments", "in_flight"),
+    [(10**5, 1, 2), (3 * 10**6, 2, 2), (5 * 10**6, 4, 4), (10**8, 8, 8), (5 * 10**8, 8, 2), (10**9, 15, 2)],
 )
-def test_large_model_has_at_least_four_fragments(parameters, alone, in_job):
-    assert DiLoCo().for_size(parameters).fragments == alone
-    assert DiLoCo().for_size(parameters, splits_work=True).fragments == in_job
+def test_fragments_grow_with_the_model_and_wait_in_the_same_memory(parameters, fragments, in_flight):
+    settings = DiLoCo().for_size(parameters)
+    assert (settings.fragments, settings.in_flight) == (fragments, in_flight)
+    assert settings.for_size(parameters) == settings
 
 
 def test_named_settings_hold():
-    assert DiLoCo(fragments=1).for_size(10**7, splits_work=True).fragments == 1
-    assert DiLoCo(sync_every=2).for_size(10**7, splits_work=True).fragments == 2
-    assert DiLoCo(sync_every=50, fragments=1).choose_due_step(50, 0, SLOW_LINK, job_end=100) == 100
+    assert DiLoCo(fragments=1).for_size(10**7).fragments == 1
+    assert DiLoCo(sync_every=2).for_size(10**7).fragments == 2
+    assert DiLoCo(in_flight=1).for_size(10**8).in_flight == 1
+    slow = Estimates(step_seconds=1.0, lag_steps=90.0)
+    assert DiLoCo(sync_every=50, fragments=1).choose_due_step(50, 0, slow, busy_seconds=100.0) == 100
 
 
-@pytest.mark.parametrize(("job_end", "interval"), [(None, 240), (10**5, 240), (3200, 100), (100, 12)])
-def test_short_job_merges_as_often_as_its_connection_allows(job_end, interval):
-    assert DiLoCo(fragments=1).choose_due_step(10, 0, SLOW_LINK, job_end=job_end) == 10 + interval
+def test_interval_counts_from_the_snapshot():
+    late, settings = Estimates(step_seconds=1.0, lag_steps=8.0), DiLoCo(fragments=1)
+    assert settings.choose_due_step(18, 0, late, published_step=10) == 10 + 10
+    assert settings.choose_due_step(18, 0, late, least_seconds=600.0, published_step=10) == 10 + 600
+    assert settings.choose_due_step(18, 0, late, busy_seconds=600.0, published_step=10) == 10 + 500
 
 
-def test_late_commits_and_the_budget_still_slow_a_job_down():
-    late = Estimates(step_seconds=1.0, commit_seconds=2.0, lag_steps=9.0)
-    assert DiLoCo(fragments=1).choose_due_step(10, 0, late, job_end=100) == 10 + 18
-    assert DiLoCo(fragments=1).choose_due_step(10, 0, late, least_seconds=60.0, job_end=100) == 10 + 60
+def test_24m_parameters_at_one_step_per_bit_merge_every_few_steps():
+    parameters, step_seconds = 24 * 10**6, 0.5
+    fleet = make_fleet(
+        DiLoCo(), nodes=2, parameters=parameters, bandwidth=parameters / step_seconds / 8, latency=0.04,
+        step_seconds=step_seconds, seconds=math.inf,
+    )  # fmt: skip
 
+    async def train(loop):
+        run = _JobRun(loop, replace(fleet, jitter=0.02), 240)
+        return await run.time(), await run._read_merges()
 
-def test_more_fragments_wait_at_once_only_in_the_same_memory():
-    assert DiLoCo().for_size(10**8, splits_work=True).in_flight == 4
-    assert DiLoCo().for_size(10**9, splits_work=True).in_flight == 2
-    assert DiLoCo(in_flight=1).for_size(10**8, splits_work=True).in_flight == 1
+    timing, records = run_virtually(train)
+    for fragment in range(8):
+        steps = [record.step for record in records if record.round % 8 == fragment]
+        assert steps[-1] / len(steps) <= 6 and max(b - a for a, b in pairwise(steps)) <= 9
+    assert timing.joining_seconds + timing.leaving_seconds <= 20 * step_seconds
 
 
 @pytest.mark.parametrize("parameters", [5 * 10**6, 5 * 10**8])
 def test_healthy_nodes_miss_no_round_and_repeat_no_step(parameters):
-    settings, step_seconds = DiLoCo().for_size(parameters, splits_work=True), 0.64
+    settings, step_seconds = DiLoCo().for_size(parameters), 0.64
     bandwidth = parameters / (0.1 * step_seconds) / 8
     fleet = make_fleet(
         settings, nodes=4, parameters=parameters, bandwidth=bandwidth, latency=0.04, step_seconds=step_seconds,

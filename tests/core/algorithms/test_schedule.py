@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from gradientmail_core.algorithms.schedule import (
     choose_due_step,
     choose_interval,
+    count_busy_seconds,
     first_due_after,
     is_due,
     offset_in_cycle,
@@ -68,21 +69,22 @@ def test_invalid_schedules_are_rejected(fragment: int, fragments: int, cycle: in
 
 
 def test_interval_grows_with_training() -> None:
-    intervals = [choose_interval(step, 5, 0.1, 0.01) for step in (1, 499, 1000, 5000, 10_000, 10**6)]
+    intervals = [choose_interval(step) for step in (1, 499, 1000, 5000, 10_000, 10**6)]
     assert intervals == [5, 5, 10, 50, 100, 500]
 
 
 @pytest.mark.parametrize(
-    ("cycle_seconds", "interval"), [(0.1, 5), (0.5, 5), (2.0, 40), (15.0, 300), (60.0, 500), (10_000.0, 500)]
+    ("transfer", "merge", "lag", "interval"),
+    [(2.1, 0.3, 3, 5), (21.0, 0.3, 3, 42), (2.1, 3.0, 3, 15), (2.1, 0.3, 8, 10), (10_000.0, 0.3, 3, 500)],
 )
-def test_long_merges_lengthen_the_interval(cycle_seconds: float, interval: int) -> None:
-    assert choose_interval(20, 5, 1.0, cycle_seconds) == interval
+def test_slowest_part_decides_the_interval(transfer, merge, lag, interval) -> None:
+    assert choose_interval(20, count_busy_seconds(transfer, merge), lag) == interval
 
 
 def test_fragments_stay_distributed_when_the_interval_grows() -> None:
     due = {fragment: first_due_after(0, fragment, 4, 8) for fragment in range(4)}
-    for interval in (8, 8, 40, 40, 40, 200, 200, 200):
+    for interval in (5, 8, 40, 40, 40, 200, 200, 200, 200):
         later = {fragment: choose_due_step(step, fragment, 4, interval) for fragment, step in due.items()}
-        assert all(interval / 2 <= later[fragment] - due[fragment] <= 1.5 * interval for fragment in due)
+        assert all(abs(later[fragment] - due[fragment] - interval) <= interval / 8 for fragment in due)
         due = later
     assert sorted(step % 200 for step in due.values()) == [0, 50, 100, 150]

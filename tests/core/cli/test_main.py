@@ -60,6 +60,7 @@ def test_ctrl_c(tmp_path: Path, monkeypatch, capsys: pytest.CaptureFixture[str])
         raise KeyboardInterrupt
 
     train(str(tmp_path))
+    capsys.readouterr()
     monkeypatch.setattr("gradientmail_core.cli.status.run_connected", interrupt)
     assert run_main(monkeypatch, "status", str(tmp_path)) == cli.INTERRUPTED
     assert capsys.readouterr().err == "\nInterrupted.\n"

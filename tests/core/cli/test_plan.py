@@ -38,7 +38,7 @@ def test_plan_answers_what_machines_are_worth_and_cost(tmp_path: Path, capsys: p
     ("options", "reason"),
     [
         ("--parameters 1B --steps 200", "Joining and leaving take the time"),
-        ("--parameters 100M --steps 2000 --step-seconds 0.5 --bandwidth 30Mbit", "merge too rarely"),
+        ("--parameters 100M --steps 2000 --step-seconds 0.5 --max-cost 0.1/day", "merge too rarely"),
     ],
 )
 def test_plan_advises_against_a_second_machine(options: str, reason: str, capsys: pytest.CaptureFixture[str]) -> None:

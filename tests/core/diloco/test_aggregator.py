@@ -9,7 +9,7 @@ import pytest
 
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD, Nesterov
-from gradientmail_core.diloco.aggregator import (
+from gradientmail_core.diloco.collector import (
     LISTING,
     LISTING_MIN_MISSING,
     MAX_PARALLEL_DOWNLOADS,
@@ -17,7 +17,7 @@ from gradientmail_core.diloco.aggregator import (
     choose_requests,
 )
 from gradientmail_core.diloco.merging import make_outer_layout
-from gradientmail_core.diloco.timing import LONGEST_POLL_INTERVALS, MIN_OVERDUE_SECONDS
+from gradientmail_core.diloco.timing import MIN_OVERDUE_SECONDS
 from gradientmail_core.events import CommitRaceLost, RoundCommitted
 from gradientmail_core.mailbox import MeteredMailbox
 from gradientmail_core.mailbox.base import Body
@@ -264,7 +264,7 @@ async def test_hint_at_newer_commit_ends_aggregation(bench: Bench) -> None:
 async def test_idle_aggregator_checks_for_other_commit(bench: Bench) -> None:
     bench.see_heartbeats("a", "b")
     commit = await bench.commit_as("b", aggregator="a")
-    await bench.run_until_commit(within=(LONGEST_POLL_INTERVALS + 1) * TIMEOUTS.heartbeat_interval)
+    await bench.run_until_commit(within=TIMEOUTS.lease + TIMEOUTS.heartbeat_interval)
     assert bench.latest.digest == commit.digest
 
 
@@ -276,10 +276,7 @@ async def test_overdue_round_is_checked_sooner(bench: Bench) -> None:
     )
     commit = await bench.commit_as("b", aggregator="a")
     await bench.run_until_commit(within=2.0 + MIN_OVERDUE_SECONDS + 1.0)
-    assert (
-        bench.latest.digest == commit.digest
-        and LONGEST_POLL_INTERVALS * TIMEOUTS.heartbeat_interval > 2.0 + MIN_OVERDUE_SECONDS + 1.0
-    )
+    assert bench.latest.digest == commit.digest and TIMEOUTS.lease > 2.0 + MIN_OVERDUE_SECONDS + 1.0
 
 
 async def test_final_snapshots_leave_momentum_unchanged(place: Place) -> None:

@@ -1,32 +1,37 @@
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.budget import SECONDS_PER_DAY, estimate_merge_cost, find_affordable_interval
+from gradientmail_core.diloco.budget import MergeCost
 from gradientmail_core.mailbox.prices import R2, S3, find_prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.records import Estimates
-from gradientmail_core.sim.node import ToyModel
-from tests.core.engine.parts import make_run
 
-MODEL = ToyModel(4, 50_000)
+
+def make_cost(nodes, codec="INT2", parameters=2**24, **settings):
+    return MergeCost(DiLoCo(**settings).for_size(parameters), parameters, nodes, codec)
 
 
 def test_more_nodes_download_more() -> None:
-    run = make_run(DiLoCo(delta_codec="F32"), MODEL)
-    alone, two, many = (estimate_merge_cost(run, nodes, S3) for nodes in (1, 2, 100))
-    bytes_down = 4 * 4 * 50_000
-    assert alone < two < many == pytest.approx(2 * bytes_down * S3.egress_byte, rel=0.2)
-    assert estimate_merge_cost(run, 2, R2) < two
+    alone, two, many = (make_cost(nodes, "F32").count_dollars(S3) for nodes in (1, 2, 100))
+    assert alone < two < many == pytest.approx(2 * 4 * 2**24 * S3.egress_byte, rel=0.2)
+    assert make_cost(2, "F32").count_dollars(R2) < two
 
 
-@pytest.mark.parametrize(("url", "is_free"), [("s3://bucket/run", False), ("file:///shared/run", True)])
-def test_budget_spaces_merges(url: str, is_free: bool) -> None:
-    run = make_run(DiLoCo(max_cost="0.24/hour"), MODEL)
-    seconds = find_affordable_interval(run, 2, find_prices(url), Timeouts())
-    assert (seconds == 0) is is_free
-    if not is_free:
-        assert 0.2 * 24 < estimate_merge_cost(run, 2, S3) * SECONDS_PER_DAY / seconds < 0.24 * 24
-    assert find_affordable_interval(make_run(DiLoCo(), MODEL), 2, find_prices(url), Timeouts()) == 0
+def test_two_nodes_move_two_bits_each_way():
+    assert 8 * make_cost(2).bytes_down / 2**24 == 8 * make_cost(2).link_bytes / 2**24 == 2.125
+    assert 8 * make_cost(4).link_bytes / 2**24 == 1.5 * 2.125
+
+
+@pytest.mark.parametrize(("max_cost", "dollars"), [("0.24/hour", 0.24 * 24), (None, 25.0), (100, 100.0)])
+def test_budget_spaces_merges(max_cost, dollars) -> None:
+    cost = make_cost(2, max_cost=max_cost)
+    seconds = cost.find_affordable_interval(S3, Timeouts())
+    assert cost.find_daily_cost(seconds, S3, Timeouts()) == pytest.approx(0.9 * dollars)
+    assert cost.find_affordable_interval(find_prices("file:///shared/run"), Timeouts()) == 0
+
+
+def test_fixed_interval_has_no_default_budget():
+    assert make_cost(2, sync_every=10).find_affordable_interval(S3, Timeouts()) == 0
 
 
 def test_budget_also_holds_for_a_fixed_interval() -> None:

@@ -6,9 +6,10 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.quorum import FIRST_GRACE_SECONDS
+from gradientmail_core.diloco.grace import FIRST_GRACE_SECONDS
 from gradientmail_core.diloco.timing import overdue_after, snapshots_due_at
 from gradientmail_core.engine.aggregator_election import rendezvous_order
+from gradientmail_core.engine.leaving import FINISHED
 from gradientmail_core.events import RoundTakenOver
 from gradientmail_core.mailbox import MeteredMailbox
 from gradientmail_core.protocol.keys import ClaimKey, CommitHintKey, SnapshotKey
@@ -249,7 +250,7 @@ async def test_candidates_wait_their_turn(bench: Bench, is_first: bool) -> None:
 
 
 async def test_leaving_node_without_snapshot_takes_nothing_over(bench: Bench) -> None:
-    bench.run_view.leaving = True
+    bench.run_view.leaving = FINISHED
     bench.see_heartbeats("a", state="x", number=1)
     await bench.run_for(60.0)
     assert takeover_reasons(bench) == []

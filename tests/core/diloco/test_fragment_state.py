@@ -12,7 +12,7 @@ import pytest
 from gradientmail_core import large_arrays, mapped_files
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.fragment_state import PublishPrompter
-from gradientmail_core.diloco.learner import LearnerLink, PublishRequest, RestoredBase, RoundOverdue
+from gradientmail_core.diloco.messages import LearnerLink, PublishRequest, RestoredBase, RoundOverdue
 from gradientmail_core.diloco.timing import overdue_after
 from gradientmail_core.protocol.keys import SnapshotKey
 from gradientmail_core.protocol.records import Estimates

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from gradientmail_core.diloco.garbage_collection import HINT_SECONDS, GarbageCollector, delete_orphans
+from gradientmail_core.diloco.garbage_collection import GarbageCollector, delete_orphans
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
@@ -223,7 +223,7 @@ async def test_hints_are_rare_and_replaced(chain: Chain) -> None:
         await chain.list()
         await chain.host.clock.sleep(1.0)
     hints = [int(key.rsplit("/", 1)[1]) // chain.run.fragment_count for key in chain.place.listed("live/latest/")]
-    assert max(hints) == HINT_SECONDS + 1 and len(hints) <= 2
+    assert 20 - 4 <= max(hints) < 20 and len(hints) <= 2
     await chain.collector.write_hint(chain.latest, force=True)
     await chain.list()
     await chain.commit()

@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 
 from gradientmail_core.diloco.latest_commit import (
-    INTERVAL_SMOOTHING,
     LatestCommit,
     make_initial_commit,
 )
@@ -68,7 +67,7 @@ def test_measured_intervals_are_smoothed() -> None:
     first = advance(make_latest_commit(RUN), 10.0)
     assert first.expected_interval == 10.0
     second = advance(first, 30.0)
-    assert second.expected_interval == pytest.approx(10.0 + INTERVAL_SMOOTHING * 10.0)
+    assert second.expected_interval == pytest.approx(10.0 + 0.3 * 10.0)
 
 
 def test_skipped_versions_share_interval() -> None:

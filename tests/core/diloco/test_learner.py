@@ -14,18 +14,10 @@ from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.diloco import Automatic
 from gradientmail_core.algorithms.schedule import is_due
 from gradientmail_core.diloco.alignment import AlignmentPolicy, PreparedChange
-from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.learner import (
+from gradientmail_core.diloco.counters import (
     NEVER,
-    WARMUP_STEPS,
-    Learner,
     LearnerState,
-    LoadedCommit,
     OutstandingSnapshot,
-    PublishRequest,
-    RestoredBase,
-    RoundOverdue,
-    Snapshot,
     count_merged_tokens,
     count_poisoned,
     count_step,
@@ -38,6 +30,9 @@ from gradientmail_core.diloco.learner import (
     mark_overdue,
     mark_published,
 )
+from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.learner import WARMUP_STEPS, Learner
+from gradientmail_core.diloco.messages import LoadedCommit, PublishRequest, RestoredBase, RoundOverdue, Snapshot
 from gradientmail_core.engine.learner_interface import MAX_POISONED
 from gradientmail_core.protocol.records import RefusalReason, digest
 from gradientmail_core.sim.node import ToyModel

@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.learner import Learner, LoadedCommit
+from gradientmail_core.diloco.learner import Learner
+from gradientmail_core.diloco.messages import LoadedCommit
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.membership import LEASE_RETENTION_TIMEOUTS
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS

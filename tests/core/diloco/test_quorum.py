@@ -9,25 +9,23 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.quorum import (
-    ESTIMATES_SMOOTHING,
-    MIN_GRACE_SECONDS,
-    AcceptedSnapshot,
-    CollectedSnapshots,
-    compute_grace,
-    compute_merge_time,
-    compute_merge_weights,
+from gradientmail_core.diloco.estimates import (
+    RISING_WEIGHT,
     estimate_newest_step,
-    find_mixed_units,
     measure_speeds,
     median_step_seconds,
-    select_for_quorum,
     update_estimates,
+)
+from gradientmail_core.diloco.grace import MIN_GRACE_SECONDS, compute_grace, compute_merge_time
+from gradientmail_core.diloco.outliers import select_for_quorum, without_outliers
+from gradientmail_core.diloco.quorum import (
+    AcceptedSnapshot,
+    CollectedSnapshots,
     with_accepted,
     with_quorum,
     with_refused,
-    without_outliers,
 )
+from gradientmail_core.diloco.weights import compute_merge_weights, find_mixed_units
 from gradientmail_core.protocol.records import Estimates, Refusal, SnapshotRecord
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
@@ -384,9 +382,9 @@ def test_estimates_are_smoothed() -> None:
         delta_norm=3.0,
     )
     second = update_estimates(Estimates(1.0, 1.0, 1.0, 1.0, 1.0), collected, grace=1.5, sync=4.0)
-    assert second.quorum_seconds == pytest.approx(1 + ESTIMATES_SMOOTHING)
-    assert second.commit_seconds == pytest.approx(1 + 3 * ESTIMATES_SMOOTHING)
-    assert second.delta_norm == pytest.approx(1 + 2 * ESTIMATES_SMOOTHING)
+    assert second.quorum_seconds == pytest.approx(1 + RISING_WEIGHT)
+    assert second.commit_seconds == pytest.approx(1 + 3 * RISING_WEIGHT)
+    assert second.delta_norm == pytest.approx(1 + 2 * RISING_WEIGHT)
     assert second.grace_seconds == 1.5
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from gradientmail_core.algorithms.alignment import AdaptiveState
 from gradientmail_core.diloco.alignment import AlignmentState
-from gradientmail_core.diloco.learner import (
+from gradientmail_core.diloco.counters import (
     FragmentCounters,
     LearnerState,
     OutstandingSnapshot,

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from gradientmail_core.algorithms.merge import fragment_norm, piece_squares
 from gradientmail_core.algorithms.spool import Spool
-from gradientmail_core.diloco.learner import Snapshot
+from gradientmail_core.diloco.messages import Snapshot
 from gradientmail_core.diloco.quorum import AcceptedSnapshot
 from gradientmail_core.diloco.snapshots import (
     SNAPSHOT_METADATA,

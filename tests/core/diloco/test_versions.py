@@ -11,13 +11,13 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import SGD, Nesterov
 from gradientmail_core.diloco.garbage_collection import GarbageCollector
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.learner import LoadedCommit
 from gradientmail_core.diloco.merging import (
     AggregationResult,
     OuterState,
     quantize_result,
     write_sections,
 )
+from gradientmail_core.diloco.messages import LoadedCommit
 from gradientmail_core.diloco.versions import (
     HeldVersion,
     VersionSource,

@@ -12,8 +12,8 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.fragment import Fragment
 from gradientmail_core.diloco.latest_commit import LatestCommit, make_initial_commit
-from gradientmail_core.diloco.learner import LearnerLink, LoadedCommit, Message, Snapshot
 from gradientmail_core.diloco.merge_queue import MergeQueue
+from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, Message, Snapshot
 from gradientmail_core.diloco.snapshots import encode_snapshot
 from gradientmail_core.diloco.versions import load_latest_commits
 from gradientmail_core.engine.join import FoundRun, create_run
@@ -35,7 +35,7 @@ from gradientmail_core.tensors.model import FlatArray
 
 T = TypeVar("T")
 
-SETTINGS = DiLoCo(sync_every=20, fragments=2, delta_codec="F32")
+SETTINGS = DiLoCo(sync_every=20, fragments=2, delta_codec="F32", commit_codec=None)
 TIMEOUTS = Timeouts(lease=12.0)
 INCARNATION = "0a" * 8
 

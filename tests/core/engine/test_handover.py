@@ -38,7 +38,7 @@ def slow_host(place: Place, node: str) -> Host:
     """A host that needs 4 seconds to upload the state of a parameter, and knows it."""
     host = place.host(node)
     network = NetworkConditions(latency=0.01, bandwidth=SIZE / 4)
-    host.uploader.bytes_per_second = network.bandwidth
+    host.uploader.measured_speed = network.bandwidth
     return replace(host, mailbox=SimulatedStore(place.mailbox, host.clock, 0, network))
 
 
@@ -96,7 +96,7 @@ async def test_large_state_is_kept_up_to_date(place: Place) -> None:
 
 async def test_small_state_is_not_uploaded_before(place: Place) -> None:
     host = slow_host(place, "old")
-    host.uploader.bytes_per_second = 1e6
+    host.uploader.measured_speed = 1e6
     updates = asyncio.ensure_future(make_writer(host, Optimizer()).keep_up_to_date(25.0))
     await host.clock.sleep(2000)
     updates.cancel()

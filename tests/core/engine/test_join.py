@@ -252,7 +252,7 @@ async def test_other_model_is_refused_with_short_diff(place: Place) -> None:
     many = Schema.of(TensorSpec(f"layer.{number}", (2,)) for number in range(100))
     with pytest.raises(SchemaMismatch) as refusal:
         open_run(found, SETTINGS, many, None, "memory://run")
-    assert "and 96 more" in str(refusal.value) and len(str(refusal.value).splitlines()) < 20
+    assert "and 100 more" in str(refusal.value) and len(str(refusal.value).splitlines()) < 20
 
 
 async def test_other_settings_are_refused_by_name(place: Place) -> None:

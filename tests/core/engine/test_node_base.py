@@ -3,6 +3,7 @@ from typing import Any
 
 import pytest
 
+from gradientmail_core.engine.leaving import Leaving
 from gradientmail_core.engine.node_base import LEAVE_MARGIN_SECONDS, NodeBase
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import SessionEnded
@@ -71,7 +72,7 @@ async def test_leaving_is_aborted_if_it_takes_too_long(place: Place) -> None:
 @pytest.mark.parametrize("is_hurried", [False, True])
 async def test_leaving_continues_while_rounds_end(place: Place, is_hurried: bool) -> None:
     node = idle_node(place)
-    node.leaving_seconds, node.is_hurried = 100.0, is_hurried
+    node.leaving_seconds, node.run_view.leaving = 100.0, Leaving("preempted" if is_hurried else "finished")
     leaving = asyncio.ensure_future(node.leave_or_abort(1.0))
     while not leaving.done():
         node.rounds_seen += 1

@@ -2,6 +2,7 @@ import asyncio
 
 import pytest
 
+from gradientmail_core.engine.leaving import FINISHED
 from gradientmail_core.engine.run_view import MAX_IGNORED_KEYS, RunView, Waker
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.protocol.keys import ClaimKey, CommitHintKey, HeartbeatKey, SnapshotKey
@@ -95,7 +96,7 @@ async def test_committed_rounds_do_not_accumulate(view: RunView) -> None:
 async def test_leaving_nodes_include_this_one(view: RunView) -> None:
     view.update_from_listing([HeartbeatKey("b", 0, "d", 0, "0" * 16), HeartbeatKey("c", 0, "t", 0, "0" * 16)])
     assert view.leaving_nodes() == {"b"}
-    view.leaving = True
+    view.leaving = FINISHED
     assert view.leaving_nodes() == {"a", "b"}
 
 

@@ -5,6 +5,7 @@ import pytest
 
 from gradientmail_core.algorithms.mixing import Peers
 from gradientmail_core.events import ObjectIgnored
+from gradientmail_core.engine.leaving import FINISHED
 from gradientmail_core.gossip.roster import (
     GossipListing,
     NoRoster,
@@ -59,7 +60,7 @@ async def test_only_nodes_that_train_or_leave_are_members(gossip):
 )
 async def test_partial_mix_has_a_global_mean_in_some_rounds(gossip, mix1, round, leaving, has_mean):
     context = await gossip.join("a", replace(EXACT, mix1=mix1))
-    context.run_view.leaving = leaving
+    context.run_view.leaving = FINISHED if leaving else None
     assert build_roster(context, round, ()).mean is has_mean
 
 

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.mixing import Pair, Peers
+from gradientmail_core.engine.leaving import FINISHED
 from gradientmail_core.events import DisagreementMeasured, ObjectIgnored
 from gradientmail_core.gossip.context import MeanCache
 from gradientmail_core.gossip.learner import GlobalMean, MixedStart, RoundEnd, RoundStart
@@ -112,7 +113,7 @@ async def test_fragment_of_a_dead_averager_is_not_mixed(gossip):
 
 async def test_leaving_node_makes_missing_means(gossip):
     bench = await Bench.create(gossip, averagers=("b", "b"))
-    bench.context.run_view.leaving = True
+    bench.context.run_view.leaving = FINISHED
     await bench.publish("b", "start", 5.0)
     await bench.run(60.0)
     assert bench.delivered(GlobalMean) == {0: 4.0, 1: 4.0}

@@ -39,7 +39,7 @@ def test_auto_compression_follows_measured_speed(
     compression: Compression | None, speed: float | None, compressed: bool
 ) -> None:
     uploader = PayloadUploader()
-    uploader.bytes_per_second = speed
+    uploader.measured_speed = speed
     body = uploader.compress_body(BODY, BF16, compression)
     assert is_compressed(body) == compressed
     assert (body is BODY) == (not compressed)
@@ -51,7 +51,7 @@ def test_quantized_payloads_are_compressed_on_slow_uplinks_only() -> None:
     uploader, codec = PayloadUploader(), get_codec("INT8")
     body = encode_payload(LAYOUT, codec, VALUES, lambda data: {})
     for speed, compressed in ((1e7, True), (1e8, False)):
-        uploader.bytes_per_second = speed
+        uploader.measured_speed = speed
         assert is_compressed(uploader.compress_body(body, codec, "auto")) == compressed
 
 
@@ -71,7 +71,7 @@ def test_speed_is_averaged_over_large_uploads() -> None:
     uploader.record_speed(10**6, 1.0)
     assert uploader.bytes_per_second == 1e6
     uploader.record_speed(2 * 10**6, 1.0)
-    assert uploader.bytes_per_second == pytest.approx(1.3e6)
+    assert uploader.bytes_per_second == pytest.approx(1e6 / (0.7 + 0.3 / 2))
 
 
 @pytest.mark.parametrize("parallel", [1, 3])

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.algorithms.alignment import Alignment, Carry, Overwrite
-from gradientmail_core.diloco.learner import compute_fragment_tokens
+from gradientmail_core.diloco.counters import compute_fragment_tokens
 from gradientmail_core.engine.token_accounting import TokenTotals
 from gradientmail_core.events import TokensAccounted
 from gradientmail_core.protocol.records import Participant, RoundRecord

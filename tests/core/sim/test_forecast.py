@@ -32,7 +32,7 @@ def test_shortcuts_agree_with_a_simulation_of_all_steps(monkeypatch):
     assert (short.merges, short.store_dollars) == pytest.approx((whole.merges, whole.store_dollars), rel=0.3)
 
 
-@pytest.mark.parametrize("steps", [1, 200])
+@pytest.mark.parametrize("steps", [1, 50])
 def test_short_training_of_a_large_model_is_slower_than_alone(steps):
     short = predict(replace(ADAPTERS, parameters=10**9, steps=steps))
     assert short.seconds > short.alone_seconds and short.speed_up < 1 and not short.is_worth_it

@@ -1,7 +1,7 @@
 """The checker finds violations in a stored run. tests/scenarios runs it on whole simulations."""
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.learner import LoadedCommit
+from gradientmail_core.diloco.messages import LoadedCommit
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.sim.invariants import InvariantChecker
 from gradientmail_core.sim.node import SimulatedNode, wait_until_done

@@ -5,8 +5,10 @@ import asyncio
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.sim import job_timing
-from gradientmail_core.sim.job_timing import PASS_SECONDS, ComputingClock, time_job
+from gradientmail_core.diloco.merging import AggregationResult
+from gradientmail_core.sim import computing
+from gradientmail_core.sim.computing import PASS_SECONDS, ComputingClock
+from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.planning import make_fleet
 from gradientmail_core.sim.virtual_time import run_virtually
 
@@ -29,7 +31,7 @@ def test_slow_connection_adds_joining_and_leaving():
 
 def test_slow_merges_are_fewer(monkeypatch):
     usual = time_steps(1e10)
-    monkeypatch.setattr(job_timing, "OUTER_STEP_SECONDS", 200e-9)
+    monkeypatch.setitem(computing._SECONDS_BY_RESULT, AggregationResult, 200e-9)
     assert time_steps(1e10).merges < usual.merges
 
 

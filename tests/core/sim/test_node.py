@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.partition import ByBytes
-from gradientmail_core.diloco.learner import LoadedCommit
+from gradientmail_core.diloco.messages import LoadedCommit
 from gradientmail_core.errors import SchemaMismatch
 from gradientmail_core.events import RunJoined, SnapshotPublished
 from gradientmail_core.sim.node import ToyModel, wait_until_done

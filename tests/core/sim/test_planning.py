@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.budget import estimate_download
+from gradientmail_core.diloco.budget import MergeCost
 from gradientmail_core.events import BudgetTooSmall, RareMerges
 from gradientmail_core.mailbox.prices import R2, S3, Prices
 from gradientmail_core.sim.fleet import run_fleet
@@ -36,9 +36,9 @@ def test_large_model_wastes_no_time_and_costs_little() -> None:
 def test_slow_connection_merges_all_nodes_without_repeating_downloads() -> None:
     request = PlanRequest(parameters=250_000_000, nodes=4, bandwidth=50e6 / 8, step_seconds=0.2)
     plan = simulate_default(request)
-    needed = estimate_download(request.parameters, 4, "INT4", "INT8") * 86_400 / (0.2 * plan.interval)
+    needed = MergeCost(plan.settings, request.parameters, 4, "INT2").bytes_down * 86_400 / (0.2 * plan.interval)
     assert 0.99 < plan.useful_share < 1.0001 and plan.outcome.participants > 3.8
-    assert plan.interval > 750 and plan.bytes_down == pytest.approx(needed, rel=0.1)
+    assert 100 < plan.interval < 250 and plan.bytes_down == pytest.approx(needed, rel=0.1)
 
 
 def test_many_quick_commits_that_fill_the_connection_merge_all_nodes() -> None:
@@ -61,7 +61,7 @@ def test_run_keeps_its_budget(prices: Prices, budget: float) -> None:
     assert f'max_cost="{budget:g}/day"' in make_code(request, limited)
 
 
-@pytest.mark.parametrize(("budget", "expected"), [(None, []), (0.3, [RareMerges]), (0.04, [BudgetTooSmall])])
+@pytest.mark.parametrize(("budget", "expected"), [(None, []), (0.13, [RareMerges]), (0.04, [BudgetTooSmall])])
 def test_each_node_warns_once_of_a_tight_budget(budget, expected, monkeypatch: pytest.MonkeyPatch) -> None:
     events: list[type] = []
     monkeypatch.setattr(SimulatedNode, "_emit", lambda node, event: events.append(type(event)))
@@ -70,21 +70,22 @@ def test_each_node_warns_once_of_a_tight_budget(budget, expected, monkeypatch: p
 
 
 def test_payload_sizes_depend_on_the_formats() -> None:
-    def measure_bits(**settings: Any) -> float:
+    def measure_bits(bandwidth: float = 1e9, **settings: Any) -> float:
         """Return how many bits a follower and an aggregator download for each parameter in a round."""
         fleet = make_fleet(
-            DiLoCo(sync_every=20, **settings), nodes=2, parameters=10**8, bandwidth=1e9, latency=0.01, step_seconds=0.1,
-            seconds=20.0,
+            DiLoCo(sync_every=20, **settings), nodes=2, parameters=10**8, bandwidth=bandwidth, latency=0.01,
+            step_seconds=0.1, seconds=20.0,
         )  # fmt: skip
         result = run_fleet(replace(fleet, cycles=10))
         return 8 * result.traffic.bytes_down / 10**8 / (result.rounds / fleet.settings.fragments)
 
     assert measure_bits(delta_codec="BF16", commit_codec=None) == pytest.approx(16 + 32, rel=0.2)
-    assert measure_bits() == pytest.approx(4 + 8, rel=0.2)
+    assert measure_bits() == pytest.approx(8 + 8, rel=0.2)
+    assert measure_bits(bandwidth=5e7) == pytest.approx(2 + 2, rel=0.2)
 
 
 def test_search_ends_at_the_limit_of_the_connection_and_replaces_wasteful_settings() -> None:
-    request = replace(SMALL, bandwidth=2e6)
+    request = replace(SMALL, bandwidth=5e5)
     chosen = simulate_default(request)
     found = list(search_settings(request, chosen))
     assert found[0].settings.sync_every >= 500 and found[-1].settings.sync_every > 20

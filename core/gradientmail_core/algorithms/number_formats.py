@@ -1,0 +1,60 @@
+"""How many bits a round spends on each parameter, if the run chooses that itself (``"auto"``).
+
+Each node sends its delta in the finest format for which its connection and the budget have room. A commit is as fine as
+the coarsest delta in it. What a format leaves out is sent with the next round, so two bits cost little quality.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from gradientmail_core.tensors.codecs import get_codec
+
+EXACT: Final = "BF16"
+"""Deltas in this format need no error feedback, and their commit stores all parameters instead of a change."""
+FORMATS: Final = ("INT2", "INT4", "INT8", EXACT)
+"""From coarse to fine."""
+
+ASSUMED_BYTES_PER_SECOND: Final = 12.5e6
+"""Until an upload was timed, a connection counts as 100 Mbit/s. Too few bits do far less harm than too many."""
+LINK_SHARE: Final = 0.2
+"""A finer format may take this part of the time between two merges. More would delay them by over a step in five."""
+NEGLIGIBLE_SECONDS: Final = 0.05
+"""A transfer as short as a request's round trip delays nothing."""
+MAX_EXACT_PARAMETERS: Final = 4 * 10**6
+"""Beyond 16 MB, storing all parameters takes more processor time than encoding their change, on any connection."""
+
+
+def count_bytes(codec: str, parameters: int) -> int:
+    """Return the size of so many values in a format."""
+    return sum(part.nbytes for part in get_codec(codec).parts(parameters))
+
+
+def find_change_codec(delta_codecs: Iterable[str]) -> str | None:
+    """Return the format of the change that commits deltas of these formats; None to store all parameters."""
+    coarsest = min(count_bytes(codec, 2**16) for codec in delta_codecs)
+    codec = next((codec for codec in FORMATS if count_bytes(codec, 2**16) >= coarsest), EXACT)
+    return None if codec == EXACT else codec
+
+
+def choose_delta_codec(
+    parameters: int,
+    interval_seconds: float,
+    transfer_seconds: Callable[[str], float],
+    is_affordable: Callable[[str], bool],
+    *,
+    has_feedback: bool = True,
+) -> str:
+    """Return the format of a node's next delta, given how long a merge of the whole model takes in each."""
+    # Two bits leave out a third of a delta's length, which only error feedback makes up for.
+    coarsest, *finer = FORMATS if has_feedback else FORMATS[1:]
+    room = max(LINK_SHARE * interval_seconds, NEGLIGIBLE_SECONDS)
+    for codec in reversed(finer):
+        is_possible = codec != EXACT or parameters <= MAX_EXACT_PARAMETERS
+        if is_possible and transfer_seconds(codec) <= room and is_affordable(codec):
+            return codec
+    return coarsest
+
+
+def choose_lone_codec(parameters: int) -> str:
+    """Return the format for a node that trains alone. Nobody waits for it, and its result should stay as it is."""
+    return EXACT if parameters <= MAX_EXACT_PARAMETERS else FORMATS[-2]

@@ -1,0 +1,33 @@
+"""Lets the arithmetic of a tiny model take the virtual time that it would take for a large one."""
+
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from gradientmail_core.diloco.merging import AggregationResult
+from gradientmail_core.diloco.snapshots import EncodedSnapshot
+from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop
+
+T = TypeVar("T")
+
+MERGE_SECONDS, ENCODE_SECONDS, PASS_SECONDS = 7e-9, 2.5e-9, 0.5e-9
+"""For each parameter on one core: to merge, step and encode the change; to encode a delta; and for any other pass, such
+as a digest. See ``benchmarks/round_arithmetic.py``."""
+_SECONDS_BY_RESULT: Final = {AggregationResult: MERGE_SECONDS, EncodedSnapshot: ENCODE_SECONDS}
+
+
+class ComputingClock(VirtualClock):
+    """A clock with one worker, whose work takes as long as it would on a fragment of so many ``parameters``."""
+
+    def __init__(self, loop: VirtualLoop, parameters: float, *, offset: float = 0.0, rate: float = 1.0) -> None:
+        super().__init__(loop, offset=offset, rate=rate)
+        self.parameters = parameters
+        self.busy_seconds = 0.0
+        self._free_at = 0.0
+
+    async def compute(self, work: Callable[[], T]) -> T:
+        """Run ``work``, and wait until the worker has done it."""
+        result = work()
+        seconds = self.parameters * _SECONDS_BY_RESULT.get(type(result), PASS_SECONDS)
+        self._free_at, self.busy_seconds = max(self._free_at, self.now()) + seconds, self.busy_seconds + seconds
+        await self.sleep(self._free_at - self.now())
+        return result
