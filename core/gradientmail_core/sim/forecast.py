@@ -138,7 +138,8 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
         joining_seconds=timing.joining_seconds * speed,
         leaving_seconds=timing.leaving_seconds * speed,
         most_steps=min(timing.most_steps + later_steps, request.steps),
-        merges=timing.merges + later_merges,
+        # The first merges come before the run knows its pace. Nothing is gained from them if no others follow.
+        merges=min(timing.merges + later_merges, 1 + 2 * request.steps / request.nodes / max(steady.interval, 1)),
         egress_dollars=prices.cost(0, 0, traffic.bytes_down) * speed / nodes + steady.egress_dollars * later_days,
         request_dollars=prices.cost(traffic.puts + traffic.lists, traffic.gets, 0) / nodes
         + steady.request_dollars * (seconds - timing.seconds) / SECONDS_PER_DAY,

@@ -288,7 +288,7 @@ class InvariantChecker:
         records = await self._read_commit_log()
         contents = StoreContents(
             ages={key: self._age(key, seconds) for key in keys},
-            settings=self._settings,
+            settings=self._settings.for_size(0),  # with the full_every that the run has chosen
             live_nodes=[node.name for node in cluster.live_nodes()],
             process_count=cluster.process_count,
             round_ages={record.round: self._age(commit_key(record.round, 0), seconds) for record in records},

@@ -121,7 +121,7 @@ class RandomRun(SimulatedCluster):
             self._scenario.settings,
             clock,
             seed,
-            steps=10**9,
+            steps=0 if self._invariants.may_leave else 10**9,  # a restart may come after the others were stopped
             step_seconds=self._scenario.step_seconds[number],
             role=self._scenario.role(number),
             timeouts=Timeouts(lease=LEASE_SECONDS, progress=15.0),
