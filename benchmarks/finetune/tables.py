@@ -79,7 +79,6 @@ def format_summary(rows: Rows) -> str:
         "Seconds and loss: one machine → two on the fast link. *Speed-up* is one machine's time for the same loss,\n"
         "divided by that of two. Below 1, the second one doesn't pay. The links have 0.1, 1 and 10 steps per bit, as\n"
         "for 1 B trained parameters with 1 s a step at 10 Gbit/s, 1 Gbit/s and 100 Mbit/s.\n"
-        "The last column was measured on a busy computer, which added to its times.\n"
     )
 
 
