@@ -50,7 +50,8 @@ def _draw_task(axes: Axes, task: Task, rows: Rows) -> None:
     seconds, losses = zip(*alone, strict=True)
     axes.plot(seconds, losses, ".-", color=GREY, label="one machine, trainings of several lengths")
     for trial, found in figures.items():
-        if trial.method == "split_work" and (style := STYLES.get((trial.nodes, trial.steps_per_bit))):
+        is_usual = trial.method == "split_work" and trial.steps == TASKS[trial.task].steps
+        if is_usual and (style := STYLES.get((trial.nodes, trial.steps_per_bit))):
             label, marker, color = style
             axes.plot(found.seconds, found.loss, marker, color=color, markersize=7, label=label)
     bottom, top = axes.get_ylim()

@@ -13,6 +13,7 @@ from benchmarks.finetune.tasks import Task
 SEEDS: Final = (0, 1, 2)
 FAST_LINK, MIDDLE_LINK, SLOW_LINK = LINKS = (0.1, 1.0, 10.0)
 RATE_FACTOR: Final = 2.0
+LONG_TASK, LONG_STEPS = "intents", 1000
 
 
 def find_best_rate(task: Task, rows: Rows) -> float | None:
@@ -25,7 +26,7 @@ def list_trials(task: Task, rows: Rows) -> list[Trial]:
     if rate := _find_next_rate(task, rows):
         return [Trial(task.name, "alone", task.steps, rate)]
     alone = Trial(task.name, "alone", task.steps, _choose_rate(_collect_losses(task, rows)))
-    return [*_list_one_machine(alone, rows), *_list_ours(alone), *_list_others(alone)]
+    return [*_list_one_machine(alone, rows), *_list_ours(alone), *_list_others(alone), *_list_long(alone)]
 
 
 def _list_one_machine(alone: Trial, rows: Rows) -> Iterator[Trial]:
@@ -52,6 +53,13 @@ def _list_ours(alone: Trial) -> Iterator[Trial]:
     yield from (replace(two, nodes=4, steps_per_bit=FAST_LINK, seed=seed, timing="virtual") for seed in fast_seeds)
     yield replace(two, nodes=4, steps_per_bit=MIDDLE_LINK, timing="virtual")
     yield replace(two, nodes=8, steps_per_bit=FAST_LINK, timing="virtual")
+
+
+def _list_long(alone: Trial) -> Iterator[Trial]:
+    """A job that is long enough for the slowest link."""
+    if alone.task == LONG_TASK:
+        yield (long := replace(alone, steps=LONG_STEPS))
+        yield replace(long, method="split_work", nodes=2, steps_per_bit=SLOW_LINK, timing="clock")
 
 
 def _list_others(alone: Trial) -> Iterator[Trial]:

@@ -62,7 +62,8 @@ def format_summary(rows: Rows) -> str:
     lines = []
     for task in TASKS.values():
         figures = compute_figures(task, rows)
-        ours = {(one.nodes, one.steps_per_bit): figures[one] for one in figures if one.method == "split_work"}
+        usual = (one for one in figures if one.method == "split_work" and one.steps == task.steps)
+        ours = {(one.nodes, one.steps_per_bit): figures[one] for one in usual}
         alone, two = next(iter(figures.values()), None), ours.get((2, FAST_LINK))
         changes = [MISSING] * 2
         if alone and two:
@@ -126,7 +127,7 @@ def _list_shown(trial: Trial) -> Iterator[Trial]:
 
 def _format_line(task: Task, trial: Trial, figures: Figures | None) -> list[str]:
     is_alone = trial.method == "alone"
-    name = NAMES[trial.method] + (f", {trial.steps} steps" if is_alone else "")
+    name = NAMES[trial.method] + (f", {trial.steps} steps" if is_alone or trial.steps != task.steps else "")
     cells = [name, str(trial.nodes), "" if is_alone else f"{trial.steps_per_bit:g}"]
     if figures is None:
         return [*cells, MISSING, "", "", "", "0", trial.timing]
