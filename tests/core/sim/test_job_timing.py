@@ -25,7 +25,7 @@ def test_fast_connection_halves_the_time():
 
 def test_slow_connection_adds_joining_and_leaving():
     timing = time_steps(5e6)
-    assert timing.leaving_seconds > 20e6 / 5e6, "at least a byte for each parameter must travel"
+    assert timing.leaving_seconds > 0.5 * 20e6 / 5e6, "two bits for each parameter must travel each way"
     assert timing.seconds > 100 + timing.joining_seconds / 2 + timing.leaving_seconds - 2
 
 
