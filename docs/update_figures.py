@@ -238,7 +238,7 @@ def render_prices(figures: Figures) -> str:
 
 
 def render_defaults(figures: Figures) -> str:
-    """A table of what long runs choose without settings, and a sentence on the worst of them."""
+    """Intervals and prices of long runs with default settings, and their lowest share of useful time."""
     rows = get_objects(figures, "rows")
     shown = [
         [

@@ -1,4 +1,4 @@
-"""Counts a node's steps and tokens for each fragment: when it is due, and what became of its training.
+"""Counts a node's steps and tokens, decides when each fragment is due, and tracks which tokens were merged.
 
 The counters are a frozen value that the functions here update.
 """

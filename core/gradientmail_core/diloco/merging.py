@@ -145,7 +145,7 @@ def merge_snapshots(
         for array in state:
             for span, _ in buffer_means:
                 array[span] = 0.0
-        # A state that is stored with the commit continues from what other aggregators would read.
+        # Round the state as the commit stores it, so that every aggregator continues from the same values.
         if state and settings.momentum_dtype != "F32" and change_codec is None:
             encoded_state = encode_fragment(get_codec(settings.momentum_dtype), flat_state)
             encoded_state.read(0, flat_state.size, flat_state)

@@ -15,7 +15,7 @@ from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 PARTS: Final = 32
-"""About so many: enough to share them among nodes, and to fetch little more than what differs."""
+"""Approximate number of parts. Nodes can then share the upload, and download little more than what differs."""
 SMALL_SHARE: Final = 1 / 64
 """The smallest tensors, up to this part of a model, form parts of their own. A new head is usually among them: the one
 thing in which nodes differ that have loaded the same pretrained model."""

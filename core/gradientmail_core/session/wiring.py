@@ -1,4 +1,4 @@
-"""Puts a node together: the layers around its mailbox, and who gets its events."""
+"""Builds a node's parts: its mailbox with retries and protection, and the callbacks for its events."""
 
 import os
 import random

@@ -1,4 +1,4 @@
-"""The stage of a trainer's next training, and what its user is told."""
+"""Whether a second training continues the run or starts a new stage, and the messages about it."""
 
 import pytest
 import torch
