@@ -47,6 +47,8 @@ ALL_LEARNERS = 2**31 - 1
 """A ``quorum_size`` that always means all nodes."""
 
 AUTOMATIC: Final = "auto"
+MAX_JOINER_RAMP = 100
+"""After so many rounds, no node counts as new."""
 MAX_FRAGMENT_ELEMENTS = 64 * 2**20
 """A node holds a few fragments in memory at a time, so this bounds what it adds to a large model."""
 MAX_AUTOMATIC_FRAGMENTS = 100
@@ -286,7 +288,11 @@ class DiLoCo(RemembersArguments):
             "Use the total batch size of all nodes, or None.",
         )
         ramp = self.joiner_ramp
-        _check(type(ramp) is int and 0 <= ramp <= 100, f"joiner_ramp={ramp!r} is not supported", "Use 0 to 100 rounds.")
+        _check(
+            type(ramp) is int and 0 <= ramp <= MAX_JOINER_RAMP,
+            f"joiner_ramp={ramp!r} is not supported",
+            f"Use 0 to {MAX_JOINER_RAMP} rounds.",
+        )
 
     def _check_arithmetic(self) -> None:
         for codec in (self.delta_codec, self.commit_codec):

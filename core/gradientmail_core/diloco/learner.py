@@ -10,7 +10,7 @@ from statistics import median
 from typing import assert_never
 
 from gradientmail_core.algorithms.alignment import Carry, KeptWork
-from gradientmail_core.algorithms.diloco import AUTOMATIC, Automatic
+from gradientmail_core.algorithms.diloco import AUTOMATIC, MAX_JOINER_RAMP, Automatic
 from gradientmail_core.diloco import job_ledger
 from gradientmail_core.diloco.alignment import (
     INITIAL_ALIGNMENT_STATE,
@@ -64,7 +64,6 @@ from gradientmail_core.tensors.schema import FragmentLayout
 STEP_TIMES_KEPT = 32  # their median ignores evaluations, and soon follows a change of speed
 LAGS_KEPT = 8  # fewer than step times, because merges are rarer
 WARMUP_STEPS = 5  # the first steps compile kernels and fill caches
-RESUMED_AGE = 1000  # a node that resumes a checkpoint is not new: its inner optimizer is warm
 
 
 class Learner:
@@ -111,7 +110,8 @@ class Learner:
         self._inbox: deque[Message] = deque()
         self._leaving: Leaving | None = None
         self._has_left = False
-        self._ages = [RESUMED_AGE if resumed_state is not None else 0] * len(layouts)
+        # A node that resumes a checkpoint is not new: its inner optimizer is warm.
+        self._ages = [MAX_JOINER_RAMP if resumed_state is not None else 0] * len(layouts)
         self._early_fragments: frozenset[int] = frozenset()
         self._snapshot_memory = ArrayPool(in_files=False)
         self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
@@ -215,7 +215,7 @@ class Learner:
         """Write a commit into the model and update the counters."""
         fragment, record, before = commit.latest.fragment, commit.latest.record, self.state
         is_shared = record is not None and len(record.participants) > 1
-        self._waiting = end_wait(self._waiting, self._now(), is_shared=is_shared)
+        self._waiting = end_wait(self._waiting, self._now(), commit.latest.committed_at, is_shared=is_shared)
         if is_shared:  # a much slower node misses many rounds
             self._slowest_step_seconds = commit.latest.estimates.slowest_step_seconds
         # Whether these tokens were merged is unknown, or they were merged for an earlier process. If they were kept,

@@ -1,7 +1,7 @@
 """Decides whether training waits a moment for a merge (``overlap_steps="auto"``).
 
 Steps that are made while a merge is on its way start from stale parameters, and are worth less. That matters most at
-the beginning of a training, when merges are a few steps apart. So a node waits for merges that arrive quickly, as long
+the beginning of a training, when merges are a few steps apart. So a node waits while merges arrive quickly, as long
 as all its waits together stay short. This is for models of one fragment. Times are in seconds on this node's clock.
 """
 
@@ -16,8 +16,6 @@ ALLOWANCE, ALLOWED_SHARE = 5.0, 0.02
 LONG_INTERVAL_STEPS, LONG_INTERVAL_SECONDS = 20, 1.0
 """A quick merge leaves only a small share of such an interval stale."""
 SIMILAR_SPEED = 1.3  # waiting for a node that is slower than this raised the loss for a given time
-BACKOFF, MOST_SKIPPED = 4, 255
-"""After waits in vain a node tries ever more rarely: a crash then costs 2.5 s, not the allowance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,14 +24,15 @@ class WaitingState:
 
     * ``ends_at``: when training continues at the latest; None once the commit has arrived.
     * ``allowance``: the seconds that were left when the last wait ``started_at``. The wait is deducted at its end.
-    * ``skipped``, ``backoff``: for how many snapshots it won't wait from now on, and after the next wait in vain.
+    * ``published_at``: when it took the snapshot whose commit it expects, whether it waits for that or not.
+    * ``were_quick``: whether the last two merges came soon enough, and with other nodes. One slow merge may be chance.
     """
 
     started_at: float = -math.inf
     ends_at: float | None = None
     allowance: float = ALLOWANCE
-    skipped: int = 0
-    backoff: int = 0
+    published_at: float | None = None
+    were_quick: tuple[bool, bool] = (True, True)
 
     def count_seconds_left(self, now: float) -> float:
         """Return for how long training is still to pause; 0 if it continues."""
@@ -51,20 +50,21 @@ def is_worth_waiting(steps: int, step_seconds: float, slowest_step_seconds: floa
 
 def start_wait(state: WaitingState, now: float) -> WaitingState:
     """Return the state after a snapshot that is worth waiting for, with a wait if the node may take the time."""
-    if state.skipped:
-        return replace(state, skipped=state.skipped - 1)
+    state = replace(state, published_at=now)
     allowance = min(state.allowance + ALLOWED_SHARE * (now - state.started_at), ALLOWANCE)
     seconds = LONGEST_FIRST_WAIT if state.started_at == -math.inf else LONGEST_WAIT
-    if allowance < seconds:
+    if allowance < seconds or not any(state.were_quick):
         return state
     return replace(state, started_at=now, ends_at=now + seconds, allowance=allowance)
 
 
-def end_wait(state: WaitingState, now: float, *, is_shared: bool = True) -> WaitingState:
+def end_wait(state: WaitingState, now: float, committed_at: float, *, is_shared: bool = True) -> WaitingState:
     """Return the state after a commit has arrived. It ``is_shared`` if several nodes took part."""
-    if (ends_at := state.ends_at) is None:
+    if state.published_at is None:
         return state
-    state = replace(state, ends_at=None, allowance=state.allowance - (min(now, ends_at) - state.started_at))
-    if now < ends_at and is_shared:
-        return replace(state, backoff=0)
-    return replace(state, skipped=state.backoff, backoff=min(BACKOFF * (state.backoff + 1) - 1, MOST_SKIPPED))
+    if state.ends_at is None:  # the commit would have needed about as long for its way back
+        is_quick, waited = 2 * (committed_at - state.published_at) < LONGEST_WAIT, 0.0
+    else:
+        is_quick, waited = now < state.ends_at, min(now, state.ends_at) - state.started_at
+    were_quick = state.were_quick[-1], is_quick and is_shared
+    return WaitingState(state.started_at, allowance=state.allowance - waited, were_quick=were_quick)

@@ -21,7 +21,7 @@ def measure_waits(merge_seconds: list[float], cycle_seconds: float = 1.0) -> lis
     for seconds in merge_seconds:
         state = start_wait(state, now)
         waits.append(min(state.count_seconds_left(now), seconds))
-        state = end_wait(state, now + seconds)
+        state = end_wait(state, now + seconds, committed_at=now + seconds / 2)
         now += seconds + cycle_seconds
     return waits
 
@@ -34,13 +34,13 @@ def test_waits_are_short_and_add_up_to_little(pattern: list[float], cycle_second
     assert sum(waits) <= 5.001 + 0.02 * (sum(merges) + len(merges) * cycle_seconds)
 
 
-def test_slow_merges_are_rarely_waited_for() -> None:
-    assert sum(measure_waits([2.0] * 1000)) <= 5.0
+def test_slow_merges_are_waited_for_only_twice() -> None:
+    assert measure_waits([2.0] * 1000) == [1.5, 0.5] + [0.0] * 998
 
 
 def test_node_waits_again_once_merges_are_quick() -> None:
     assert measure_waits([2.0, 0.1]) == [1.5, 0.1]
-    assert measure_waits([2.0] * 10 + [0.01] * 20)[-5:] == [0.01] * 5
+    assert measure_waits([2.0] * 10 + [0.01] * 3)[-3:] == [0.0, 0.01, 0.01]
 
 
 def launch_pair(place: Place, steps: int, settings: DiLoCo = DEFAULT, slowdown: float = 1.0) -> list[SimulatedNode]:
@@ -71,7 +71,7 @@ async def test_training_continues_if_other_node_crashes(place: Place) -> None:
     await crashed.kill()
     before = survivor.stall_seconds
     await asyncio.sleep(60.0)
-    assert before > 0 and survivor.stall_seconds - before <= 2.5
+    assert before > 0 and survivor.stall_seconds - before <= 1.1
     await survivor.kill()
 
 
