@@ -13,6 +13,7 @@ from typing import Protocol, TypeVar
 T = TypeVar("T")
 
 CLOSE_SECONDS = 1.0
+"""Work that is stopped ends at once. If it doesn't, as in a library that is stuck, the program must still end."""
 
 
 class DeadlineExceeded(Exception):

@@ -17,13 +17,14 @@ def _spell(values: Mapping[str, float]) -> dict[str, float]:
     return {spelling: value for spellings, value in values.items() for spelling in spellings.split("|")}
 
 
+SECONDS_PER_DAY = 86_400
 SECONDS_PER_UNIT = _spell(
     {
         "ms|msec|millisecond|milliseconds": 1e-3,
         "s|sec|secs|second|seconds": 1,
         "m|min|mins|minute|minutes": 60,
         "h|hr|hrs|hour|hours": 3600,
-        "d|day|days": 86_400,
+        "d|day|days": SECONDS_PER_DAY,
         "w|wk|week|weeks": 604_800,
     }
 )

@@ -1,6 +1,6 @@
 import pytest
 
-from gradientmail_core.polling import FREE, PAID, PAUSED
+from gradientmail_core.polling import FREE, LISTING, PAID, PAUSED, REPORTS, pay_for_rounds
 
 
 def poll_times(polling, seconds):
@@ -10,7 +10,7 @@ def poll_times(polling, seconds):
     return times
 
 
-@pytest.mark.parametrize("polling", [FREE, PAID, PAUSED])
+@pytest.mark.parametrize("polling", [FREE, LISTING, PAID, PAUSED])
 @pytest.mark.parametrize("seconds", [0.01, 1.0, 3600.0])
 def test_an_object_is_found_at_most_a_share_later(polling, seconds):
     assert poll_times(polling, seconds)[-1] <= seconds + max(polling.share * seconds, polling.floor)
@@ -24,3 +24,12 @@ def test_requests_grow_with_the_logarithm_of_the_wait():
 def test_the_ceiling_wins():
     assert PAID.pause(1000.0, ceiling=20.0) == 20.0
     assert PAID.pause(0.0, ceiling=0.1) == 0.1
+
+
+def test_waits_are_reported_ever_more_rarely():
+    assert poll_times(REPORTS, 60) == [0.0, 10.0, 20.0, 40.0, 80.0]
+
+
+@pytest.mark.parametrize(("round_seconds", "pause"), [(0.01, 0.02), (None, 0.0625), (1.6, 0.1), (3600.0, 0.4)])
+def test_first_pause_is_shorter_for_quick_rounds(round_seconds, pause):
+    assert pay_for_rounds(round_seconds).pause(0.0) == pytest.approx(pause)

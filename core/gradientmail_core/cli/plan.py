@@ -18,7 +18,6 @@ from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.cli.parameters import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
 from gradientmail_core.cli.quantities import format_bytes, format_count
 from gradientmail_core.clock import SystemClock
-from gradientmail_core.diloco.budget import SECONDS_PER_DAY
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.diagnosis import Check, run_checks
@@ -36,7 +35,7 @@ from gradientmail_core.sim.planning import (
     search_settings,
     simulate_default,
 )
-from gradientmail_core.units import parse_budget, parse_count
+from gradientmail_core.units import SECONDS_PER_DAY, parse_budget, parse_count
 
 SMALLEST_MODEL: Final = 1000
 BAR_WIDTH: Final = 10

@@ -9,8 +9,8 @@ from gradientmail_core.algorithms.number_formats import EXACT, FORMATS, count_by
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.records import Section
+from gradientmail_core.units import SECONDS_PER_DAY
 
-SECONDS_PER_DAY: Final = 86_400
 READS_PER_ROUND, AGGREGATOR_WRITES = 12, 8
 """Upper bounds from simulations. Most reads of a node ask for an object that isn't there yet."""
 RESERVE: Final = 0.1

@@ -22,6 +22,7 @@ from gradientmail_core.diloco.snapshots import UNVERIFIABLE_REASONS, check_snaps
 from gradientmail_core.diloco.timing import Lookout, overdue_after, snapshots_due_at
 from gradientmail_core.events import REFUSAL_EXPLANATIONS
 from gradientmail_core.mailbox.base import Body, list_all
+from gradientmail_core.mailbox.metered import DOLLARS_PER_GET, DOLLARS_PER_WRITE
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.create_once import get_payload
@@ -30,7 +31,7 @@ from gradientmail_core.protocol.records import Refusal
 from gradientmail_core.tensors.kernels import sum_of_squares
 
 LISTING = "/"  # names the listing among the requests; no node has this name
-LISTING_MIN_MISSING = 12  # a listing costs about as much as this many reads
+LISTING_MIN_MISSING = int(DOLLARS_PER_WRITE / DOLLARS_PER_GET)  # a listing costs about as much as this many reads
 MAX_PARALLEL_DOWNLOADS = 16  # enough to hide the latency of small snapshots; large ones have a lower limit
 
 

@@ -22,7 +22,7 @@ from gradientmail_core.events import TokensAccounted
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.tensors.error_feedback import RESET_REASONS
 
-NEVER = 2**62
+NEVER = 2**62  # a step that no training reaches; unlike infinity, it is an integer
 
 
 @dataclass(frozen=True, slots=True)

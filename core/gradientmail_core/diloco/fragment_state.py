@@ -23,7 +23,7 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView, Waker
 from gradientmail_core.errors import DiskFailed
 from gradientmail_core.mapped_files import count_faults
-from gradientmail_core.polling import FREE, PAID, PAUSED, Polling
+from gradientmail_core.polling import FREE, PAUSED, Polling, pay_for_rounds
 from gradientmail_core.protocol.keys import SnapshotKey, parse_live_key, snapshot_prefix
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
@@ -159,9 +159,7 @@ class FragmentState:
     def choose_polling(self) -> tuple[Polling, float]:
         """Return how often to ask for the open round's objects, and the longest pause."""
         host, run_view = self.host, self.run_view
-        # Rounds that follow each other quickly can't wait long for a request. Slow ones needn't pay for many.
-        floor = min(max((self.latest.expected_interval or 1.0) / 16, PAUSED.floor), 2 * PAID.floor)
-        paid = Polling(PAID.share, floor)
+        paid = pay_for_rounds(self.latest.expected_interval)
         if self.waiting_since is None:  # then nothing here waits for them, and the first round may take an hour
             return paid, host.timeouts.heartbeat_interval if self.latest.expected_interval else host.timeouts.lease
         if host.has_free_requests:

@@ -15,6 +15,7 @@ from gradientmail_core.clock import smooth
 from gradientmail_core.diloco.job_ledger import intersect, read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.learner import STEP_TIMES_KEPT
+from gradientmail_core.engine.heartbeats import MAX_LATE_HEARTBEATS
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
@@ -33,8 +34,6 @@ from gradientmail_core.protocol.job import (
 from gradientmail_core.protocol.liveness import PAUSED_STATES
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
-RECONNECT_INTERVALS = 3
-"""After an outage, other nodes get so many heartbeat intervals to show that they are up before they lose steps."""
 LATE_COMMIT_SECONDS = 15.0
 """A commit that was on its way when its process died has landed after so long, if at all. A restart under the same
 name has to wait for that, because it takes the steps of the earlier process without waiting for its lease."""
@@ -249,7 +248,8 @@ class JobClaims:
         heartbeat = nodes.known.heartbeats.get(holder.node)
         if heartbeat is not None and (heartbeat.incarnation, heartbeat.state) == (holder.incarnation, "x"):
             return False
-        if now - self._note_connection() < RECONNECT_INTERVALS * timeouts.heartbeat_interval:
+        # After an outage, other nodes get the time to show that they are up before they lose steps.
+        if now - self._note_connection() < MAX_LATE_HEARTBEATS * timeouts.heartbeat_interval:
             return True
         if heartbeat is None or heartbeat.incarnation != holder.incarnation:
             is_settled = now - self._replaced_at.setdefault(holder.process, now) >= LATE_COMMIT_SECONDS

@@ -37,7 +37,7 @@ from gradientmail_core.diloco.weights import count_per_step, find_mixed_units
 from gradientmail_core.engine.base_model import BaseUploader, find_held_parts, list_held_parts
 from gradientmail_core.engine.join import FoundRun, accept_model, create_run, open_run, report_adopted
 from gradientmail_core.engine.leaving import FINISHED, Leaving
-from gradientmail_core.engine.node_base import EngineLoop, NodeBase
+from gradientmail_core.engine.node_base import LEAVE_MARGIN_SECONDS, EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
@@ -66,8 +66,6 @@ from gradientmail_core.tensors.schema import FragmentLayout, Schema
 
 IDENTICAL_COSINE = 0.9999
 """Deltas from different data never agree this well."""
-MAX_COMMON_END_SECONDS = 10.0
-"""Nodes that started together finish within a few seconds of each other. Waiting longer would feel like a hang."""
 
 
 class Node(NodeBase[Learner]):
@@ -571,7 +569,7 @@ class Node(NodeBase[Learner]):
         started_at, has_waited = self._host.clock.now(), False
         usual = 2 * (started_at - self._finished_at)
         # Leaving may take twice the patience. A quarter of that remains for loading the others' commits.
-        longest = max(min(usual, 1.5 * patience), MAX_COMMON_END_SECONDS)
+        longest = max(min(usual, 1.5 * patience), LEAVE_MARGIN_SECONDS)
         while self._host.clock.now() - started_at < longest:
             nodes, waited = self.run_view.nodes, self._host.clock.now() - started_at
             is_anyone_close = any(waited < self._seconds_behind(node) + 1.5 for node in nodes.other_active_nodes())
@@ -593,7 +591,7 @@ class Node(NodeBase[Learner]):
         own, trained_seconds = done.get(self._host.node, 0), self._host.clock.now() - self._started_at
         behind = (own - done.get(node, 0)) / own * trained_seconds if own else -math.inf
         # A node that seems to be a little ahead still trains, so it may have joined earlier.
-        return max(behind, 0.0) if abs(behind) < MAX_COMMON_END_SECONDS / 2 else -math.inf
+        return max(behind, 0.0) if abs(behind) < LEAVE_MARGIN_SECONDS / 2 else -math.inf
 
     # -- upkeep --------------------------------------------------------------------------------------------
 

@@ -45,10 +45,10 @@ from gradientmail_core.protocol.strict_json import (
 )
 from gradientmail_core.tensors.error_feedback import Residual
 from gradientmail_core.tensors.kernels import is_finite
+from gradientmail_core.tensors.model_formats import copy_as_fp32
 
 NO_TOKENS: Mapping[int, int] = MappingProxyType({})
-FORMAT_VERSION = 1
-BF16_INFINITY = 0x7F80
+FORMAT_VERSION = 1  # of a checkpoint, which is no part of the run and has its own number
 RESIDUAL_DTYPES: Mapping[str, np.dtype[Any]] = {"F32": np.dtype("<f4"), "BF16": np.dtype("<u2")}
 
 
@@ -255,8 +255,7 @@ def parse_residual(raw: object) -> SavedResidual | None:
     if len(body) % dtype.itemsize:
         raise InvalidField("a residual ends within a value")
     values = np.frombuffer(body, dtype).astype(dtype.newbyteorder("="))
-    finite = is_finite(values) if values.dtype == np.float32 else ((values & BF16_INFINITY) != BF16_INFINITY).all()
-    if not finite:
+    if not is_finite(values if values.dtype == np.float32 else copy_as_fp32(values)):
         raise InvalidField("a residual is not finite")
     residual = Residual(values)
     return SavedResidual(fields.text("record", SHA256), fields.text("codec", longest=64), residual)

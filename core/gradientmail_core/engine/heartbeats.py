@@ -11,7 +11,7 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import NodeWaiting, count_of, join_names
 from gradientmail_core.mailbox.base import list_all
-from gradientmail_core.polling import PAUSED
+from gradientmail_core.polling import PAUSED, REPORTS
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, LiveKey, NodeState, parse_live_key
 from gradientmail_core.protocol.limits import MAX_HEARTBEAT_GAP
 from gradientmail_core.protocol.liveness import encode_heartbeat, without_impossible
@@ -19,7 +19,6 @@ from gradientmail_core.protocol.liveness import encode_heartbeat, without_imposs
 HEARTBEATS_KEPT = 2  # a listing that misses the newest one still shows the node
 MAX_HEARTBEATS_KEPT = 64  # twenty minutes: no store lists an object later
 MAX_LATE_HEARTBEATS = 3  # so many may land late, or be missed by listings, on a store that works
-WAITING_REPORT_SECONDS = 10.0  # soon enough that nobody takes the wait for a hang; then ever more rarely
 REFUSED_WAIT_SECONDS = 20.0
 """How long others wait for a node that couldn't join. A launcher restarts it in that time; a person can join later."""
 
@@ -117,8 +116,7 @@ class Heartbeats:
         host, known_before = self._run_view.host, self._run_view.nodes.known.heartbeats
         state: NodeState = "w" if earlier is None else "j"
         await self.send(state)
-        started_at = host.clock.now()
-        pause, report_at = WAITING_REPORT_SECONDS, started_at
+        started_at = report_at = host.clock.now()
         send_at = host.clock.now() + host.timeouts.heartbeat_interval
         accepted, refused_at = set[str](), dict[HeartbeatKey, float]()
         while True:
@@ -149,7 +147,7 @@ class Heartbeats:
                         f"another machine with the mailbox {host.mailbox.url}{_describe_refused(refused)}"
                     )
                 )
-                report_at, pause = now + pause, pause * 2
+                report_at = now + REPORTS.pause(now - started_at)
             if now >= send_at:
                 await self.send(state)
                 send_at = now + host.timeouts.heartbeat_interval

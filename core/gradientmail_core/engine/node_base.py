@@ -33,7 +33,9 @@ T = TypeVar("T")
 L = TypeVar("L", bound=LearnerInterface, covariant=True)
 
 LEASE_RELEASE_SECONDS = 2.0  # one request to a store that works
-LEAVE_MARGIN_SECONDS = 10.0  # for the requests after the last wait, and for nodes that end together
+LEAVE_MARGIN_SECONDS = 10.0
+"""For the requests after the last wait, and for nodes that started together, which finish within a few seconds of each
+other. Waiting longer would feel like a hang."""
 
 
 class EngineLoop(Protocol):

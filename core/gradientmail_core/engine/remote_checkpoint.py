@@ -29,10 +29,9 @@ from gradientmail_core.protocol.strict_json import (
 )
 
 REMOTE_CHECKPOINTS = "checkpoints/"
-NUMBER_DIGITS = 10
 PART_BYTES = 64 * 2**20  # takes seconds on a usual connection, so an interrupted upload loses little
 MAX_PARTS = 10_000  # keys have four digits for them
-MAX_BYTES = 64 * 2**30  # bounds the memory that a false record can make a node allocate
+MAX_BYTES = MAX_PARTS * PART_BYTES
 FALLBACK_OLDER = "continuing from the checkpoint before it"
 FALLBACK_FRESH = "starting like a new node, from the run's newest parameters"
 _KEY = re.compile(r"checkpoints/([^/]+)/(\d{10}-[0-9a-f]{16})/(record|\d{4})\Z", re.ASCII)
@@ -68,7 +67,7 @@ class RemoteCheckpointStore:
         Raises :class:`ConfigurationError` if the state is too large or can't be encoded.
         """
         body = await self._host.clock.compute(lambda: encode_state(state))
-        if len(body) > min(MAX_BYTES, MAX_PARTS * PART_BYTES):
+        if len(body) > MAX_BYTES:
             raise ConfigurationError(
                 f"A remote checkpoint of {len(body):,} bytes is too large.", "Save checkpoints on disk instead."
             )
@@ -103,11 +102,13 @@ class RemoteCheckpointStore:
 
     async def _next_number(self) -> int:
         if self._newest_number is None:
-            folders = [folder for folder, _ in await self._list_objects()]
-            numbers = [int(folder[len(self._prefix) :][:NUMBER_DIGITS]) for folder in folders]
+            numbers = [self._number_of(folder) for folder, _ in await self._list_objects()]
             self._newest_number = max(numbers, default=-1)
         self._newest_number += 1
         return self._newest_number
+
+    def _number_of(self, folder: str) -> int:
+        return int(folder.removeprefix(self._prefix).partition("-")[0])
 
     async def _list_objects(self) -> list[tuple[str, str]]:
         """Return the folder and the key of each object of this node's checkpoints."""
@@ -120,11 +121,10 @@ class RemoteCheckpointStore:
 
     async def _delete_older(self, newest_folder: str) -> None:
         """Delete the older checkpoints, records first: a checkpoint without a record counts as incomplete."""
-        newest_number = newest_folder[: len(self._prefix) + NUMBER_DIGITS]
         older = [
             key
             for folder, key in await self._list_objects()
-            if folder != newest_folder and folder[: len(newest_number)] <= newest_number
+            if folder != newest_folder and self._number_of(folder) <= self._number_of(newest_folder)
         ]
         for key in sorted(older, key=lambda key: not key.endswith("/record")):
             await self._host.mailbox.delete(key)

@@ -12,7 +12,7 @@ from gradientmail_core.clock import Clock, DeadlineExceeded
 from gradientmail_core.engine.leaving import Leaving
 from gradientmail_core.engine.membership import Membership
 from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.token_accounting import NodeTotals
+from gradientmail_core.engine.token_accounting import MAX_REMEMBERED, NodeTotals
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.protocol.keys import (
     ClaimKey,
@@ -23,8 +23,6 @@ from gradientmail_core.protocol.keys import (
     SnapshotKey,
 )
 from gradientmail_core.protocol.step_sets import StepSet
-
-MAX_IGNORED_KEYS = 10_000  # bounds the memory that garbage in the mailbox can take
 
 
 class Waker:
@@ -143,7 +141,7 @@ class RunView:
 
     def report_ignored(self, key: str, reason: str) -> None:
         """Report, once, an object that is not what its key says."""
-        if key not in self._ignored_keys and len(self._ignored_keys) < MAX_IGNORED_KEYS:
+        if key not in self._ignored_keys and len(self._ignored_keys) < MAX_REMEMBERED:
             self._ignored_keys.add(key)
             self.host.emit(ObjectIgnored(key[:200], reason))
 

@@ -6,6 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+import numpy as np
+
+from gradientmail_core.algorithms.settings import MAX_SHOWN_CHARACTERS
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.create_once import bounded_get
@@ -22,11 +25,9 @@ logger = logging.getLogger("gradientmail")
 
 JOIN_ANYWAY: Final = "GRADIENTMAIL_JOIN_ANYWAY"
 MAX_LINES: Final = 8  # more differences say nothing new about their cause
-MAX_VALUE_LENGTH: Final = 100  # fits into a line
 
 _ROUNDING: Final = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24, "float64": 0.0}
 """The largest relative error of rounding to each dtype."""
-_SMALLEST_FLOAT16: Final = 2.0**-24
 _SCALE_ROUNDING: Final = 0.02
 """Scales that are quantized themselves, to 8 bits, are off by up to about 1 %."""
 
@@ -111,7 +112,7 @@ def _compare_fields(path: str, own: object, run: object) -> Iterator[tuple[str, 
             if name in run:
                 yield from _compare_fields(f"{path}.{name}" if path else name, own[name], run[name])
     elif own != run and repr(own) != repr(run):  # NaN differs from itself
-        yield path, f"{path}: {own!r:.{MAX_VALUE_LENGTH}} here, {run!r:.{MAX_VALUE_LENGTH}} in the run"
+        yield path, f"{path}: {own!r:.{MAX_SHOWN_CHARACTERS}} here, {run!r:.{MAX_SHOWN_CHARACTERS}} in the run"
 
 
 def compare_frozen(own: JoiningModel, run: Description) -> Iterator[Difference]:
@@ -165,8 +166,9 @@ def _compare_values(here: FrozenTensor, there: FrozenTensor) -> str | None:
         return f"{here.dtype} {list(here.shape)} here, {there.dtype} {list(there.shape)} in the run"
     is_converted = here.dtype != there.dtype and here.dtype in _ROUNDING and there.dtype in _ROUNDING
     error = _ROUNDING[here.dtype] + _ROUNDING[there.dtype] if is_converted else 0.0
+    underflow = float(np.finfo(np.float16).smallest_subnormal) if is_converted else 0.0
     for one, other in zip(here.values, there.values, strict=False):
-        if not math.isclose(one, other, rel_tol=error, abs_tol=_SMALLEST_FLOAT16 if is_converted else 0.0):
+        if not math.isclose(one, other, rel_tol=error, abs_tol=underflow):
             return f"a value is {one:.8g} here ({here.dtype}), {other:.8g} in the run ({there.dtype})"
     if is_converted and here.values and there.values:
         return None

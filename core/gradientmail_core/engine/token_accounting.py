@@ -17,8 +17,8 @@ from gradientmail_core.events import TokensAccounted
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.strict_json import Fields
 
-MAX_CAUSES = 64  # bounds what a damaged checkpoint can hold; there are about ten
-MAX_NODES = 10_000  # bounds the memory of a run whose nodes keep getting new names
+MAX_REMEMBERED = 10_000
+"""Names or keys of one kind that a node keeps. New nodes, or garbage in the mailbox, can't fill its memory."""
 
 # Causes for which tokens are dropped. The reasons for refused snapshots are causes too.
 LATE = "late"
@@ -110,7 +110,7 @@ def totals_to_json(totals: Sequence[TokenTotals]) -> list[object]:
 def parse_totals(fields: Fields) -> TokenTotals:
     """Parse an item of :func:`totals_to_json`. Raises InvalidField if it is invalid."""
     dropped = fields.object("dropped")
-    causes = sorted(fields.mapping("dropped"))[:MAX_CAUSES]
+    causes = sorted(fields.mapping("dropped"))
     return TokenTotals(fields.count("merged"), tuple((cause, dropped.count(cause)) for cause in causes))
 
 
@@ -123,14 +123,14 @@ class NodeTotals:
 
 
 def count_round(totals: NodeTotals, record: RoundRecord) -> NodeTotals:
-    """Return the totals with a round added. At most :data:`MAX_NODES` names are kept."""
+    """Return the totals with a round added. At most :data:`MAX_REMEMBERED` names are kept."""
     merged, refused = dict(totals.merged), dict(totals.refused)
     for participant in record.participants:
-        if participant.node in merged or len(merged) < MAX_NODES:
+        if participant.node in merged or len(merged) < MAX_REMEMBERED:
             merged[participant.node] = merged.get(participant.node, 0) + participant.tokens
     for refusal in record.refusals:
         key = refusal.node, refusal.reason
-        if key in refused or len(refused) < MAX_NODES:
+        if key in refused or len(refused) < MAX_REMEMBERED:
             refused[key] = refused.get(key, 0) + 1
     return NodeTotals(merged, refused)
 

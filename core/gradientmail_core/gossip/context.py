@@ -7,7 +7,7 @@ from gradientmail_core.clock import smooth
 from gradientmail_core.engine.heartbeats import Heartbeats
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.polling import Polling
+from gradientmail_core.polling import pay_for_rounds
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.tensors.model import FlatArray
@@ -15,13 +15,11 @@ from gradientmail_core.tensors.schema import FragmentLayout
 
 MEANS_HELD = 3
 TIMING_SMOOTHING = 0.3
-MIN_POLL_SECONDS = 0.25
-MAX_POLL_SECONDS = 5.0
-DEFAULT_POLL_SECONDS = 1.0
 POLLS_PER_ROUND = 20
-POLLING = Polling(share=0.5, floor=0.075)
-"""A node asks for the shares of many partners at once, so pauses grow fast. Training may wait, so the first are short:
-with the floor of ``PAID``, simulated rounds of half a second took up to 2.5 times as long."""
+"""Training may wait for what is asked for, so pauses stop growing at this part of a round."""
+MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.25, 5.0
+"""Otherwise short rounds would cost many requests, and after long ones a node would be slow to leave."""
+DEFAULT_POLL_SECONDS = 1.0  # until a round was timed
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +110,7 @@ class RoundTimings:
 
     def pause(self, waited: float) -> float:
         """Return the seconds until the next request for something that this node has ``waited`` for."""
-        return POLLING.pause(waited, self.max_poll_seconds)
+        return pay_for_rounds(self.round).pause(waited, self.max_poll_seconds)
 
 
 @dataclass(frozen=True, slots=True, eq=False)

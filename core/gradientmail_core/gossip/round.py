@@ -49,7 +49,6 @@ EXPECTED_MEAN_FRACTION = 0.5
 TAKEOVER_FRACTION = 0.5
 FIRST_POLL_FRACTION = 0.8  # of the time after which a mean is expected
 COLLECT_GRADIENTS_FRACTION = 0.5  # of the time-out of Mix2: the other half is for the mean's way back
-DEFAULT_FOLLOW_SECONDS = 1.0
 MAX_PARALLEL_UPLOADS = 2
 
 
@@ -351,7 +350,7 @@ class GossipRound:
         """Make the learner end the round early if the others have started the next one, or a partner waits."""
         if not await self._has_roster(self.number + 1):
             round = self._timings.round
-            pause = DEFAULT_FOLLOW_SECONDS if round is None else self._timings.max_poll_seconds
+            pause = self._timings.max_poll_seconds
             await self._host.clock.sleep(0.0 if round is None else FOLLOW_AFTER_FRACTION * round)
             while not await self._is_waited_for():
                 await self._host.clock.sleep(self._host.add_jitter(pause))

@@ -18,7 +18,7 @@ from gradientmail_core.protocol.records import RoundRecord
 
 MAX_RECORDS = 2000
 RECENT_RECORDS = 100
-PARALLEL_READS = 64
+PARALLEL_READS = 64  # records are small, so their time is that of the round trips
 
 
 @dataclass(frozen=True, slots=True)

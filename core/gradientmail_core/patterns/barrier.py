@@ -8,15 +8,12 @@ run.
 from gradientmail_core.errors import ConfigurationError, WaitTimeout
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.patterns.node_context import NodeContext
-from gradientmail_core.polling import Polling
+from gradientmail_core.polling import LISTING, REPORTS
 from gradientmail_core.protocol.create_once import create_once
 from gradientmail_core.protocol.patterns import barrier_arrival_key, barrier_open_key, check_name, parse_arrival
 
-POLLING = Polling(share=0.5, floor=0.2)
-"""Each request is a listing, which costs as much as a dozen reads, so pauses grow fast."""
 MAX_POLL_SECONDS = 2.0
 """Nodes pass the barrier within this time of each other."""
-REPORT_SECONDS = 10.0
 
 
 async def wait_at_barrier(context: NodeContext, name: str, count: int, timeout: float | None = None) -> None:
@@ -49,5 +46,5 @@ async def wait_at_barrier(context: NodeContext, name: str, count: int, timeout: 
         if now >= report_at:
             missing = count - len(present)
             context.emit(NodeWaiting(f"barrier {name!r}: waiting for {missing} more nodes; here: {', '.join(present)}"))
-            report_at = now + max(REPORT_SECONDS, now - started)
-        await context.clock.sleep(POLLING.pause(now - started, MAX_POLL_SECONDS))
+            report_at = now + REPORTS.pause(now - started)
+        await context.clock.sleep(LISTING.pause(now - started, MAX_POLL_SECONDS))

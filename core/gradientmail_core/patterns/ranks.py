@@ -14,12 +14,12 @@ from collections.abc import Mapping, Sequence
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.patterns.node_context import NodeContext
+from gradientmail_core.polling import REPORTS
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.patterns import RankKey, RankKind, parse_rank_key
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES, Claim, parse_claim
 
 MAX_RANKS = 9999
-REPORT_SECONDS = 10.0
 
 
 class Ranks:
@@ -40,7 +40,7 @@ class Ranks:
 
         Waits while none is free.
         """
-        report_at = self._context.clock.now()
+        started = report_at = self._context.clock.now()
         candidates = (*([] if preferred is None else [preferred]), *range(self._count))
         while True:
             terms = await self._read_terms()
@@ -53,7 +53,7 @@ class Ranks:
             now = self._context.clock.now()
             if now >= report_at:
                 self._context.emit(NodeWaiting(f"waiting for a free rank; all {self._count} are taken"))
-                report_at = now + REPORT_SECONDS
+                report_at = now + REPORTS.pause(now - started)
             await self._context.clock.sleep(self._context.poll_seconds)
 
     async def still_holds(self, key: RankKey) -> bool:

@@ -60,7 +60,8 @@ NodeState: TypeAlias = Literal["j", "t", "w", "e", "l", "v", "p", "s", "d", "x"]
 * ``x``: has left
 """
 
-_NODE = r"[a-z0-9](?:[a-z0-9._-]{0,62}[a-z0-9])?"
+MAX_NODE_LENGTH = 64
+_NODE = rf"[a-z0-9](?:[a-z0-9._-]{{0,{MAX_NODE_LENGTH - 2}}}[a-z0-9])?"
 _NODE_ID = re.compile(_NODE + r"\Z")
 _PAYLOAD = re.compile(rf"blobs/\d{{10}}/{_NODE}-[0-9a-f]{{64}}\.(safetensors(\.zst)?|json)\Z", re.ASCII)
 _HEARTBEAT = re.compile(

@@ -15,12 +15,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from gradientmail_core.clock import CLOSE_SECONDS
 from gradientmail_core.errors import SessionClosed
 
 T = TypeVar("T")
 
-STOP_SECONDS = 2.0
-"""Cancelled tasks end at once. One that doesn't, as in a library that is stuck, must not keep the program alive."""
 
 logger = logging.getLogger("gradientmail")
 
@@ -84,7 +83,7 @@ class BackgroundLoop:
         for task in others:
             task.cancel()
         if others:
-            await asyncio.wait(others, timeout=STOP_SECONDS)
+            await asyncio.wait(others, timeout=CLOSE_SECONDS)
 
     def stop(self) -> None:
         """Cancel all coroutines and end the thread. Safe to call twice."""
@@ -92,7 +91,7 @@ class BackgroundLoop:
             return
         self.run(self._cancel_all())
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(STOP_SECONDS)
+        self._thread.join(CLOSE_SECONDS)
         if not self._thread.is_alive():
             self._loop.close()
 

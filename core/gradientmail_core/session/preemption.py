@@ -23,6 +23,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
 from gradientmail_core.session.sigterm import GRACE_VARIABLE, TERMINATION, send_sigterm
 from gradientmail_core.units import parse_seconds
 from gradientmail_core.user_text import read_saved_text, read_variable
@@ -32,8 +33,6 @@ FIRMWARE: Final = Path("/sys/class/dmi/id")
 FILE_VARIABLE: Final = "GRADIENTMAIL_PREEMPTION_FILE"
 POLL_SECONDS: Final = 5.0
 """What Amazon advises. A request that takes longer has failed: the next one is due."""
-MAX_FAILURES: Final = 3
-"""Single requests get lost. After so many in a row, a notice could be missed; in some containers, none is answered."""
 AZURE_START_SECONDS: Final = 150.0
 """The first request for events switches the service on, which may take two minutes."""
 NOTICE_SECONDS: Final = 30.0
@@ -223,7 +222,7 @@ class Watcher:
                 seconds, failures = source.seconds_left(), 0
             except _FAULTS as problem:
                 seconds, failures = None, failures + 1
-                if failures == MAX_FAILURES:
+                if failures == MIN_FAILED_READS:
                     logger.warning("The cloud doesn't say whether this spot machine will be taken away: %s", problem)
             if seconds is not None:
                 return announce_preemption(seconds)
@@ -231,7 +230,7 @@ class Watcher:
 
 
 def _ask_if_expected(source: Source, poll_seconds: float) -> bool:
-    for _ in range(MAX_FAILURES):
+    for _ in range(MIN_FAILED_READS):
         try:
             return source.is_expected()
         except _FAULTS as problem:

@@ -14,7 +14,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.keyring import member_of, parse_invitation
 from gradientmail_core.mailbox.probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import Contents, ProtectedMailbox
-from gradientmail_core.protocol.keys import BASE, BLOBS, COMMITS, JOB, MANIFEST, MEMBERS, SNAPSHOTS
+from gradientmail_core.protocol.keys import BASE, BLOBS, COMMITS, JOB, MANIFEST, MAX_NODE_LENGTH, MEMBERS, SNAPSHOTS
 from gradientmail_core.session.environment import ENV_PREFIX
 from gradientmail_core.user_text import clean_text, read_saved_text
 
@@ -37,8 +37,6 @@ RUN_CONTENTS: Final = Contents(
     members=MEMBERS,
     unprotected_run=MANIFEST,
 )
-MAX_NODE_LENGTH = 64
-"""What the keys of the protocol allow."""
 
 _PATH: Final = re.compile(r"[/~.]|[\w./-]+\.[A-Za-z]{2,8}\Z")
 """A text that names a file, as ``/run/secrets/run-1``, ``./run-1`` and ``keys/run-1.secret`` do."""

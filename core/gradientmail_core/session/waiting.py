@@ -8,23 +8,20 @@ from typing import TypeVar
 
 from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.events import NodeWaiting, join_names
+from gradientmail_core.polling import PAUSED, REPORTS
 from gradientmail_core.session.background import BackgroundLoop
 from gradientmail_core.session.sigterm import TERMINATION
 from gradientmail_core.session.wiring import Parts
 
 T = TypeVar("T")
 
-WAIT_SLICE_SECONDS = 0.05
-"""Merges and failures end a wait at once. Other changes, such as a finished upload, are noticed this much later."""
-FIRST_REPORT_SECONDS = 10.0
-"""A user takes a longer silence for a hang."""
 MIN_PROGRESS_BYTES = 2**14
 """Heartbeats and records are smaller, so only payloads count as progress."""
 
 
 def next_report(waited: float) -> float:
     """Return after how many seconds a wait is reported next, if it was last reported after ``waited`` seconds."""
-    return max(FIRST_REPORT_SECONDS, 2 * waited)
+    return waited + REPORTS.pause(waited)
 
 
 class Waiting:
@@ -68,7 +65,7 @@ class Waiting:
     def for_news(self, learner: LearnerInterface) -> bool:
         """Wait a moment for the node and process what it delivers. True if parameters were written into the model."""
         with self.marked():
-            self._wakeup.wait(WAIT_SLICE_SECONDS)
+            self._wakeup.wait(PAUSED.floor)  # merges and failures end this at once; a finished upload does not
         self._wakeup.clear()
         self._raise_failure()
         return self.update_model(learner.align)

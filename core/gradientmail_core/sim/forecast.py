@@ -10,9 +10,9 @@ from typing import Final
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.budget import SECONDS_PER_DAY
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.planning import BYTES_MERGED, MAX_SIMULATED_FRAGMENTS, Estimate, PlanRequest, make_fleet
+from gradientmail_core.units import SECONDS_PER_DAY
 
 GAIN_BY_MERGES: Final = {0: 0.0, 1: 0.2, 4: 0.4, 10: 0.85, 20: 0.9}
 """How much of a second machine's steps counts, by the merges in a whole training.

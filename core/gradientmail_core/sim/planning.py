@@ -12,11 +12,12 @@ from itertools import product
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.number_formats import FORMATS
 from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL, choose_interval
-from gradientmail_core.diloco.budget import SECONDS_PER_DAY, MergeCost
+from gradientmail_core.diloco.budget import MergeCost
 from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.sim.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet
 from gradientmail_core.sim.store import NetworkConditions
+from gradientmail_core.units import SECONDS_PER_DAY
 
 PRESETS = ("default", "standard", "streaming", "decoupled", "eager", "sparse", "local_sgd")
 CHOSEN = "no settings"

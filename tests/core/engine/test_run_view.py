@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 from gradientmail_core.engine.leaving import FINISHED
-from gradientmail_core.engine.run_view import MAX_IGNORED_KEYS, RunView, Waker
+from gradientmail_core.engine.run_view import MAX_REMEMBERED, RunView, Waker
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.protocol.keys import ClaimKey, CommitHintKey, HeartbeatKey, SnapshotKey
 from tests.core.engine.parts import TIMEOUTS, Place
@@ -104,9 +104,9 @@ async def test_ignored_objects_are_reported_once(place: Place, view: RunView) ->
     for _ in range(2):
         view.report_ignored("live/" + "x" * 500, "no key")
     assert [event for _, event in place.log] == [ObjectIgnored(("live/" + "x" * 500)[:200], "no key")]
-    for number in range(MAX_IGNORED_KEYS + 5):
+    for number in range(MAX_REMEMBERED + 5):
         view.report_ignored(f"live/{number}", "no key")
-    assert len(place.log) == MAX_IGNORED_KEYS
+    assert len(place.log) == MAX_REMEMBERED
 
 
 async def test_listing_wakes_every_fragment(place: Place, view: RunView) -> None:

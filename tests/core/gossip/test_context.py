@@ -19,7 +19,7 @@ def test_polling_follows_the_length_of_a_round(seconds, pause):
 
 def test_pauses_grow_with_the_wait():
     pauses = [RoundTimings(round=40.0).pause(waited) for waited in (0.0, 1.0, 3.0, 60.0)]
-    assert pauses == pytest.approx([0.075, 0.5, 1.5, 2.0])
+    assert pauses == pytest.approx([0.4, 0.4, 1.2, 2.0])
 
 
 def test_timings_are_smoothed():

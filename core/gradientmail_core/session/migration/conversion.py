@@ -18,6 +18,7 @@ from gradientmail_core.engine.remote_checkpoint import REMOTE_CHECKPOINTS, Remot
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.errors import RunMismatch, RunNotFound
 from gradientmail_core.events import NodeWaiting, join_names
+from gradientmail_core.inspect.history import PARALLEL_READS
 from gradientmail_core.inspect.run_reader import find_node_activity, list_objects, read_run
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.polling import PAID
@@ -40,7 +41,6 @@ MovedCommits: TypeAlias = dict[str, tuple[int, str]]
 """For the digest of each old record, the version and the digest of the converted one."""
 
 SHARED_WORK: Final = ("units/", "ranks/", "barriers/")
-PARALLEL_RECORDS: Final = 32  # records are small, so their time is the store's latency
 MAX_VOID_ROUNDS: Final = 100_000  # enough for 40 million steps at the old default interval; more is a false record
 
 
@@ -165,9 +165,9 @@ async def _convert_commits(
     rounds = range(count + fragment, latest.record.round + 1, count)
     chain: list[RoundRecord] = []
     old_digest, previous = "", run.digest
-    for start in range(0, len(rounds), PARALLEL_RECORDS):
+    for start in range(0, len(rounds), PARALLEL_READS):
         chain = chain[-1:]
-        for record, old_digest in await asyncio.gather(*map(read, rounds[start : start + PARALLEL_RECORDS])):
+        for record, old_digest in await asyncio.gather(*map(read, rounds[start : start + PARALLEL_READS])):
             chain.append(replace(record, prev=previous))
             previous = digest(chain[-1].encode())
             moved[old_digest] = record.round // count, previous
@@ -210,8 +210,8 @@ def _is_believed(run: Run, records: Sequence[RoundRecord]) -> bool:
 
 
 async def _write_records(target: Host, records: Sequence[RoundRecord]) -> None:
-    for start in range(0, len(records), PARALLEL_RECORDS):
-        part = records[start : start + PARALLEL_RECORDS]
+    for start in range(0, len(records), PARALLEL_READS):
+        part = records[start : start + PARALLEL_READS]
         await asyncio.gather(*(target.mailbox.put(commit_key(record.round, 0), record.encode()) for record in part))
 
 
