@@ -34,10 +34,10 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.keyring import Invitation, parse_invitation
 from gradientmail_core.mailbox.sealing import expand_key, seal, unseal
 from gradientmail_core.protocol.committed_payloads import parse_section
+from gradientmail_core.protocol.forged_numbers import Schedule, limit_record
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.gossip import MeanKey, ShareKey, parse_gossip_key, parse_mean, parse_roster, parse_share
 from gradientmail_core.protocol.keys import parse_blob_round, parse_live_key, parse_syncer_key
-from gradientmail_core.protocol.limits import Schedule, limit_record
 from gradientmail_core.protocol.liveness import Timeouts, parse_framework
 from gradientmail_core.protocol.patterns import UnitRecord, parse_rank_key, parse_unit_key, parse_unit_record
 from gradientmail_core.protocol.records import (

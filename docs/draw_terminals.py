@@ -26,7 +26,7 @@ from gradientmail_core.errors import GradientMailError
 from gradientmail_core.inspect.history import HistoryReader
 from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.session.connection import Connection, run_connected
+from gradientmail_core.session.command_connection import Connection, run_connected
 
 ROOT = Path(__file__).resolve().parent.parent
 PICTURE = ROOT / "docs" / "pictures" / "two-terminals.svg"

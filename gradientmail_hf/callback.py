@@ -41,11 +41,11 @@ from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
-from gradientmail_core.session.old_run import check_steps_left
+from gradientmail_core.session.reused_mailbox import check_steps_left
 from gradientmail_core.session.stages import Stage, describe_next_stage, describe_overtaken
 from gradientmail_core.session.trainer_options import TrainerOptions, check_data_options, describe_unmerged_buffers
+from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_core.tensors.model import Model
-from gradientmail_core.tensors.schema import BufferMode
 from gradientmail_hf.checkpoint import Progress, read_progress, write_progress
 from gradientmail_hf.data import (
     batches_done_in_epoch,

@@ -20,12 +20,13 @@ from gradientmail_core.diloco.alignment import Aligner, AlignmentPolicy
 from gradientmail_core.errors import DiskFailed
 from gradientmail_core.mailbox.retrying import RetryingMailbox
 from gradientmail_core.sim.node import ToyModel, wait_until_done
-from gradientmail_core.sim.stored_run import read_commit_log, read_committed_parameters
+from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.kernels import sum_of_squares
 from gradientmail_core.tensors.model_formats import ModelArray
 from gradientmail_core.tensors.schema import FragmentLayout
 from tests.core.engine.parts import Place
+from tests.core.sim.committed_parameters import read_committed_parameters
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has arrays in files")
 

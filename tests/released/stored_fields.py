@@ -17,7 +17,7 @@ import torch
 
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
-from gradientmail_core.algorithms import number_formats
+from gradientmail_core.algorithms import default_codec
 from gradientmail_core.protocol import gossip, job, keys, patterns, records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
@@ -189,7 +189,7 @@ def write_format_4():
     yield from (f"section {name}" for name in LATER_SECTIONS)
     yield from (f"key {keys.base_key(SHA, wanted=wanted)}" for wanted in (False, True))
     yield f"checksum {checksum(np.arange(300_000, dtype=np.float32))}"
-    yield from (f"format of a round {codec}" for codec in number_formats.FORMATS)
+    yield from (f"format of a round {codec}" for codec in default_codec.FORMATS)
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(torch.nn.Linear(1024, 1024), mailbox=folder, callbacks=()).join().close()
         body = (Path(folder) / keys.MANIFEST).read_bytes()

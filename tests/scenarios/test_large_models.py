@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import gradientmail_core as gm
-from gradientmail_core.algorithms.diloco import MAX_FRAGMENT_ELEMENTS
+from gradientmail_core.algorithms.fragment_count import MAX_FRAGMENT_ELEMENTS
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.records import Manifest, parse_manifest
 from gradientmail_core.sim.node import ToyModel

@@ -24,9 +24,10 @@ from gradientmail_core.mailbox.protected import COPIES, ProtectedMailbox
 from gradientmail_core.mailbox.sealing import seal, tag_name
 from gradientmail_core.protocol.keys import HeartbeatKey, parse_live_key
 from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.session.connection import run_connected
+from gradientmail_core.session.command_connection import run_connected
 from gradientmail_core.session.members import invite
-from gradientmail_core.session.protection import RUN_CONTENTS, name_node
+from gradientmail_core.session.node_names import name_node
+from gradientmail_core.session.secret import RUN_CONTENTS
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.sim.stored_run import read_commit_log
 

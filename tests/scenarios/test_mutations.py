@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from gradientmail_core.algorithms.schedule import first_due_after
+from gradientmail_core.algorithms.due_steps import first_due_after
 from gradientmail_core.diloco import aggregator, follower, merging, snapshots
 from gradientmail_core.diloco.aggregator import Aggregator
 from gradientmail_core.diloco.garbage_collection import GarbageCollector

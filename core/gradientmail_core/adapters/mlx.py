@@ -28,18 +28,11 @@ from gradientmail_core.adapters.configuration import select_fields
 from gradientmail_core.adapters.fingerprint import Chunks, HashedTensor, combined_digest, describe_tensors
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.description import Description
+from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, RUNNING_STATISTICS, BufferMode
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.kernels import for_blocks
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tensors.schema import (
-    RUNNING_STATISTICS,
-    BufferMode,
-    FragmentLayout,
-    Piece,
-    Role,
-    Schema,
-    TensorSpec,
-)
+from gradientmail_core.tensors.schema import FragmentLayout, Piece, Role, Schema, TensorSpec
 
 TreePath: TypeAlias = tuple[str | int, ...]
 Tree: TypeAlias = Any
@@ -80,7 +73,7 @@ class MlxModel:
     packed integers of quantized layers.
     """
 
-    def __init__(self, module: nn.Module, *, buffers: BufferMode = "statistics") -> None:
+    def __init__(self, module: nn.Module, *, buffers: BufferMode = DEFAULT_BUFFERS) -> None:
         if buffers not in get_args(BufferMode):
             raise ConfigurationError(f"buffers={buffers!r} is not supported.", "Use 'statistics', 'mean' or 'local'.")
         self.module = module

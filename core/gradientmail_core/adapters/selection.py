@@ -5,8 +5,8 @@ import sys
 from typing import TYPE_CHECKING, Final, TypeGuard, cast
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.model import Model
-from gradientmail_core.tensors.schema import BufferMode
 
 if TYPE_CHECKING:
     from mlx.nn import Module as MlxModule
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 _MODEL_MEMBERS: Final = ("schema", "frozen_fingerprint", "read", "write", "reset_optimizer")
 
 
-def adapt_model(model: object, *, buffers: BufferMode = "statistics", trains: bool = False) -> Model:
+def adapt_model(model: object, *, buffers: BufferMode = DEFAULT_BUFFERS, trains: bool = False) -> Model:
     """Return the adapter for a PyTorch or MLX module, or ``model`` itself if it already is a :class:`Model`.
 
     ``buffers`` says whether buffers, such as the statistics of a BatchNorm, are merged; see

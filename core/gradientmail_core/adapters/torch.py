@@ -52,19 +52,11 @@ from gradientmail_core.adapters.torch_watch import WriteWatch
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.description import Description
 from gradientmail_core.protocol.saved_state import SavedState
+from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, RUNNING_STATISTICS, BufferMode
 from gradientmail_core.tensors.kernels import SPAN
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import ModelArray
-from gradientmail_core.tensors.schema import (
-    OUTSIDE_MODEL,
-    RUNNING_STATISTICS,
-    BufferMode,
-    FragmentLayout,
-    Piece,
-    Role,
-    Schema,
-    TensorSpec,
-)
+from gradientmail_core.tensors.schema import OUTSIDE_MODEL, FragmentLayout, Piece, Role, Schema, TensorSpec
 
 logger = logging.getLogger("gradientmail")
 
@@ -120,7 +112,7 @@ class TorchModel:
         module: nn.Module,
         *,
         strip_attribute: bool | None = None,
-        buffers: BufferMode = "statistics",
+        buffers: BufferMode = DEFAULT_BUFFERS,
         trained: Collection[str] = (),
         optimizers: Sequence[torch.optim.Optimizer] | None = (),
     ) -> None:

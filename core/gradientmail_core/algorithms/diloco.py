@@ -6,7 +6,11 @@ from dataclasses import InitVar, dataclass, field, fields, replace
 from typing import Final, Literal, Self, TypeAlias, get_args
 
 from gradientmail_core.algorithms.alignment import Alignment, Blend, Carry, Eager, Overwrite
+from gradientmail_core.algorithms.budget import LONGEST_AFFORDABLE_INTERVAL, choose_budget
+from gradientmail_core.algorithms.due_steps import choose_due_step, first_due_after
+from gradientmail_core.algorithms.fragment_count import choose_fragment_count, choose_in_flight
 from gradientmail_core.algorithms.merge import Merge, Rda, WeightedMean, parse_merge
+from gradientmail_core.algorithms.merge_interval import SHORTEST_INTERVAL, choose_interval
 from gradientmail_core.algorithms.outer_optimizers import (
     SGD,
     Isotropic,
@@ -15,14 +19,7 @@ from gradientmail_core.algorithms.outer_optimizers import (
     parse_outer_optimizer,
 )
 from gradientmail_core.algorithms.partition import ByBytes, Partition, Strided, parse_partition
-from gradientmail_core.algorithms.schedule import (
-    LONGEST_AFFORDABLE_INTERVAL,
-    SHORTEST_INTERVAL,
-    choose_due_step,
-    choose_interval,
-    first_due_after,
-)
-from gradientmail_core.algorithms.settings import (
+from gradientmail_core.algorithms.stored_settings import (
     MAX_SHOWN_CHARACTERS,
     RemembersArguments,
     adopt_settings,
@@ -49,19 +46,11 @@ ALL_LEARNERS = 2**31 - 1
 AUTOMATIC: Final = "auto"
 MAX_JOINER_RAMP = 100
 """After so many rounds, no node counts as new."""
-MAX_FRAGMENT_ELEMENTS = 64 * 2**20
-"""A node holds a few fragments in memory at a time, so this bounds what it adds to a large model."""
-MAX_AUTOMATIC_FRAGMENTS = 100
-FRAGMENTS_BY_SIZE = ((4, 2**20), (8, 3 * 10**6))
-"""Up to so many fragments, if each has so many parameters. A merge travels four times, so one of four fragments arrives
-after as long as the whole model needs for one way. Smaller fragments would only multiply the requests."""
 LARGE_MODEL_PARAMETERS = 4 * 10**6
 """From here on, what a run stores beside the parameters is worth rounding."""
 FULL_EVERY, COPY_EVERY = 10, 32
 """Rounds between two full versions, with a fixed ``commit_codec`` and with ``"auto"``. So the changes that a joining
 node downloads are at most about twice as large as the parameters, with 8 bits and with 2."""
-DEFAULT_BUDGET = 25.0
-"""Dollars for each node and day, which is about what a small GPU costs."""
 DEFAULT_OUTER = Isotropic()
 
 NODE_SETTINGS = frozenset(
@@ -350,9 +339,7 @@ class DiLoCo(RemembersArguments):
     @property
     def budget(self) -> float | None:
         """The most dollars for each node and day. With a fixed interval, there is no default."""
-        if self.max_cost is not None:
-            return float(self.max_cost)
-        return None if self.sync_every else DEFAULT_BUDGET
+        return choose_budget(self.max_cost, self.sync_every)
 
     @property
     def residual_format(self) -> ResidualDtype:
@@ -383,14 +370,11 @@ class DiLoCo(RemembersArguments):
             commit_codec = "INT8" if is_large else None
         # Isotropic only takes a direction from its state.
         momentum_dtype: MomentumDtype = "INT4" if is_large and isinstance(self.outer, Isotropic) else short_dtype
-        by_size = max(min(most, parameters // least) for most, least in FRAGMENTS_BY_SIZE)
-        wanted = max(by_size, -(-parameters // MAX_FRAGMENT_ELEMENTS), 1)
-        fragments = self.fragments or min(wanted, self.sync_every or MAX_AUTOMATIC_FRAGMENTS)
-        # Fragments may wait for their results together, as long as they take no more memory than two full ones.
-        in_flight = min(fragments, 2 * MAX_FRAGMENT_ELEMENTS * fragments // max(parameters, 1))
+        fragments = self.fragments or choose_fragment_count(parameters, self.sync_every)
+        in_flight = choose_in_flight(parameters, fragments)
         full_every = self.full_every or (COPY_EVERY if commit_codec == AUTOMATIC else FULL_EVERY)
         return self._choose(
-            in_flight=self.in_flight if self.fragments or "in_flight" in self._named else max(in_flight, 2),
+            in_flight=self.in_flight if self.fragments or "in_flight" in self._named else in_flight,
             fragments=fragments,
             overlap_steps=self.overlap_limit if is_large or fragments > 1 else self.overlap_steps,
             commit_codec=commit_codec,

@@ -28,7 +28,7 @@ from typing import TypeAlias, assert_never
 
 import numpy as np
 
-from gradientmail_core.algorithms.settings import NamedAlgorithm, parse_algorithm
+from gradientmail_core.algorithms.stored_settings import NamedAlgorithm, parse_algorithm
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.kernels import for_blocks, scratch, sum_blocks
 from gradientmail_core.tensors.model import FlatArray

@@ -14,7 +14,7 @@ from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.diagnosis import Diagnosis, Finding, Verdict, explain_verdict, run_checks
 from gradientmail_core.mailbox.store_checks import CHECKS
 from gradientmail_core.protocol.keys import MANIFEST
-from gradientmail_core.session.protection import protect_mailbox
+from gradientmail_core.session.secret import protect_mailbox
 from gradientmail_core.units import parse_count
 
 CONNECTIONS = 4

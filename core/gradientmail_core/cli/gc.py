@@ -18,7 +18,7 @@ from gradientmail_core.inspect.garbage_collection import (
     read_mailbox,
 )
 from gradientmail_core.mailbox.store_info import SupportsUnfinishedWrites, UnfinishedWrites
-from gradientmail_core.session.connection import Connection, run_connected
+from gradientmail_core.session.command_connection import Connection, run_connected
 
 DEFAULT_MIN_AGE_SECONDS = 3600.0
 MIN_UPLOAD_AGE_SECONDS = 86_400.0  # while a node is alive, which may still be uploading

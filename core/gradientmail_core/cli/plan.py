@@ -11,8 +11,8 @@ from typing import Annotated, Final
 from cyclopts import Parameter
 from rich.table import Table
 
-from gradientmail_core.algorithms.diloco import DEFAULT_BUDGET
-from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL
+from gradientmail_core.algorithms.budget import DEFAULT_BUDGET
+from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.cli.parameters import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity

@@ -10,15 +10,15 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 from gradientmail_core import large_arrays
+from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
-from gradientmail_core.algorithms.number_formats import count_bytes
-from gradientmail_core.algorithms.schedule import count_busy_seconds
+from gradientmail_core.algorithms.merge_interval import count_busy_seconds, lone_interval
 from gradientmail_core.clock import smooth
 from gradientmail_core.diloco.collector import SnapshotCollector
-from gradientmail_core.diloco.copies import FullCopies
 from gradientmail_core.diloco.estimates import estimate_newest_step, median_step_seconds, update_estimates
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
-from gradientmail_core.diloco.grace import compute_grace
+from gradientmail_core.diloco.full_copies import FullCopies
+from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.merging import (
     AggregationResult,
     OuterState,
@@ -28,9 +28,9 @@ from gradientmail_core.diloco.merging import (
     write_sections,
 )
 from gradientmail_core.diloco.outliers import refuse_all, without_outliers
-from gradientmail_core.diloco.pace import Pace
 from gradientmail_core.diloco.quorum import CollectedSnapshots
-from gradientmail_core.diloco.timing import Lookout, lone_interval
+from gradientmail_core.diloco.round_polling import Lookout
+from gradientmail_core.diloco.straggler_grace import compute_grace
 from gradientmail_core.engine.aggregator_election import choose_next_aggregator, choose_single_aggregator
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.events import CommitRaceLost, RoundCommitted

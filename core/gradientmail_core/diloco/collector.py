@@ -7,19 +7,20 @@ from dataclasses import replace
 
 from gradientmail_core.algorithms.spool import Spool
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
-from gradientmail_core.diloco.grace import MIN_GRACE_SECONDS, compute_merge_time
 from gradientmail_core.diloco.merging import (
     collect_job_steps,
 )
 from gradientmail_core.diloco.outliers import WARMUP_VERSIONS, select_for_quorum
+from gradientmail_core.diloco.overdue_rounds import overdue_after
 from gradientmail_core.diloco.quorum import (
     AcceptedSnapshot,
     with_accepted,
     with_quorum,
     with_refused,
 )
+from gradientmail_core.diloco.round_polling import Lookout, snapshots_due_at
 from gradientmail_core.diloco.snapshots import UNVERIFIABLE_REASONS, check_snapshot, max_snapshot_bytes
-from gradientmail_core.diloco.timing import Lookout, overdue_after, snapshots_due_at
+from gradientmail_core.diloco.straggler_grace import MIN_GRACE_SECONDS, compute_merge_time
 from gradientmail_core.events import REFUSAL_EXPLANATIONS
 from gradientmail_core.mailbox.base import Body, list_all
 from gradientmail_core.mailbox.metered import DOLLARS_PER_GET, DOLLARS_PER_WRITE

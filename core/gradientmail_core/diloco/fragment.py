@@ -11,8 +11,8 @@ from dataclasses import replace
 from functools import partial
 from statistics import median_low
 
+from gradientmail_core.algorithms.default_codec import EXACT
 from gradientmail_core.algorithms.diloco import AUTOMATIC
-from gradientmail_core.algorithms.number_formats import EXACT
 from gradientmail_core.algorithms.outer_optimizers import CommittedState
 from gradientmail_core.clock import DeadlineExceeded, smooth
 from gradientmail_core.diloco.aggregator import Aggregator, RoundOutcome
@@ -22,13 +22,13 @@ from gradientmail_core.diloco.follower import Follower
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter, RoundState
 from gradientmail_core.diloco.garbage_collection import GarbageCollector
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.merging import OuterState
 from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, RestoredBase, Snapshot
-from gradientmail_core.diloco.pace import Pace
+from gradientmail_core.diloco.overdue_rounds import own_upload_delay
 from gradientmail_core.diloco.repair import PayloadRepairer
 from gradientmail_core.diloco.snapshots import EncodedSnapshot, FragmentFeedback, encode_snapshot
-from gradientmail_core.diloco.timing import own_upload_delay
 from gradientmail_core.diloco.versions import HeldVersion, load_commit
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
 from gradientmail_core.engine.run import Host, Run

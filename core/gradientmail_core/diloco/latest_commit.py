@@ -2,11 +2,11 @@
 
 from dataclasses import dataclass, replace
 
-from gradientmail_core.algorithms.schedule import first_due_after
+from gradientmail_core.algorithms.due_steps import first_due_after
 from gradientmail_core.clock import smooth
 from gradientmail_core.engine.run import Run
 from gradientmail_core.protocol.commit_log import CommittedRound
-from gradientmail_core.protocol.limits import Schedule, limit_record
+from gradientmail_core.protocol.forged_numbers import Schedule, limit_record
 from gradientmail_core.protocol.records import Estimates, RoundRecord, Section
 
 

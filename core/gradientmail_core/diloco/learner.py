@@ -18,6 +18,7 @@ from gradientmail_core.diloco.alignment import (
     AlignmentPolicy,
     AlignmentState,
 )
+from gradientmail_core.diloco.brief_waits import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.diloco.counters import (
     NEVER,
     LearnerState,
@@ -45,8 +46,7 @@ from gradientmail_core.diloco.messages import (
     RoundOverdue,
     Snapshot,
 )
-from gradientmail_core.diloco.waiting import WaitingState, end_wait, is_worth_waiting, start_wait
-from gradientmail_core.engine.learner_interface import MAX_POISONED
+from gradientmail_core.engine.diverged_nodes import MAX_POISONED
 from gradientmail_core.engine.leaving import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import (
     NODE_LEFT,

@@ -7,7 +7,7 @@ their results, and none would be committed until nearly all are. Other nodes wou
 import asyncio
 from collections.abc import Sequence
 
-from gradientmail_core.algorithms.diloco import MAX_FRAGMENT_ELEMENTS
+from gradientmail_core.algorithms.fragment_count import MAX_FRAGMENT_ELEMENTS
 from gradientmail_core.tensors.schema import FragmentLayout
 
 MAX_MERGING_ELEMENTS = 2 * MAX_FRAGMENT_ELEMENTS

@@ -15,18 +15,18 @@ import numpy as np
 
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.batch_shares import update_shares
+from gradientmail_core.algorithms.default_codec import find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo, ResidualDtype
 from gradientmail_core.algorithms.merge import Contribution, MergeResult, Rda, WeightedMean
-from gradientmail_core.algorithms.number_formats import find_change_codec
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge, round_trip
 from gradientmail_core.algorithms.reduction import piece_squares
 from gradientmail_core.diloco.estimates import measure_speeds
 from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.merge_weights import compute_merge_weights
 from gradientmail_core.diloco.outliers import find_usual_norm
 from gradientmail_core.diloco.quorum import AcceptedSnapshot, CollectedSnapshots
 from gradientmail_core.diloco.versions import apply_change, digest_result
-from gradientmail_core.diloco.weights import compute_merge_weights
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.records import (
@@ -251,7 +251,7 @@ async def write_sections(
     """Write the payloads of the version after ``latest`` in parallel; return what the record says of them.
 
     Where changes are committed, all parameters are written too if ``full`` is set or it is their turn (``full_every``).
-    With ``commit_codec="auto"``, that turn and the outer state are left to :mod:`gradientmail_core.diloco.copies`.
+    With ``commit_codec="auto"``, that turn and the outer state are left to :mod:`gradientmail_core.diloco.full_copies`.
     """
     settings, layout, outer_state = run.settings, run.layouts[latest.fragment], result.outer_state
     put = partial(put_section, host.mailbox, host.clock, uploader=host.uploader, compression=settings.compression)

@@ -17,13 +17,14 @@ from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.alignment import AlignmentPolicy
 from gradientmail_core.diloco.counters import count_merged_tokens
+from gradientmail_core.diloco.final_model import FinalModel
 from gradientmail_core.diloco.fragment import Fragment
 from gradientmail_core.diloco.job_claims import JobClaims
 from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.merge_queue import MergeQueue
+from gradientmail_core.diloco.merge_warnings import MergeWarnings
 from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, Message, Snapshot
-from gradientmail_core.diloco.pace import Pace
 from gradientmail_core.diloco.resuming import (
     NodeCheckpoint,
     ResumedState,
@@ -33,23 +34,22 @@ from gradientmail_core.diloco.resuming import (
     resume_from,
 )
 from gradientmail_core.diloco.versions import load_latest_commits
-from gradientmail_core.diloco.weights import count_per_step, find_mixed_units
 from gradientmail_core.engine.base_model import BaseUploader, find_held_parts, list_held_parts
-from gradientmail_core.engine.join import FoundRun, accept_model, create_run, open_run, report_adopted
+from gradientmail_core.engine.join import FoundRun
 from gradientmail_core.engine.leaving import FINISHED, Leaving
-from gradientmail_core.engine.node_base import LEAVE_MARGIN_SECONDS, EngineLoop, NodeBase
+from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.engine.run_creation import create_run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel
+from gradientmail_core.engine.same_settings import accept_model, check_split_work, open_run, report_adopted
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create_on
 from gradientmail_core.engine.syncer_election import SyncerElection
-from gradientmail_core.errors import MailboxUnsupported, RunMismatch
+from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import (
     BatchShareChanged,
     FragmentAligned,
-    IdenticalData,
-    MixedUnits,
     NodeWaiting,
     RunJoined,
     RunResumed,
@@ -58,14 +58,10 @@ from gradientmail_core.events import (
     SyncerRoleChanged,
 )
 from gradientmail_core.mailbox.base import CreateGuarantee
-from gradientmail_core.mapped_files import surviving
 from gradientmail_core.polling import PAID, PAUSED
 from gradientmail_core.protocol.keys import LIVE
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout, Schema
-
-IDENTICAL_COSINE = 0.9999
-"""Deltas from different data never agree this well."""
 
 
 class Node(NodeBase[Learner]):
@@ -94,7 +90,7 @@ class Node(NodeBase[Learner]):
         self._on_election: Callable[[], None] = lambda: None
         self._syncer_election: SyncerElection | None = None
         self._reported_share: int | None = None
-        self._has_reported_units = self._has_reported_data = self._has_reported_shortfall = False
+        self._warnings = MergeWarnings()
         self._merged_steps = Counter[str]()
         self._started_at = self._finished_at = 0.0
         self._base: BaseUploader | None = None
@@ -127,7 +123,7 @@ class Node(NodeBase[Learner]):
             self._run = run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
             report_adopted(self._host, found, settings, run.settings, schema)
             await self._apply_store_capabilities(run)
-            self._check_splitting(run)
+            check_split_work(self._host, run, self._role)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
             await self._heartbeats.list_nodes()
             own = parameters if run.manifest.base and tuple(layouts) == run.layouts else ()
@@ -144,20 +140,6 @@ class Node(NodeBase[Learner]):
         self.run_view.newest_step = max(commit.latest.newest_step for commit in commits)
         self._run_has_commits = any(commit.latest.version > 0 for commit in commits)
         return commits
-
-    def _check_splitting(self, run: Run) -> None:
-        """Raise unless this node and the run agree on whether they share a job, and the store allows it."""
-        url = self._host.mailbox.url
-        if self._role != "syncer" and run.splits_work != self._host.splits_work:
-            raise RunMismatch(
-                f"split_work is {self._host.splits_work} here, and {run.splits_work} in the run at {url}.",
-                "Use the same value on every node. For a new run, use another mailbox.",
-            )
-        if run.splits_work and run.manifest.create_guarantee == "none":
-            raise MailboxUnsupported(
-                f"split_work needs a store with conditional writes, and {url} has none.",
-                "Use another store (check it with gradientmail doctor), or leave split_work out.",
-            )
 
     async def _apply_store_capabilities(self, run: Run) -> None:
         """Adapt the mailbox to the store's capabilities, and check that this node's connection has them too."""
@@ -241,6 +223,7 @@ class Node(NodeBase[Learner]):
         ``on_failure`` is called once if a task fails, ``on_election`` whenever :attr:`is_elected_syncer` changes.
         """
         assert self._run is not None, "join comes first"
+        run = self._run
         self._learner, self._started_at = learner, self._host.clock.now()
         self._commits = []  # they hold the parameters
         self._on_failure, self._on_election = on_failure, on_election
@@ -254,7 +237,7 @@ class Node(NodeBase[Learner]):
             link.deliver(message)
             self._report_batch_share()
             if isinstance(message, LoadedCommit):
-                self._report_shortfall(message)
+                self._warnings.check_interval(self._host, run, message.latest)
 
         merges = MergeQueue(self.layouts)
         self.fragments = [
@@ -282,23 +265,7 @@ class Node(NodeBase[Learner]):
         if record is None:
             return
         self._merged_steps.update({participant.node: participant.steps for participant in record.participants})
-        if record.cosine is not None and record.cosine > IDENTICAL_COSINE and not self._has_reported_data:
-            self._has_reported_data = True
-            self._host.emit(IdenticalData(tuple(participant.node for participant in record.participants)))
-        mixed = find_mixed_units(record.participants)
-        if mixed is not None and not self._has_reported_units:
-            self._has_reported_units = True
-            few, many = mixed
-            self._host.emit(MixedUnits((few.node, many.node), (count_per_step(few), count_per_step(many))))
-
-    def _report_shortfall(self, commit: LoadedCommit) -> None:
-        """Warn once if the run can't keep its budget, or merges too rarely."""
-        record = commit.latest.record
-        if self._has_reported_shortfall or record is None or self._run is None:
-            return
-        if (warning := Pace(self._host, self._run, record.participant_count).find_shortfall(commit.latest)) is not None:
-            self._has_reported_shortfall = True
-            self._host.emit(warning)
+        self._warnings.check_data(self._host, record)
 
     def publish(self, snapshot: Snapshot) -> None:
         """Start to encode and upload a snapshot of the learner, unless its round is already over."""
@@ -510,12 +477,20 @@ class Node(NodeBase[Learner]):
             await self._heartbeats.send("x")
             self._host.emit(SessionEnded(self._host.node, self.rounds_seen, ""))
             return
-        await self._catch_up(patience)
+        final = FinalModel(
+            self.run_view,
+            self._heartbeats,
+            self.fragments,
+            self._merged_steps,
+            started_at=self._started_at,
+            finished_at=self._finished_at,
+        )
+        await final.catch_up(patience)
         for fragment in self.fragments:
             await self._within(patience, fragment.write_hint())
         await self._heartbeats.send("x")
         if not self._leaving.is_hurried and not self._has_finished_job:
-            await self._load_last_commits(patience)
+            await final.load_last_commits(patience)
         self._host.emit(SessionEnded(self._host.node, self.rounds_seen, ""))
 
     async def _finish_base(self, patience: float) -> None:
@@ -538,60 +513,6 @@ class Node(NodeBase[Learner]):
         """Do ``work``, or stop it after so many seconds."""
         with contextlib.suppress(DeadlineExceeded):
             await self._host.clock.within(seconds, work)
-
-    async def _catch_up(self, patience: float) -> None:
-        """Load the newest commits. Each fragment may take ``patience`` seconds; in a hurry, all of them together."""
-
-        async def load(fragments: Sequence[Fragment]) -> None:
-            for fragment in fragments:
-                while await fragment.adopt_next_commit():
-                    pass
-                await fragment.state.restore_lost_memory()
-
-        with contextlib.suppress(DeadlineExceeded), surviving():
-            for fragments in [self.fragments] if self._leaving.is_hurried else [[one] for one in self.fragments]:
-                await self._host.clock.within(patience, load(fragments))
-
-    async def _load_last_commits(self, patience: float) -> None:
-        """Load what nodes commit that finish at the same time, for as long as they make progress."""
-        for _ in self.fragments:
-            rounds_seen = self.rounds_seen
-            if await self._wait_for_last_commits(patience):
-                await self._catch_up(patience)
-            if self.rounds_seen == rounds_seen or not self.run_view.nodes.finishing_nodes():
-                return
-
-    async def _wait_for_last_commits(self, patience: float) -> bool:
-        """Wait until nodes have left that finish now or in a few seconds; return whether there were any.
-
-        Their last rounds may take twice as long as those of this node have, which is minutes if the connection is slow.
-        """
-        started_at, has_waited = self._host.clock.now(), False
-        usual = 2 * (started_at - self._finished_at)
-        # Leaving may take twice the patience. A quarter of that remains for loading the others' commits.
-        longest = max(min(usual, 1.5 * patience), LEAVE_MARGIN_SECONDS)
-        while self._host.clock.now() - started_at < longest:
-            nodes, waited = self.run_view.nodes, self._host.clock.now() - started_at
-            is_anyone_close = any(waited < self._seconds_behind(node) + 1.5 for node in nodes.other_active_nodes())
-            if not nodes.finishing_nodes() and not is_anyone_close:
-                break
-            has_waited = True
-            await self._host.clock.sleep(PAID.floor)
-            await self._heartbeats.list_nodes()
-            for fragment in self.fragments:  # maybe nobody else has the parameters that were committed last
-                await fragment.repair()
-        return has_waited
-
-    def _seconds_behind(self, node: str) -> float:
-        """Return how long ``node`` needs to have trained as much as this one; ``-inf`` if that is long or long ago."""
-        # Nodes may count their data in different units, so the steps are compared too.
-        return max(self._estimate_lag(node, done) for done in (self.run_view.node_totals.merged, self._merged_steps))
-
-    def _estimate_lag(self, node: str, done: Mapping[str, int]) -> float:
-        own, trained_seconds = done.get(self._host.node, 0), self._host.clock.now() - self._started_at
-        behind = (own - done.get(node, 0)) / own * trained_seconds if own else -math.inf
-        # A node that seems to be a little ahead still trains, so it may have joined earlier.
-        return max(behind, 0.0) if abs(behind) < LEAVE_MARGIN_SECONDS / 2 else -math.inf
 
     # -- upkeep --------------------------------------------------------------------------------------------
 

@@ -12,9 +12,9 @@ from functools import partial
 
 import numpy as np
 
+from gradientmail_core.algorithms.default_codec import EXACT, FORMATS
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.merge import fragment_norm
-from gradientmail_core.algorithms.number_formats import EXACT, FORMATS
 from gradientmail_core.algorithms.reduction import encoded_squares
 from gradientmail_core.algorithms.spool import Spool
 from gradientmail_core.diloco.alignment import subtract_part

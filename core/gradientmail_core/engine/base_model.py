@@ -12,7 +12,7 @@ from typing import Final
 
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.settings import AlgorithmSettings
+from gradientmail_core.algorithms.stored_settings import AlgorithmSettings
 from gradientmail_core.clock import Clock
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.membership import Membership

@@ -4,23 +4,19 @@ A heartbeat is an object whose key holds everything: the node, a growing number,
 stays until n+1 exists. If the store lists new objects late, it stays longer, so a running node never seems to be gone.
 """
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Iterable
 
 from gradientmail_core.engine.roles import Role, lease_state_for
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.events import NodeWaiting, count_of, join_names
 from gradientmail_core.mailbox.base import list_all
-from gradientmail_core.polling import PAUSED, REPORTS
+from gradientmail_core.protocol.forged_numbers import MAX_HEARTBEAT_GAP
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, LiveKey, NodeState, parse_live_key
-from gradientmail_core.protocol.limits import MAX_HEARTBEAT_GAP
 from gradientmail_core.protocol.liveness import encode_heartbeat, without_impossible
 
 HEARTBEATS_KEPT = 2  # a listing that misses the newest one still shows the node
 MAX_HEARTBEATS_KEPT = 64  # twenty minutes: no store lists an object later
 MAX_LATE_HEARTBEATS = 3  # so many may land late, or be missed by listings, on a store that works
-REFUSED_WAIT_SECONDS = 20.0
-"""How long others wait for a node that couldn't join. A launcher restarts it in that time; a person can join later."""
 
 
 class Heartbeats:
@@ -44,7 +40,8 @@ class Heartbeats:
         self._number = 0
         self._written: list[HeartbeatKey] = []
         self._other_incarnations: set[str] = set()
-        self._first_listing = frozenset[HeartbeatKey]()
+        self.first_listing = frozenset[HeartbeatKey]()
+        """The heartbeats that were there before this process."""
         self._kept = HEARTBEATS_KEPT
         self._missed_listings = 0
         self.are_missing = False
@@ -61,8 +58,8 @@ class Heartbeats:
 
     def continue_from(self, keys: Iterable[HeartbeatKey]) -> None:
         """Number the next heartbeat after those that an earlier process of this node left among ``keys``."""
-        self._first_listing = frozenset(keys)
-        own = without_impossible([key for key in self._first_listing if key.node == self._run_view.host.node], None)
+        self.first_listing = frozenset(keys)
+        own = without_impossible([key for key in self.first_listing if key.node == self._run_view.host.node], None)
         self._written = sorted(own, key=lambda key: key.number)
         self._number = self._written[-1].number + 1 if self._written else 0
         self.follows_crash = bool(self._written) and self._written[-1].state != "x"
@@ -103,61 +100,6 @@ class Heartbeats:
         self._run_view.update_from_listing(keys)
         if must_get_ahead:
             await self.send()
-
-    async def wait_for_nodes(self, count: int, earlier: frozenset[str] | None = None) -> None:
-        """Wait until ``count`` nodes train or wait, this one included; report who is there at growing intervals.
-
-        Nodes that have come and left again meanwhile count too: another node may train for less time than passes
-        between two listings. With ``earlier``, all other incarnations than these count. This node then remains a
-        joining one, so that those that still train don't wait for it.
-
-        A node that couldn't join since this one has started is named, and counts after ``REFUSED_WAIT_SECONDS``.
-        """
-        host, known_before = self._run_view.host, self._run_view.nodes.known.heartbeats
-        state: NodeState = "w" if earlier is None else "j"
-        await self.send(state)
-        started_at = report_at = host.clock.now()
-        send_at = host.clock.now() + host.timeouts.heartbeat_interval
-        accepted, refused_at = set[str](), dict[HeartbeatKey, float]()
-        while True:
-            await self.list_nodes()
-            now, nodes = host.clock.now(), self._run_view.nodes.active_nodes()
-            left = self._run_view.nodes.nodes_that_left_since(known_before)
-            if earlier is not None:
-                known, left = self._run_view.nodes.known.heartbeats, set()
-                nodes = [node for node, key in known.items() if key.incarnation not in earlier and key.state != "s"]
-            if len({*nodes, *left}) >= count:
-                return
-            accepted.update(nodes)
-            refused = self._find_refused(accepted)
-            if any(key not in refused_at for key in refused):
-                report_at = now
-            refused_at = {key: refused_at.get(key, now) for key in refused}
-            waited_for = [key for key in refused if now - refused_at[key] >= REFUSED_WAIT_SECONDS]
-            given_up = [key.node for key in waited_for if key not in self._first_listing]
-            if len({*nodes, *left, *given_up}) >= count:
-                names = join_names(given_up)
-                host.emit(NodeWaiting(f"starting without {names}, although min_nodes is {count}. Nodes can join later"))
-                return
-            if now >= report_at:
-                missing, here = count_of(count - len(nodes), "more node"), join_names(nodes)
-                host.emit(
-                    NodeWaiting(
-                        f"waiting for {missing}, because min_nodes is {count}; here: {here}. Start the same script on "
-                        f"another machine with the mailbox {host.mailbox.url}{_describe_refused(refused)}"
-                    )
-                )
-                report_at = now + REPORTS.pause(now - started_at)
-            if now >= send_at:
-                await self.send(state)
-                send_at = now + host.timeouts.heartbeat_interval
-            # The last node starts at once. The later this one follows, the more steps that one makes without a merge.
-            await host.clock.sleep(PAUSED.pause(now - started_at, host.timeouts.heartbeat_interval / 20))
-
-    def _find_refused(self, accepted: Collection[str]) -> list[HeartbeatKey]:
-        """Return the last heartbeats of the nodes that have left without a step, and weren't seen to be accepted."""
-        heartbeats = self._run_view.nodes.known.heartbeats.values()
-        return [key for key in heartbeats if key.state == "x" and not key.step and key.node not in accepted]
 
     def _check_other_incarnations(self, keys: Iterable[LiveKey]) -> bool:
         """Return True if this node must send a heartbeat to get ahead of others that were written under its name.
@@ -222,8 +164,3 @@ class Heartbeats:
         self._written = sorted({*self._written, *keys}, key=lambda key: key.number)
         while len(self._written) > self._kept:
             await self._run_view.host.mailbox.delete(self._written.pop(0).path)
-
-
-def _describe_refused(refused: Collection[HeartbeatKey]) -> str:
-    names = join_names([key.node for key in refused])
-    return f". Came and left without a step, probably refused: {names}. The output there says why" if refused else ""

@@ -10,9 +10,6 @@ from gradientmail_core.engine.leaving import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import FragmentTokens
 from gradientmail_core.tensors.model import FlatArray
 
-MAX_POISONED = 3
-"""A node leaves after so many results in a row that are not finite, or far too large."""
-
 
 class LearnerCounters(Protocol):
     """Optimizer steps that a learner counts."""

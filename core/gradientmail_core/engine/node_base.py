@@ -17,6 +17,7 @@ from gradientmail_core.engine.heartbeats import Heartbeats
 from gradientmail_core.engine.join import FoundRun, check_run_exists, find_run, list_lease_keys
 from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.leaving import FINISHED, Leaving
+from gradientmail_core.engine.min_nodes import wait_for_nodes
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_view import RunView
@@ -119,7 +120,7 @@ class NodeBase(ABC, Generic[L]):
     async def wait_for_nodes(self) -> None:
         """Wait until ``min_nodes`` nodes are there. A run that has already merged something doesn't wait."""
         if self._min_nodes > 1 and not self._run_has_commits:
-            await self._heartbeats.wait_for_nodes(self._min_nodes)
+            await wait_for_nodes(self.run_view, self._heartbeats, self._min_nodes)
         await self._heartbeats.send("t")
         if self.batch_share is not None:
             self._start_task(self._watch_joining_nodes())
@@ -127,7 +128,7 @@ class NodeBase(ABC, Generic[L]):
     async def wait_for_new_sessions(self, earlier: frozenset[str]) -> None:
         """Before a second training, wait until ``min_nodes`` nodes are there besides the ``earlier`` incarnations."""
         if self._min_nodes > 1:
-            await self._heartbeats.wait_for_nodes(self._min_nodes, earlier)
+            await wait_for_nodes(self.run_view, self._heartbeats, self._min_nodes, earlier)
 
     async def _watch_joining_nodes(self) -> None:
         """Nodes that start together train on the same samples of a global batch until they see each other."""

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from itertools import accumulate
 
-from gradientmail_core.algorithms.number_formats import count_bytes
-from gradientmail_core.diloco.budget import guess_delta_codec
+from gradientmail_core.algorithms.default_codec import count_bytes
+from gradientmail_core.diloco.merge_cost import guess_delta_codec
 from gradientmail_core.events import REFUSAL_EXPLANATIONS, join_names
 from gradientmail_core.inspect.history import Merge, RunHistory
 from gradientmail_core.inspect.run_reader import NodeActivity, find_node_activity

@@ -45,7 +45,6 @@ from gradientmail_core.protocol.strict_json import (
 
 GOSSIP = "live/gossip/"
 METADATA = "gradientmail"
-MAX_STAGES = 9
 
 ShareKind: TypeAlias = Literal["start", "grad", "mix2"]
 

@@ -18,8 +18,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
+from gradientmail_core.protocol.forged_numbers import MAX_HEARTBEAT_GAP
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
-from gradientmail_core.protocol.limits import MAX_HEARTBEAT_GAP
 from gradientmail_core.protocol.strict_json import Rejected, canonical_json, parse_object, parse_or_reject
 
 LEARNING_STATES: frozenset[NodeState] = frozenset({"t", "w", "l", "v"})

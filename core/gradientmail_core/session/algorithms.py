@@ -6,7 +6,7 @@ from typing import TypeAlias
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
 from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip
-from gradientmail_core.algorithms.settings import change_setting
+from gradientmail_core.algorithms.stored_settings import change_setting
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.diloco.versions import load_latest_commits
 from gradientmail_core.engine.join import FoundRun

@@ -1,9 +1,6 @@
 """Checks the arguments of a session, so that mistakes are reported before the run is joined or a step is counted."""
 
 import operator
-import re
-import secrets
-import socket
 
 from gradientmail_core.errors import ConfigurationError
 
@@ -27,12 +24,6 @@ def length_of(batch: object) -> int:
         return len(batch)  # type: ignore[arg-type]  # raises for anything without a length
     except TypeError:
         return 1
-
-
-def default_node() -> str:
-    """Return a new name for this process: its host's name and six random hex digits."""
-    host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower()).strip("-")[:40] or "node"
-    return f"{host}-{secrets.token_hex(3)}"
 
 
 def check_numbers(min_nodes: int, lease_timeout: float, progress_timeout: float) -> None:

@@ -4,11 +4,9 @@ The caller's thread may already run a loop, as in a notebook, so its loop is nev
 """
 
 import asyncio
-import atexit
 import logging
 import os
 import threading
-import weakref
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
@@ -118,17 +116,3 @@ def _copy_outcome(outcome: "Future[T]", task: "asyncio.Task[T]") -> None:
 def _log_failure(future: "Future[Any]") -> None:
     if not future.cancelled() and (failure := future.exception()) is not None:
         logger.warning("Work in the background failed: %s", failure)
-
-
-def call_at_exit(method: Callable[[], None]) -> None:
-    """Call a bound method when the interpreter exits, if its object still exists by then."""
-    reference = weakref.WeakMethod(method)
-
-    def call() -> None:
-        if (still_there := reference()) is not None:
-            still_there()
-
-    # Thread pools end before the functions of atexit are called, but a mailbox may need them for its last request. So
-    # this uses the undocumented hook that thread pools use themselves.
-    register: Callable[[Callable[[], None]], object] = getattr(threading, "_register_atexit", atexit.register)
-    register(call)

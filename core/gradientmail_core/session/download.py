@@ -25,9 +25,11 @@ from gradientmail_core.session.algorithms import download_parameters
 from gradientmail_core.session.background import BackgroundLoop
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.migration.tape_view import read_any_layout
-from gradientmail_core.session.protection import name_node, protect_mailbox
+from gradientmail_core.session.node_names import name_node
+from gradientmail_core.session.secret import protect_mailbox
 from gradientmail_core.session.stages import open_newest_stage
-from gradientmail_core.tensors.schema import OUTSIDE_MODEL, RUNNING_STATISTICS, BufferMode, Schema, schema_difference
+from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
+from gradientmail_core.tensors.schema import OUTSIDE_MODEL, Schema, schema_difference
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,7 @@ from gradientmail_core.mailbox.keyring import MAX_MEMBER_LENGTH, is_member_name,
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, parse_live_key
 from gradientmail_core.protocol.liveness import encode_heartbeat
-from gradientmail_core.session.connection import Connection
+from gradientmail_core.session.command_connection import Connection
 
 
 async def invite(connection: Connection, member: str) -> str:

@@ -125,3 +125,20 @@ async def _write(store: RemoteCheckpointStore, host: Host, step: int, state: Sav
         host.emit(RemoteCheckpointFailed(host.node, step, str(problem)))
         return
     host.emit(RemoteCheckpointSaved(host.node, step, size, host.clock.now() - started))
+
+
+def make_checkpointer(state: Checkpointable | None, every: int | None, node: str | None) -> RemoteCheckpointer | None:
+    """Return what saves ``state`` to the mailbox. Raises :class:`ConfigurationError` if the arguments don't fit."""
+    if state is None:
+        if every is not None:
+            raise ConfigurationError(
+                f"remote_checkpoint_every={every} saves nothing without remote_checkpoint.",
+                "Pass the state to save too, such as remote_checkpoint=TorchCheckpoint(model, optimizer).",
+            )
+        return None
+    if node is None:
+        raise ConfigurationError(
+            "A remote checkpoint needs a fixed node name.",
+            "Give node=..., the same at every start, or leave remote_checkpoint out.",
+        )
+    return RemoteCheckpointer(state, 1000 if every is None else every)

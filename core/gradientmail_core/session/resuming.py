@@ -6,28 +6,10 @@ those, or else from the handover of a node that had to stop.
 
 from collections.abc import Callable, Mapping
 
-from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session.handover import SessionHandover
-from gradientmail_core.session.remote_checkpoint import Checkpointable, RemoteCheckpointer
+from gradientmail_core.session.remote_checkpoint import RemoteCheckpointer
 from gradientmail_core.session.waiting import Waiting
 from gradientmail_core.session.wiring import Parts
-
-
-def make_checkpointer(state: Checkpointable | None, every: int | None, node: str | None) -> RemoteCheckpointer | None:
-    """Return what saves ``state`` to the mailbox. Raises :class:`ConfigurationError` if the arguments don't fit."""
-    if state is None:
-        if every is not None:
-            raise ConfigurationError(
-                f"remote_checkpoint_every={every} saves nothing without remote_checkpoint.",
-                "Pass the state to save too, such as remote_checkpoint=TorchCheckpoint(model, optimizer).",
-            )
-        return None
-    if node is None:
-        raise ConfigurationError(
-            "A remote checkpoint needs a fixed node name.",
-            "Give node=..., the same at every start, or leave remote_checkpoint out.",
-        )
-    return RemoteCheckpointer(state, 1000 if every is None else every)
 
 
 class Resuming:

@@ -3,22 +3,18 @@
 The node itself runs on a background thread with an event loop of its own, so a session also works in a notebook, which
 already runs a loop. Only the training thread touches the model.
 
-This file has the public methods and their order. ``wiring``, ``joining``, ``resuming``, ``waiting``, ``leaving`` and
-``summary`` do the work, and know nothing of the session.
+This file has the public methods and their order. The modules beside it do the work, and know nothing of the session.
 """
 
 import logging
 import os
-import signal
 import sys
 import time
-import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
 
-from gradientmail_core import large_arrays
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
 from gradientmail_core.adapters.optimizer_steps import call_after_steps
 from gradientmail_core.adapters.own_order import OwnOrder
@@ -26,7 +22,7 @@ from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import SystemClock
-from gradientmail_core.engine.learner_interface import MAX_POISONED
+from gradientmail_core.engine.diverged_nodes import make_divergence_error
 from gradientmail_core.engine.leaving import Leaving
 from gradientmail_core.engine.roles import check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
@@ -43,26 +39,23 @@ from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.keys import check_node_id
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.session.algorithms import Algorithm, choose_algorithm, create_node, with_budget
-from gradientmail_core.session.arguments import (
-    check_numbers,
-    default_node,
-    length_of,
-    parse_sample_count,
-)
-from gradientmail_core.session.background import BackgroundLoop, call_at_exit, make_fork_error
+from gradientmail_core.session.arguments import check_numbers, length_of, parse_sample_count
+from gradientmail_core.session.background import BackgroundLoop, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
 from gradientmail_core.session.download import resolve_mailbox
+from gradientmail_core.session.earlier_sessions import note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.environment import find_ignored_variables, resolve_split_work
+from gradientmail_core.session.global_model import hold_merged_model
 from gradientmail_core.session.job import SessionJob, check_splitting, make_job
 from gradientmail_core.session.joining import Joined, join_run
 from gradientmail_core.session.leaving import choose_for_abort, choose_for_close, estimate_notice, finish, hurry
 from gradientmail_core.session.new_model import NewModelGuard
+from gradientmail_core.session.node_names import default_node, name_node
 from gradientmail_core.session.patterns import load_unit_number
 from gradientmail_core.session.preemption import WATCHER
-from gradientmail_core.session.protection import name_node
-from gradientmail_core.session.remote_checkpoint import Checkpointable
-from gradientmail_core.session.replacing import note_optimizer, replace_earlier_sessions
-from gradientmail_core.session.resuming import Resuming, make_checkpointer
+from gradientmail_core.session.program_end import call_after_fork, call_at_exit, can_close_at_exit, ends_by_control_c
+from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
+from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.same_batches import SameBatches
 from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
 from gradientmail_core.session.split_data import SplitData
@@ -72,7 +65,7 @@ from gradientmail_core.session.waiting import Waiting
 from gradientmail_core.session.wiring import Parts, make_host
 from gradientmail_core.sinks.reporter import Reporter
 from gradientmail_core.tensors.kernels import stop_threads
-from gradientmail_core.tensors.model import Model, backup_parameters
+from gradientmail_core.tensors.model import Model
 from gradientmail_core.units import parse_seconds
 
 T = TypeVar("T")
@@ -232,7 +225,7 @@ class Session:
         self._pause_depth = 0
         self._reads_loss_at = 0.0
         self._ended = self._is_forked_copy = False
-        _SESSIONS.add(self)
+        call_after_fork(self._end_forked_copy)
 
     # -- joining and leaving -------------------------------------------------------------------------------
 
@@ -480,24 +473,8 @@ class Session:
         if self._ended and self._joined is not None:
             yield self.global_step
             return
-        joined = self._require_joined()
-        learner, waiting = joined.learner, joined.waiting
-        with self.pause():
-            if not any(self.versions) and not learner.pending_commits():
-                logger.warning("Nothing was merged yet: the model keeps this node's own parameters.")
-                yield None
-                return
-            layouts = self._engine.layouts
-            if not all(map(large_arrays.is_readable, learner.merged_parameters())):
-                waiting.loop.run(self._engine.restore_parameters())
-            write_back = backup_parameters(self._model, layouts)
-            try:
-                for layout, values in zip(layouts, learner.merged_parameters(), strict=True):
-                    with large_arrays.requiring_disk(values):
-                        self._model.write(layout, values)
-                yield self.global_step
-            finally:
-                waiting.update_model(write_back)
+        with self.pause(), hold_merged_model(self._parts, self._require_joined()) as is_merged:
+            yield self.global_step if is_merged else None
 
     # -- checkpoints ---------------------------------------------------------------------------------------
 
@@ -756,12 +733,9 @@ class Session:
         ) from failure
 
     def _fail_poisoned(self) -> None:
-        cause = (
-            f"{self.node} has trained {MAX_POISONED} times in a row to values that can't be merged: "
-            "they are not finite, or far too large."
-        )
-        self.abort(cause)
-        raise SessionFailed(cause, "Check its learning rate, data, precision and hardware before it joins again.")
+        error = make_divergence_error(self.node)
+        self.abort(error.cause)
+        raise error
 
     def _shut_down(self) -> None:
         self._ended = True
@@ -787,23 +761,18 @@ class Session:
         self._clock.close()
 
     def _leave_at_exit(self) -> None:
-        """Leave the run when the program ends before :meth:`close`.
-
-        Don't wait for merges if an exception ends it, if a signal handler did so in the middle of :meth:`step`, or if
-        the model needs other processes, which may have ended.
-        """
+        """Leave the run when the program ends before :meth:`close`."""
         if self._ended:
             return
-        # The signal handler of sigterm.py removes itself when it is called.
-        was_terminated = self._ends_on_sigterm and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
-        stop_mirroring: Callable[[], bool] = getattr(self._model, "stop_mirroring", lambda: True)
-        is_complete = stop_mirroring()
         is_torn = self._waiting is not None and self._waiting.is_model_torn
-        if was_terminated or hasattr(sys, "last_value") or is_torn or not is_complete:
-            is_interrupted = isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
-            self._abort("the program ended before close()", is_interrupted=is_interrupted)
-        else:
+        if can_close_at_exit(self._model, ends_on_sigterm=self._ends_on_sigterm, is_model_torn=is_torn):
             self.close()
+        else:
+            self._abort("the program ended before close()", is_interrupted=ends_by_control_c())
+
+    def _end_forked_copy(self) -> None:
+        # The threads of a session don't exist in a forked process, which would wait for them forever when it exits.
+        self._ended = self._is_forked_copy = True
 
     def _require_joined(self) -> Joined:
         if self._is_forked_copy:
@@ -811,16 +780,3 @@ class Session:
         if self._joined is None or self._ended:
             raise SessionClosed("The session is not joined.", "Use this between join() and close().")
         return self._joined
-
-
-_SESSIONS: "weakref.WeakSet[Session]" = weakref.WeakSet()
-
-
-def _end_forked_copies() -> None:
-    for session in tuple(_SESSIONS):
-        session._ended = session._is_forked_copy = True
-
-
-if hasattr(os, "register_at_fork"):
-    # The threads of a session don't exist in a forked process, which would wait for them forever when it exits.
-    os.register_at_fork(after_in_child=_end_forked_copies)

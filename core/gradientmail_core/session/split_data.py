@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar, cast
 from gradientmail_core.adapters.job_batches import BatchSource, Ranks, SequenceSource, StreamSource
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.protocol.job import Job
-from gradientmail_core.session.old_run import check_steps_left
+from gradientmail_core.session.reused_mailbox import check_steps_left
 from gradientmail_core.session.shared_job import OnLeader, SharedJob
 
 if TYPE_CHECKING:

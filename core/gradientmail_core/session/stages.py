@@ -24,7 +24,7 @@ from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.retrying import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES
-from gradientmail_core.session.protection import protect_mailbox
+from gradientmail_core.session.secret import protect_mailbox
 from gradientmail_core.tensors.schema import Schema
 
 _PREFIX: Final = "stage-"

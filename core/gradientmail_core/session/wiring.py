@@ -20,7 +20,7 @@ from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.payload_uploader import OWN_STORE_SPEED, PayloadUploader
 from gradientmail_core.session.algorithms import Algorithm
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
-from gradientmail_core.session.protection import protect_mailbox
+from gradientmail_core.session.secret import protect_mailbox
 from gradientmail_core.session.statistics import SessionStatistics
 from gradientmail_core.tensors.model import Model
 

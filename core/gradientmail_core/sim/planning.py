@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import product
 
+from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.number_formats import FORMATS
-from gradientmail_core.algorithms.schedule import LONGEST_INTERVAL, choose_interval
-from gradientmail_core.diloco.budget import MergeCost
+from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, choose_interval
+from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.sim.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet

@@ -14,12 +14,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypeAlias, get_args
 
-BufferMode: TypeAlias = Literal["statistics", "mean", "local"]
-"""Which buffers are averaged over all nodes: the running statistics of normalization layers, all, or none."""
-
-RUNNING_STATISTICS: Final = ("running_mean", "running_var")
-"""The names of the buffers in which BatchNorm and similar layers keep the statistics of their inputs."""
-
 OUTSIDE_MODEL: Final = "_outside_model.tensor_"
 """The start of the names of tensors that an optimizer trains outside the model."""
 

@@ -17,7 +17,7 @@ from gradientmail_core.diloco.collector import (
     choose_requests,
 )
 from gradientmail_core.diloco.merging import make_outer_layout
-from gradientmail_core.diloco.timing import MIN_OVERDUE_SECONDS
+from gradientmail_core.diloco.overdue_rounds import MIN_OVERDUE_SECONDS
 from gradientmail_core.events import CommitRaceLost, RoundCommitted
 from gradientmail_core.mailbox import MeteredMailbox
 from gradientmail_core.mailbox.base import Body

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.diloco import Automatic
-from gradientmail_core.algorithms.schedule import is_due
+from gradientmail_core.algorithms.due_steps import is_due
 from gradientmail_core.diloco.alignment import AlignmentPolicy, PreparedChange
 from gradientmail_core.diloco.counters import (
     NEVER,
@@ -33,7 +33,7 @@ from gradientmail_core.diloco.counters import (
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.learner import WARMUP_STEPS, Learner
 from gradientmail_core.diloco.messages import LoadedCommit, PublishRequest, RestoredBase, RoundOverdue, Snapshot
-from gradientmail_core.engine.learner_interface import MAX_POISONED
+from gradientmail_core.engine.diverged_nodes import MAX_POISONED
 from gradientmail_core.protocol.records import RefusalReason, digest
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.tensors.model import FlatArray

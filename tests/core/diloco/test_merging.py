@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 
 from gradientmail_core import large_arrays
+from gradientmail_core.algorithms.due_steps import is_due
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, Isotropic, Nesterov
-from gradientmail_core.algorithms.schedule import is_due
 from gradientmail_core.algorithms.spool import Spool
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merging import (

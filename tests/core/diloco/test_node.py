@@ -36,10 +36,11 @@ from gradientmail_core.protocol.keys import HeartbeatKey, SnapshotKey, parse_liv
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.sim.node import SimulatedNode, ToyModel, wait_until_done
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.sim.stored_run import find_forks, read_commit_log, read_committed_parameters
+from gradientmail_core.sim.stored_run import find_forks, read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.schema import Schema, TensorSpec
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place, make_snapshot
+from tests.core.sim.committed_parameters import read_committed_parameters
 
 QUICK = replace(SETTINGS, grace_seconds=0.3)
 

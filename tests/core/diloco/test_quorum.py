@@ -16,7 +16,7 @@ from gradientmail_core.diloco.estimates import (
     median_step_seconds,
     update_estimates,
 )
-from gradientmail_core.diloco.grace import MIN_GRACE_SECONDS, compute_grace, compute_merge_time
+from gradientmail_core.diloco.merge_weights import compute_merge_weights, find_mixed_units
 from gradientmail_core.diloco.outliers import select_for_quorum, without_outliers
 from gradientmail_core.diloco.quorum import (
     AcceptedSnapshot,
@@ -25,7 +25,7 @@ from gradientmail_core.diloco.quorum import (
     with_quorum,
     with_refused,
 )
-from gradientmail_core.diloco.weights import compute_merge_weights, find_mixed_units
+from gradientmail_core.diloco.straggler_grace import MIN_GRACE_SECONDS, compute_grace, compute_merge_time
 from gradientmail_core.protocol.records import Estimates, Refusal, SnapshotRecord
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment

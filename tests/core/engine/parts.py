@@ -16,8 +16,9 @@ from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, Message, Snapshot
 from gradientmail_core.diloco.snapshots import encode_snapshot
 from gradientmail_core.diloco.versions import load_latest_commits
-from gradientmail_core.engine.join import FoundRun, create_run
+from gradientmail_core.engine.join import FoundRun
 from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.engine.run_creation import create_run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import Event
 from gradientmail_core.mailbox import MemoryMailbox

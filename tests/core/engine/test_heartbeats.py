@@ -3,6 +3,7 @@ import asyncio
 import pytest
 
 from gradientmail_core.engine.heartbeats import MAX_LATE_HEARTBEATS, Heartbeats
+from gradientmail_core.engine.min_nodes import wait_for_nodes
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
@@ -117,7 +118,7 @@ async def test_published_snapshot_replaces_a_heartbeat(place: Place, run_view: R
 
 
 async def test_waits_for_nodes_and_reports_it(place: Place, run_view: RunView, heartbeats: Heartbeats) -> None:
-    waiting = asyncio.ensure_future(heartbeats.wait_for_nodes(2))
+    waiting = asyncio.ensure_future(wait_for_nodes(run_view, heartbeats, 2))
     await put_heartbeat(place, "refused", state="x")
     await asyncio.sleep(5.0)
     assert not waiting.done() and heartbeats.state == "w"
@@ -127,20 +128,24 @@ async def test_waits_for_nodes_and_reports_it(place: Place, run_view: RunView, h
     assert run_view.nodes.active_nodes() == ["a", "b"]
 
 
-async def test_refused_node_is_named_and_not_waited_for_long(place: Place, heartbeats: Heartbeats) -> None:
+async def test_refused_node_is_named_and_not_waited_for_long(
+    place: Place, run_view: RunView, heartbeats: Heartbeats
+) -> None:
     await put_heartbeat(place, "b", state="x")
     await heartbeats.list_nodes()  # b was refused while this node was still joining
-    waiting = asyncio.ensure_future(heartbeats.wait_for_nodes(2))
+    waiting = asyncio.ensure_future(wait_for_nodes(run_view, heartbeats, 2))
     await asyncio.sleep(15.0)
     assert not waiting.done() and "probably refused: b." in str(place.events(NodeWaiting)[0])
     await asyncio.sleep(7.0)
     assert waiting.done() and str(place.events(NodeWaiting)[-1]).startswith("starting without b, although min_nodes")
 
 
-async def test_node_that_left_before_the_start_is_only_named(place: Place, heartbeats: Heartbeats) -> None:
+async def test_node_that_left_before_the_start_is_only_named(
+    place: Place, run_view: RunView, heartbeats: Heartbeats
+) -> None:
     await put_heartbeat(place, "b", state="x")
     heartbeats.continue_from([parse_live_key(key) for key in place.listed(HEARTBEATS)])
-    waiting = asyncio.ensure_future(heartbeats.wait_for_nodes(2))
+    waiting = asyncio.ensure_future(wait_for_nodes(run_view, heartbeats, 2))
     await asyncio.sleep(40.0)
     assert not waiting.done() and "probably refused: b." in str(place.events(NodeWaiting)[0])
     waiting.cancel()

@@ -9,8 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gradientmail_core.engine.join import FoundRun, create_run, find_run, open_run
+from gradientmail_core.engine.join import FoundRun, find_run
 from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.run_creation import create_run
+from gradientmail_core.engine.same_settings import open_run
 from gradientmail_core.errors import RunMismatch, SchemaMismatch
 from gradientmail_core.events import NodeWaiting, RunCreated
 from gradientmail_core.mailbox import Faults, FaultyMailbox, RetryingMailbox
@@ -19,9 +21,9 @@ from gradientmail_core.protocol.keys import MANIFEST, HeartbeatKey, creation_key
 from gradientmail_core.protocol.records import Claim
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.sim.stored_run import read_committed_parameters
 from gradientmail_core.tensors.schema import Schema, TensorSpec
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Place, create_test_run
+from tests.core.sim.committed_parameters import read_committed_parameters
 
 
 async def create(host: Host, fill: float = 1.0) -> FoundRun:

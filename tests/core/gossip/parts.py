@@ -11,8 +11,8 @@ import numpy as np
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.mixing import All
 from gradientmail_core.engine.heartbeats import Heartbeats
-from gradientmail_core.engine.join import create_run
 from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.run_creation import create_run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import Event
 from gradientmail_core.gossip.context import GossipContext, GossipRun

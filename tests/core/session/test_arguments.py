@@ -3,7 +3,8 @@ import pytest
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.keys import check_node_id
-from gradientmail_core.session.arguments import check_numbers, default_node, length_of, parse_sample_count
+from gradientmail_core.session.arguments import check_numbers, length_of, parse_sample_count
+from gradientmail_core.session.node_names import default_node
 
 
 @pytest.mark.parametrize("count", [3, np.int64(3), np.array(3)])

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.budget import MergeCost
+from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.events import BudgetTooSmall, RareMerges
 from gradientmail_core.mailbox.prices import R2, S3, Prices
 from gradientmail_core.sim.fleet import run_fleet

@@ -9,9 +9,10 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.protocol.keys import MANIFEST, commit_key
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.sim.node import ToyModel
-from gradientmail_core.sim.stored_run import find_forks, read_commit_log, read_committed_parameters, read_manifest
+from gradientmail_core.sim.stored_run import find_forks, read_commit_log, read_manifest
 from gradientmail_core.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import Place, commit_next_round, create_test_run, make_latest_commit, make_next_record
+from tests.core.sim.committed_parameters import read_committed_parameters
 
 
 @pytest.fixture

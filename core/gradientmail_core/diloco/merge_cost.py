@@ -1,11 +1,13 @@
-"""What a merge costs in bytes and dollars, and how often a run can afford one (``max_cost``)."""
+"""What a merge costs in bytes, seconds and dollars."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final
 
+from gradientmail_core.algorithms import default_codec
+from gradientmail_core.algorithms.budget import RESERVE, space_merges
+from gradientmail_core.algorithms.default_codec import EXACT, FORMATS, count_bytes, find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
-from gradientmail_core.algorithms.number_formats import EXACT, FORMATS, count_bytes, find_change_codec
+from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.records import Section
@@ -13,8 +15,6 @@ from gradientmail_core.units import SECONDS_PER_DAY
 
 READS_PER_ROUND, AGGREGATOR_WRITES = 12, 8
 """Upper bounds from simulations. Most reads of a node ask for an object that isn't there yet."""
-RESERVE: Final = 0.1
-"""This part of a budget is for repeated requests, and for nodes that join or take over a fragment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +58,7 @@ class MergeCost:
         """Return how many seconds must pass between two merges; 0 without a budget, or if merging costs nothing."""
         if (budget := self.settings.budget) is None:
             return 0.0
-        for_merges = max((1 - RESERVE) * budget - estimate_idle_cost(prices, timeouts), RESERVE * budget)
-        return SECONDS_PER_DAY * self.count_dollars(prices) / for_merges
+        return space_merges(budget, self.count_dollars(prices), estimate_idle_cost(prices, timeouts))
 
     def find_daily_cost(self, interval_seconds: float, prices: Prices, timeouts: Timeouts) -> float:
         """Return the dollars for each node and day if merges are so many seconds apart."""
@@ -76,3 +75,47 @@ def guess_delta_codec(setting: str, sections: Iterable[Section]) -> str:
 def estimate_idle_cost(prices: Prices, timeouts: Timeouts) -> float:
     """Return the dollars per day for which a node writes its heartbeats and lists those of the others."""
     return prices.cost(2 * SECONDS_PER_DAY / timeouts.heartbeat_interval, 0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """Applies this node's connection and prices to a run in which so many ``nodes`` train."""
+
+    host: Host
+    run: Run
+    nodes: int
+
+    @property
+    def _parameters(self) -> int:
+        return round(self.host.scale * sum(layout.size for layout in self.run.layouts))
+
+    def find_cost(self, delta_codec: str) -> MergeCost:
+        """Return what a merge costs with deltas in this format."""
+        return MergeCost(self.run.settings, self._parameters, self.nodes, delta_codec)
+
+    def find_transfer_seconds(self, delta_codec: str) -> float:
+        """Return for how long a merge of the whole model occupies this node's connection."""
+        speed = self.host.uploader.measured_speed or default_codec.ASSUMED_BYTES_PER_SECOND
+        return self.find_cost(delta_codec).link_bytes / speed
+
+    def find_affordable_interval(self, delta_codec: str) -> float:
+        """Return how many seconds the budget wants between two merges."""
+        return self.find_cost(delta_codec).find_affordable_interval(self.host.prices, self.host.timeouts)
+
+    def choose_delta_codec(self, step: int, step_seconds: float, *, is_alone: bool = False) -> str:
+        """Return the format of this node's delta at a ``step`` of the run."""
+        settings = self.run.settings
+        if settings.delta_codec != AUTOMATIC:
+            return settings.delta_codec
+        if is_alone:
+            return default_codec.choose_lone_codec(self._parameters)
+        wanted = settings.find_wanted_interval(step) * step_seconds
+        # If the budget holds the run back anyway, a format is affordable whose bytes cost little beside the requests.
+        least = (1 + RESERVE) * self.find_affordable_interval(default_codec.FORMATS[0])
+        return default_codec.choose_delta_codec(
+            self._parameters,
+            wanted,
+            self.find_transfer_seconds,
+            lambda codec: self.find_affordable_interval(codec) <= max(wanted, least),
+            has_feedback=settings.feedback_decay is not None,
+        )

@@ -1,6 +1,6 @@
 import pytest
 
-from gradientmail_core.algorithms.number_formats import choose_delta_codec, count_bytes, find_change_codec
+from gradientmail_core.algorithms.default_codec import choose_delta_codec, count_bytes, find_change_codec
 
 
 def choose(parameters, steps_per_bit, affordable=("INT4", "INT8", "BF16"), **options):

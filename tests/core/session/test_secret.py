@@ -9,7 +9,7 @@ from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.session.download import download_model, load_latest
-from gradientmail_core.session.protection import protect_mailbox, resolve_secret
+from gradientmail_core.session.secret import protect_mailbox, resolve_secret
 from gradientmail_core.session.stages import Stage
 from gradientmail_core.sim.node import ToyModel
 

@@ -6,7 +6,7 @@ from typing import Protocol, TypeVar
 
 from gradientmail_core.diloco.outliers import USUAL_FACTOR
 from gradientmail_core.diloco.quorum import AcceptedSnapshot
-from gradientmail_core.protocol.limits import limit_training
+from gradientmail_core.protocol.forged_numbers import limit_training
 
 MIXED_UNITS_RATIO = 100.0  # a sample has hundreds of tokens, and batch sizes differ by less
 

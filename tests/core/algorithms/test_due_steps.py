@@ -4,14 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gradientmail_core.algorithms.schedule import (
-    choose_due_step,
-    choose_interval,
-    count_busy_seconds,
-    first_due_after,
-    is_due,
-    offset_in_cycle,
-)
+from gradientmail_core.algorithms.due_steps import choose_due_step, first_due_after, is_due, offset_in_cycle
 from gradientmail_core.errors import ConfigurationError
 
 
@@ -66,19 +59,6 @@ def test_due_steps_are_spread_evenly(grid: tuple[int, int]) -> None:
 def test_invalid_schedules_are_rejected(fragment: int, fragments: int, cycle: int) -> None:
     with pytest.raises(ConfigurationError):
         first_due_after(0, fragment, fragments, cycle)
-
-
-def test_interval_grows_with_training() -> None:
-    intervals = [choose_interval(step) for step in (1, 499, 1000, 5000, 10_000, 10**6)]
-    assert intervals == [5, 5, 10, 50, 100, 500]
-
-
-@pytest.mark.parametrize(
-    ("transfer", "merge", "lag", "interval"),
-    [(2.1, 0.3, 3, 5), (21.0, 0.3, 3, 42), (2.1, 3.0, 3, 15), (2.1, 0.3, 8, 10), (10_000.0, 0.3, 3, 500)],
-)
-def test_slowest_part_decides_the_interval(transfer, merge, lag, interval) -> None:
-    assert choose_interval(20, count_busy_seconds(transfer, merge), lag) == interval
 
 
 def test_fragments_stay_distributed_when_the_interval_grows() -> None:

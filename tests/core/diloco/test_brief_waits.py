@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.waiting import WaitingState, end_wait, start_wait
+from gradientmail_core.diloco.brief_waits import WaitingState, end_wait, start_wait
 from gradientmail_core.sim.node import SimulatedNode, wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from tests.core.engine.parts import Place

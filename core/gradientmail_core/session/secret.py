@@ -11,10 +11,9 @@ from gradientmail_core.clock import Clock
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.mailbox.keyring import member_of, parse_invitation
 from gradientmail_core.mailbox.probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import Contents, ProtectedMailbox
-from gradientmail_core.protocol.keys import BASE, BLOBS, COMMITS, JOB, MANIFEST, MAX_NODE_LENGTH, MEMBERS, SNAPSHOTS
+from gradientmail_core.protocol.keys import BASE, BLOBS, COMMITS, JOB, MANIFEST, MEMBERS, SNAPSHOTS
 from gradientmail_core.session.environment import ENV_PREFIX
 from gradientmail_core.user_text import clean_text, read_saved_text
 
@@ -79,20 +78,6 @@ def _is_path(value: str) -> bool:
     """Return True if ``value`` is a file, or looks like one: a mistyped path must not become a guessable secret."""
     is_base64 = value.endswith("=")  # it may start with a slash
     return os.path.isfile(value) or (_PATH.match(value) is not None and not is_base64)
-
-
-def name_node(node: str, secret: str | os.PathLike[str] | None) -> tuple[str, bool]:
-    """Return the name of this node in the run, and whether it was invited.
-
-    The name of an invited node starts with that of the member, such as ``alice.gpu-1``.
-    """
-    invitation = parse_invitation(resolve_secret(secret, os.environ) or "")
-    if invitation is None:
-        return node, False
-    if member_of(node) != invitation.member:
-        rest = node[-(MAX_NODE_LENGTH - len(invitation.member) - 1) :].lstrip("._-")
-        node = f"{invitation.member}.{rest}"
-    return node, True
 
 
 def protect_mailbox(

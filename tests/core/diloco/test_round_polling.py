@@ -5,13 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from gradientmail_core.diloco.timing import (
-    Lookout,
-    estimate_commit_time,
-    overdue_after,
-    own_upload_delay,
-    snapshots_due_at,
-)
+from gradientmail_core.diloco.round_polling import Lookout, estimate_commit_time, snapshots_due_at
 from gradientmail_core.polling import FREE, PAID, PAUSED
 from gradientmail_core.protocol.records import Estimates
 from tests.core.engine.parts import make_latest_commit, make_run
@@ -56,13 +50,6 @@ def test_snapshots_are_due_before_commit(interval, expected):
     assert snapshots_due_at(latest, 20.0) == expected
 
 
-def test_aggregator_delays_own_upload() -> None:
-    assert own_upload_delay(make_latest_commit(RUN)) is None
-    assert own_upload_delay(make_latest_commit(RUN, estimates=Estimates(commit_seconds=0.1))) == 2.5
-    slow = Estimates(quorum_seconds=1.0, grace_seconds=2.0, commit_seconds=1.0)
-    assert own_upload_delay(make_latest_commit(RUN, estimates=slow)) == 6.0
-
-
 def test_commit_time_lies_between_polls() -> None:
     assert estimate_commit_time(100.0, 99.0, 10.0) == 99.5
     assert estimate_commit_time(100.0, 50.0, 100.0) == 99.0, "never more than a second ago"
@@ -71,18 +58,3 @@ def test_commit_time_lies_between_polls() -> None:
 def test_commit_found_by_first_poll_was_earlier() -> None:
     assert estimate_commit_time(100.0, -math.inf, 5.0) == pytest.approx(99.5)
     assert estimate_commit_time(100.0, -math.inf, None) == pytest.approx(100.0 - FREE.floor)
-
-
-@pytest.mark.parametrize(
-    ("estimates", "lease", "expected"),
-    [
-        (Estimates(), 120.0, 120.0),
-        (Estimates(quorum_seconds=4.0, grace_seconds=5.0), 120.0, 120.0),
-        (Estimates(quorum_seconds=4.0, grace_seconds=5.0, commit_seconds=1.0), 120.0, 30.0),
-        (Estimates(quorum_seconds=0.1, commit_seconds=0.1), 120.0, 5.0),
-        (Estimates(quorum_seconds=40.0, commit_seconds=1.0), 120.0, 60.0),
-        (Estimates(quorum_seconds=0.1, commit_seconds=0.1), 6.0, 3.0),
-    ],
-)
-def test_overdue_after_three_usual_rounds(estimates: Estimates, lease: float, expected: float) -> None:
-    assert overdue_after(make_latest_commit(RUN, estimates=estimates), lease) == pytest.approx(expected)

@@ -2,7 +2,7 @@ from dataclasses import replace
 
 import pytest
 
-from gradientmail_core.protocol.limits import Schedule, limit_record, limit_training
+from gradientmail_core.protocol.forged_numbers import Schedule, limit_record, limit_training
 from gradientmail_core.protocol.records import Estimates
 from tests.core.engine.parts import make_latest_commit, make_next_record, make_run
 

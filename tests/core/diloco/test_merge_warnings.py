@@ -1,4 +1,4 @@
-"""What link and price make of the interval and the formats."""
+"""What link and price make of the interval and the formats, and what a node says about that."""
 
 import pytest
 

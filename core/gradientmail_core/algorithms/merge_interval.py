@@ -1,0 +1,39 @@
+"""How many steps lie between two merges, if the run chooses that itself (``sync_every=0``)."""
+
+import math
+
+SHORTEST_INTERVAL = 5
+"""A full fine-tune of 100 steps gained 1.6 with merges every 5 steps, 1.4 with 10, and 0.3 with 25."""
+LONGEST_INTERVAL = 500
+"""Published studies found little loss up to this number of steps."""
+LAG_FACTOR = 1.25
+"""A fragment can't be published again before its commit has arrived, and that time varies."""
+LINK_SHARE = 0.5
+"""Merges may occupy a connection for this part of the time. The rest is for full copies, and keeps queues short."""
+MERGING_SHARE = 0.2
+"""Merging may take this part of the time. A machine that trains on its processor loses about half as much."""
+
+
+def choose_interval(step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) -> int:
+    """Return after how many steps to merge again, if the run chooses the interval itself.
+
+    * Early in a training, nodes learn most from each other if they merge often. So the interval is a hundredth of the
+      ``step`` that the run has reached, and at least :data:`SHORTEST_INTERVAL`.
+    * It is longer than the usual ``lag_steps`` until a commit arrives.
+    * It is at least the ``busy_steps`` that connection and processor need, see :func:`count_busy_seconds`.
+    """
+    needed = math.ceil(max(LAG_FACTOR * lag_steps, busy_steps))
+    return min(max(step // 100, needed, SHORTEST_INTERVAL), LONGEST_INTERVAL)
+
+
+def count_busy_seconds(transfer_seconds: float, merge_seconds: float) -> float:
+    """Return how many seconds must lie between two merges of a model that take so long to transfer and to compute."""
+    return max(transfer_seconds / LINK_SHARE, merge_seconds / MERGING_SHARE)
+
+
+def lone_interval(seconds_since_join: float) -> float:
+    """Return how many seconds pass between the commits of a node that trains alone: from one to ten.
+
+    They are only needed by nodes that join, which is most likely soon after this one has. So the time grows.
+    """
+    return min(max(seconds_since_join / 10, 1.0), 10.0)

@@ -1,0 +1,66 @@
+"""Warns of mistakes that merges show: identical data, mixed units, and merges that are too dear or too rare."""
+
+import math
+
+from gradientmail_core.algorithms.budget import LONGEST_AFFORDABLE_INTERVAL, RESERVE
+from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
+from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.merge_cost import Pace
+from gradientmail_core.diloco.merge_weights import count_per_step, find_mixed_units
+from gradientmail_core.diloco.outliers import WARMUP_VERSIONS
+from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.events import BudgetLimitsMerges, BudgetTooSmall, IdenticalData, MixedUnits, RareMerges
+from gradientmail_core.protocol.records import RoundRecord
+
+IDENTICAL_COSINE = 0.9999
+"""Deltas from different data never agree this well."""
+
+
+class MergeWarnings:
+    """Emits each kind of warning once."""
+
+    def __init__(self) -> None:
+        self._has_reported_data = self._has_reported_units = self._has_reported_shortfall = False
+
+    def check_data(self, host: Host, record: RoundRecord) -> None:
+        """Warn if the participants of a round read the same batches, or count them in different units."""
+        if record.cosine is not None and record.cosine > IDENTICAL_COSINE and not self._has_reported_data:
+            self._has_reported_data = True
+            host.emit(IdenticalData(tuple(participant.node for participant in record.participants)))
+        mixed = find_mixed_units(record.participants)
+        if mixed is not None and not self._has_reported_units:
+            self._has_reported_units = True
+            few, many = mixed
+            host.emit(MixedUnits((few.node, many.node), (count_per_step(few), count_per_step(many))))
+
+    def check_interval(self, host: Host, run: Run, latest: LatestCommit) -> None:
+        """Warn if the run can't keep its budget, or merges too rarely."""
+        if self._has_reported_shortfall or latest.record is None:
+            return
+        if (warning := find_shortfall(Pace(host, run, latest.record.participant_count), latest)) is not None:
+            self._has_reported_shortfall = True
+            host.emit(warning)
+
+
+def find_shortfall(pace: Pace, latest: LatestCommit) -> BudgetTooSmall | BudgetLimitsMerges | RareMerges | None:
+    """Return a warning if a commit shows that the run can't keep its budget, or merges too rarely."""
+    host, settings, record = pace.host, pace.run.settings, latest.record
+    if record is None or len(record.participants) < 2 or (step_seconds := record.estimates.step_seconds) <= 0:
+        return None
+    codec = pace.choose_delta_codec(record.step, step_seconds)
+    cost, budget = pace.find_cost(codec), settings.budget
+    least = cost.find_daily_cost(LONGEST_AFFORDABLE_INTERVAL * step_seconds, host.prices, host.timeouts)
+    if budget is not None and least > budget:
+        return BudgetTooSmall(budget, least)
+    if settings.sync_every:
+        return None
+    affordable = math.ceil(pace.find_affordable_interval(codec) / step_seconds)
+    busy = count_busy_seconds(pace.find_transfer_seconds(codec), 0.0) / step_seconds
+    wanted = settings.find_wanted_interval(record.step, busy, record.estimates.lag_steps)
+    if settings.max_cost is None and budget is not None and affordable > 2 * wanted:  # less hardly shows in a loss
+        needed = cost.find_daily_cost(wanted * step_seconds, host.prices, host.timeouts) / (1 - RESERVE)
+        return BudgetLimitsMerges(budget, affordable, wanted, needed)
+    steps = min(participant.steps for participant in record.participants)
+    if latest.version > WARMUP_VERSIONS and steps > 2 * LONGEST_INTERVAL:  # the first merges take longer
+        return RareMerges(steps, settings.max_cost is not None)
+    return None

@@ -1,0 +1,76 @@
+"""Waits before the first step until enough nodes are there (``min_nodes``)."""
+
+from collections.abc import Collection
+
+from gradientmail_core.engine.heartbeats import Heartbeats
+from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.events import NodeWaiting, count_of, join_names
+from gradientmail_core.polling import PAUSED, REPORTS
+from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
+
+REFUSED_WAIT_SECONDS = 20.0
+"""How long others wait for a node that couldn't join. A launcher restarts it in that time; a person can join later."""
+
+
+async def wait_for_nodes(
+    run_view: RunView, heartbeats: Heartbeats, count: int, earlier: frozenset[str] | None = None
+) -> None:
+    """Wait until ``count`` nodes train or wait, this one included; report who is there at growing intervals.
+
+    Nodes that have come and left again meanwhile count too: another node may train for less time than passes
+    between two listings. With ``earlier``, all other incarnations than these count. This node then remains a
+    joining one, so that those that still train don't wait for it.
+
+    A node that couldn't join since this one has started is named, and counts after ``REFUSED_WAIT_SECONDS``.
+    """
+    host, known_before = run_view.host, run_view.nodes.known.heartbeats
+    state: NodeState = "w" if earlier is None else "j"
+    await heartbeats.send(state)
+    started_at = report_at = host.clock.now()
+    send_at = host.clock.now() + host.timeouts.heartbeat_interval
+    accepted, refused_at = set[str](), dict[HeartbeatKey, float]()
+    while True:
+        await heartbeats.list_nodes()
+        now, nodes = host.clock.now(), run_view.nodes.active_nodes()
+        left = run_view.nodes.nodes_that_left_since(known_before)
+        if earlier is not None:
+            known, left = run_view.nodes.known.heartbeats, set()
+            nodes = [node for node, key in known.items() if key.incarnation not in earlier and key.state != "s"]
+        if len({*nodes, *left}) >= count:
+            return
+        accepted.update(nodes)
+        refused = _find_refused(run_view, accepted)
+        if any(key not in refused_at for key in refused):
+            report_at = now
+        refused_at = {key: refused_at.get(key, now) for key in refused}
+        waited_for = [key for key in refused if now - refused_at[key] >= REFUSED_WAIT_SECONDS]
+        given_up = [key.node for key in waited_for if key not in heartbeats.first_listing]
+        if len({*nodes, *left, *given_up}) >= count:
+            names = join_names(given_up)
+            host.emit(NodeWaiting(f"starting without {names}, although min_nodes is {count}. Nodes can join later"))
+            return
+        if now >= report_at:
+            missing, here = count_of(count - len(nodes), "more node"), join_names(nodes)
+            host.emit(
+                NodeWaiting(
+                    f"waiting for {missing}, because min_nodes is {count}; here: {here}. Start the same script on "
+                    f"another machine with the mailbox {host.mailbox.url}{_describe_refused(refused)}"
+                )
+            )
+            report_at = now + REPORTS.pause(now - started_at)
+        if now >= send_at:
+            await heartbeats.send(state)
+            send_at = now + host.timeouts.heartbeat_interval
+        # The last node starts at once. The later this one follows, the more steps that one makes without a merge.
+        await host.clock.sleep(PAUSED.pause(now - started_at, host.timeouts.heartbeat_interval / 20))
+
+
+def _find_refused(run_view: RunView, accepted: Collection[str]) -> list[HeartbeatKey]:
+    """Return the last heartbeats of the nodes that have left without a step, and weren't seen to be accepted."""
+    heartbeats = run_view.nodes.known.heartbeats.values()
+    return [key for key in heartbeats if key.state == "x" and not key.step and key.node not in accepted]
+
+
+def _describe_refused(refused: Collection[HeartbeatKey]) -> str:
+    names = join_names([key.node for key in refused])
+    return f". Came and left without a step, probably refused: {names}. The output there says why" if refused else ""

@@ -1,0 +1,181 @@
+"""Which node creates a new run, what it writes, and how the others wait for it.
+
+One node creates the claim ``creation/{n}``, and then the manifest, which names the initial parameters. The other nodes
+wait for the manifest; if the creator shows no sign of life for the lease time-out, the next claim is free. A manifest
+is never replaced, so a node that starts late can't overwrite what the run has trained.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.stored_settings import AlgorithmSettings
+from gradientmail_core.engine.base_model import delete_unused_base, store_initial_parameters
+from gradientmail_core.engine.join import FoundRun, find_run, list_lease_keys, open_manifest, read_manifest
+from gradientmail_core.engine.lost_objects import read_until_lost
+from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.same_model import JoiningModel
+from gradientmail_core.engine.store_capabilities import StoreCapabilities, adapt_mailbox, probe_capabilities
+from gradientmail_core.errors import MailboxError, RunMismatch
+from gradientmail_core.events import NodeWaiting, RunCreated
+from gradientmail_core.polling import PAID, PAUSED
+from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.protocol.description import description_key
+from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema
+from gradientmail_core.protocol.keys import MANIFEST, creation_key
+from gradientmail_core.protocol.liveness import KnownNodes, is_alive, observe_heartbeats
+from gradientmail_core.protocol.records import (
+    DESCRIBED_FORMAT,
+    LEAN_FORMAT,
+    MAX_MANIFEST_BYTES,
+    Claim,
+    Manifest,
+    digest,
+    parse_claim,
+)
+from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.tensors.schema import FragmentLayout, Schema
+
+
+async def create_run(
+    host: Host,
+    settings: AlgorithmSettings,
+    schema: Schema,
+    frozen: str | None,
+    layouts: Sequence[FragmentLayout],
+    parameters: Sequence[FlatArray],
+    syncer: str | None = None,
+    model: JoiningModel | None = None,
+) -> FoundRun:
+    """Create the run with these initial ``parameters``, or wait for the node that creates it.
+
+    If ``syncer`` is given, only that node creates the run, and it aggregates all rounds; then the store needs no
+    conditional writes. Otherwise raises :class:`MailboxUnsupported` if the store has none.
+    """
+    if syncer not in (None, host.node):
+        return await _wait_for_syncer(host, syncer)
+    run_id = f"{host.random.getrandbits(128):032x}"
+    if syncer is not None:
+        capabilities = StoreCapabilities("none", needs_listing=False)
+        return await _create_manifest(host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model)
+    claim = Claim(run_id, host.node, host.incarnation, host.new_nonce())
+    number = 0
+    while True:
+        outcome = await create_once(host.mailbox, host.clock, creation_key(number), claim.encode())
+        if isinstance(outcome, Created):
+            capabilities = await _probe_or_release_claim(host, creation_key(number))
+            return await _create_manifest(
+                host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model
+            )
+        holder = parse_claim(outcome.body, None)
+        if isinstance(holder, Claim) and not _is_from_earlier_process(holder, host):
+            host.emit(NodeWaiting(f"waiting for {holder.node} to create the run"))
+            found = await _wait_for_manifest(host, holder.node, holder.incarnation)
+            if found is not None:
+                return found
+        number += 1
+
+
+def _is_from_earlier_process(claim: Claim, host: Host) -> bool:
+    return claim.node == host.node and claim.incarnation != host.incarnation
+
+
+async def _probe_or_release_claim(host: Host, claim_key: str) -> StoreCapabilities:
+    """Probe the store; if it can't be used, delete the claim before raising."""
+    try:
+        return await probe_capabilities(host)
+    except MailboxError:
+        await host.mailbox.delete(claim_key)
+        raise
+
+
+async def _create_manifest(
+    host: Host,
+    capabilities: StoreCapabilities,
+    run_id: str,
+    settings: AlgorithmSettings,
+    schema: Schema,
+    frozen: str | None,
+    layouts: Sequence[FragmentLayout],
+    parameters: Sequence[FlatArray],
+    model: JoiningModel | None,
+) -> FoundRun:
+    """Upload what must exist before the manifest, then create it; return the run, which may be another node's."""
+    existing = await find_run(host)
+    if existing is not None:
+        return existing
+    sections, base = await store_initial_parameters(host, settings, layouts, parameters)
+    manifest = Manifest(
+        run=run_id,
+        node=host.node,
+        nonce=host.new_nonce(),
+        schema=encode_schema(schema),
+        plan=encode_plan(layouts),
+        algorithm=settings.shared_settings(),
+        create_guarantee=capabilities.create_guarantee,
+        aggregators=tuple(host.node for _ in layouts),
+        frozen_fingerprint=frozen,
+        parameters=sections,
+        list_before_get=capabilities.needs_listing,
+        attribute=schema.attribute,
+        format=LEAN_FORMAT if isinstance(settings, DiLoCo) else DESCRIBED_FORMAT,
+        base=base,
+        splits_work=host.splits_work,
+    )
+    body = manifest.encode()
+    if model is not None:
+        await host.mailbox.put(description_key(run_id), model.description.encode())
+    outcome = await create_once(adapt_mailbox(host, capabilities), host.clock, MANIFEST, body, MAX_MANIFEST_BYTES)
+
+    async def read_back() -> FoundRun | Rejected:
+        # Not through a listing: on some stores it shows a new object only after a lease time-out.
+        stored = await bounded_get(host.mailbox, MANIFEST, MAX_MANIFEST_BYTES)
+        return Rejected("missing") if stored is None else open_manifest(host, stored)
+
+    found = await read_until_lost(host, read_back, PAID.floor)
+    if isinstance(found, Rejected) or (isinstance(outcome, Created) and found.digest != digest(body)):
+        raise RunMismatch(
+            f"{host.mailbox.url} does not return the manifest that was written to it.",
+            "Use a store with read-after-write consistency.",
+        )
+    if isinstance(outcome, Created):
+        host.emit(RunCreated(run_id, host.mailbox.url, len(layouts), schema.elements))
+        return replace(found, is_own=True)
+    if model is not None:
+        await host.mailbox.delete(description_key(run_id))
+    await delete_unused_base(host, manifest, found.manifest)
+    return found
+
+
+async def _wait_for_syncer(host: Host, syncer: str) -> FoundRun:
+    while True:
+        host.emit(NodeWaiting(f"waiting for {syncer}, the syncer, to create the run"))
+        found = await _wait_for_manifest(host, syncer)
+        if found is not None:
+            return found
+
+
+async def _wait_for_manifest(host: Host, creator: str, incarnation: str | None = None) -> FoundRun | None:
+    """Return the run once its manifest exists, or None if its creator shows no sign of life for the lease time-out.
+
+    With ``incarnation`` also returns None as soon as the creator was restarted.
+    """
+    # A restarted creator no longer holds its claim, and may itself be waiting for a claim of this node.
+    nodes = KnownNodes()
+    started_at = list_at = host.clock.now()
+    while True:
+        if await read_manifest(host) is not None:
+            return await find_run(host)
+        now = host.clock.now()
+        if now >= list_at:
+            nodes = observe_heartbeats(nodes, await list_lease_keys(host), now, host.timeouts)
+            list_at = now + host.timeouts.heartbeat_interval
+        presence = nodes.get(creator)
+        if presence is None:
+            alive = now - started_at < host.timeouts.lease
+        else:
+            alive = is_alive(presence, now, host.timeouts) and incarnation in (None, presence.heartbeat.incarnation)
+        if not alive:
+            return None
+        await host.clock.sleep(host.add_jitter(PAUSED.pause(now - started_at, host.timeouts.heartbeat_interval / 10)))

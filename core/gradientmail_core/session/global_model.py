@@ -1,0 +1,33 @@
+"""Puts the merged parameters into the model for an evaluation, and the node's own ones back after it."""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from gradientmail_core import large_arrays
+from gradientmail_core.session.joining import Joined
+from gradientmail_core.session.wiring import Parts
+from gradientmail_core.tensors.model import backup_parameters
+
+logger = logging.getLogger("gradientmail")
+
+
+@contextmanager
+def hold_merged_model(parts: Parts, joined: Joined) -> Iterator[bool]:
+    """Within this context the model holds the newest merged parameters. Gives False if there are none yet."""
+    learner, waiting = joined.learner, joined.waiting
+    if not any(learner.versions) and not learner.pending_commits():
+        logger.warning("Nothing was merged yet: the model keeps this node's own parameters.")
+        yield False
+        return
+    layouts = parts.engine.layouts
+    if not all(map(large_arrays.is_readable, learner.merged_parameters())):
+        waiting.loop.run(parts.engine.restore_parameters())
+    write_back = backup_parameters(parts.model, layouts)
+    try:
+        for layout, values in zip(layouts, learner.merged_parameters(), strict=True):
+            with large_arrays.requiring_disk(values):
+                parts.model.write(layout, values)
+        yield True
+    finally:
+        waiting.update_model(write_back)

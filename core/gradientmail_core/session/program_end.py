@@ -1,0 +1,59 @@
+"""What an open session does if its program ends before ``close()``, or forks."""
+
+import atexit
+import os
+import signal
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+
+from gradientmail_core.tensors.model import Model
+
+_ON_FORK: "set[weakref.WeakMethod[Callable[[], None]]]" = set()
+
+
+def call_at_exit(method: Callable[[], None]) -> None:
+    """Call a bound method when the interpreter exits, if its object still exists by then."""
+    reference = weakref.WeakMethod(method)
+
+    def call() -> None:
+        if (still_there := reference()) is not None:
+            still_there()
+
+    # Thread pools end before the functions of atexit are called, but a mailbox may need them for its last request. So
+    # this uses the undocumented hook that thread pools use themselves.
+    register: Callable[[Callable[[], None]], object] = getattr(threading, "_register_atexit", atexit.register)
+    register(call)
+
+
+def can_close_at_exit(model: Model, *, ends_on_sigterm: bool, is_model_torn: bool) -> bool:
+    """Return whether a session should still wait for its merges, now that the program ends.
+
+    It shouldn't if an exception ends the program, if a signal handler did so in the middle of a step, or if the model
+    needs other processes, which may have ended.
+    """
+    # The signal handler of sigterm.py removes itself when it is called.
+    was_terminated = ends_on_sigterm and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+    stop_mirroring: Callable[[], bool] = getattr(model, "stop_mirroring", lambda: True)
+    return stop_mirroring() and not (was_terminated or hasattr(sys, "last_value") or is_model_torn)
+
+
+def ends_by_control_c() -> bool:
+    """Return whether the exception that ends the program is a :class:`KeyboardInterrupt`."""
+    return isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
+
+
+def call_after_fork(method: Callable[[], None]) -> None:
+    """Call a bound method in each forked copy of this process, if its object still exists by then."""
+    _ON_FORK.add(weakref.WeakMethod(method, _ON_FORK.discard))
+
+
+def _notice_fork() -> None:
+    for reference in tuple(_ON_FORK):
+        if (method := reference()) is not None:
+            method()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_notice_fork)

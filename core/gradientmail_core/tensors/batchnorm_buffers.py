@@ -1,0 +1,21 @@
+"""Which buffers are merged, such as the statistics of a BatchNorm.
+
+A merged buffer is the nodes' mean, without an outer optimizer, and no codec rounds it (see ``codec_buffers``).
+"""
+
+from typing import Final, Literal, TypeAlias
+
+from gradientmail_core.tensors.schema import Schema
+
+BufferMode: TypeAlias = Literal["statistics", "mean", "local"]
+"""Which buffers are averaged over all nodes: the running statistics of normalization layers, all, or none."""
+DEFAULT_BUFFERS: Final[BufferMode] = "statistics"
+"""Statistics must fit the merged weights. Other buffers, such as masks, are usually the same on every node."""
+RUNNING_STATISTICS: Final = ("running_mean", "running_var")
+"""The names of the buffers in which BatchNorm and similar layers keep the statistics of their inputs."""
+
+
+def keeps_statistics_local(run_schema: Schema, schema: Schema) -> bool:
+    """Return True if the run merges no buffers, and the model only adds those that are merged by default."""
+    others = Schema.of(t for t in schema.tensors if t.role != "buffer" or not t.name.endswith(RUNNING_STATISTICS))
+    return others.digest == run_schema.digest and all(tensor.role != "buffer" for tensor in others.tensors)
