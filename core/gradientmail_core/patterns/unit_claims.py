@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.patterns.node_context import NodeContext
-from gradientmail_core.polling import LISTING
+from gradientmail_core.polling import LISTING, Polling
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.patterns import (
     MAX_UNITS,
@@ -25,6 +25,8 @@ from gradientmail_core.protocol.records import MAX_RECORD_BYTES, Claim, parse_cl
 from gradientmail_core.protocol.strict_json import Rejected
 
 MAX_CLAIMS = 9999
+POLLING = Polling(LISTING.share, floor=1.0)
+"""Other nodes need at least seconds to finish their blocks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +100,7 @@ class UnitClaims:
                     return block
             if self.is_finished or not wait:
                 return None
-            await clock.sleep(LISTING.pause(clock.now() - started, self._context.poll_seconds))
+            await clock.sleep(POLLING.pause(clock.now() - started, self._context.poll_seconds))
 
     async def refresh(self) -> None:
         """Read the claims, releases and finished blocks that are new since the last call."""
