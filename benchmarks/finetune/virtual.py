@@ -16,6 +16,7 @@ from benchmarks.finetune.rows import Result, Trial
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script
 from gradientmail_core.adapters.torch import TorchModel
+from gradientmail_core.adapters.torch_momentum import set_stride
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.job import Job as SharedSteps
@@ -46,8 +47,9 @@ class TrainedModel(ToyModel):
         self._loop.optimizer.state.clear()
 
     def follow_job(self, step: TrainedStep) -> None:
-        """Note how far the job is, which decides the next step's learning rate."""
+        """Note how far the job is, which decides the next step's learning rate, and how fast it moves."""
         self._position = step.position
+        set_stride(step.stride)
 
     def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
         self._loop.step(self._order[step * self._batch : (step + 1) * self._batch], self._position - 1)

@@ -113,16 +113,17 @@ class CommittedState:
 class Isotropic(NamedAlgorithm):
     """Goes further than the mean of the nodes where that is safe, and measures how far. This is the default.
 
-    The delta of each weight matrix is whitened, as in IsoLoCo (arXiv 2607.03011): its few dominant directions become
-    shorter, and the many others longer. The step then goes ``lr`` times as far along the delta as averaging would, with
-    these changes:
+    The delta of each weight matrix but the embeddings is whitened, as in IsoLoCo (arXiv 2607.03011): its few dominant
+    directions become shorter, and the many others longer. The step then goes ``lr`` times as far along the delta as
+    averaging would, with these changes:
 
-    * The less the nodes agree, the more noise their mean has lost, and the longer is the step: up to twice as long.
-    * If the delta continues the earlier ones, the part that does so counts more. ``momentum`` is the factor by which an
-      earlier delta fades in each round.
+    * The less the nodes agree, the more noise their mean has lost. The step grows until it is as noisy as that of one
+      node, as for a larger batch: up to twice as long. Nodes that overshoot agree, so then it shrinks again.
+    * If the delta continues the earlier ones, the part that does so counts more, again with the lost noise.
+      ``momentum`` is the factor by which an earlier delta fades in each round.
     * If the delta goes back on the earlier ones, the last step was too long. The more it does, the closer this step is
       to plain averaging. The first round averages, too.
-    * In the last fifth of a training whose end is known, steps approach averaging, which leaves the least noise.
+    * In the last tenth of a training whose end is known, steps approach averaging, which leaves the least noise.
 
     Earlier deltas only give a direction. The length of a step is always proportional to that of the current delta. So
     steps can't build up, and they follow the schedule of the inner learning rate.
@@ -143,10 +144,11 @@ class Isotropic(NamedAlgorithm):
     ) -> "Isotropic":
         if merge is None:
             return self
-        lr = self.lr * math.sqrt(math.sqrt(min(max(merge.noise_reduction, 1.0), MAX_NOISE_REDUCTION)))
+        reduction = min(max(merge.noise_reduction, 1.0), MAX_NOISE_REDUCTION)
         # If the run continues long after the expected end, that was not the end.
         left = abs(last_step - run_step) / (COOLDOWN_SHARE * last_step) if last_step else 1.0
-        return _IsotropicRound(lr, self.momentum, layout=merge.layout, boost=min(left, 1.0))
+        lr, continued = self.lr * math.sqrt(reduction), CONTINUED_SHARE * reduction
+        return _IsotropicRound(lr, self.momentum, layout=merge.layout, continued=continued, boost=min(left, 1.0))
 
     def step(
         self,
@@ -172,6 +174,7 @@ class _IsotropicRound(Isotropic):
     """The optimizer for one round. With a ``boost`` of 0 instead of 1, it only averages."""
 
     layout: FragmentLayout = field(repr=False)
+    continued: float
     boost: float
 
     def step(
@@ -222,7 +225,7 @@ class _IsotropicRound(Isotropic):
             return 0.0, 1.0, 0.0
         cosine = sums.product / math.sqrt(sums.earlier_squares * whitener.squares)
         trust = self.boost * min(max(1.0 + cosine / OVERSHOOT_COSINE, 0.0), 1.0)
-        continued = CONTINUED_SHARE * max(sums.product, 0.0) / sums.earlier_squares
+        continued = self.continued * max(sums.product, 0.0) / sums.earlier_squares
         return trust * self.lr / max(whitener.cosine, MIN_KEPT_COSINE), 1.0 - trust, trust * continued
 
 
@@ -515,10 +518,12 @@ class Adam(NamedAlgorithm):
         return change
 
 
-MAX_NOISE_REDUCTION = 16.0
-COOLDOWN_SHARE = 0.2
+MAX_NOISE_REDUCTION = 4.0
+"""Steps for more nodes would be longer than any that were tried on real models."""
+COOLDOWN_SHARE = 0.1
+"""The schedule's own decay does most of the cooling, and a short job has only a few merges to lose."""
 CONTINUED_SHARE = 0.6
-"""How much of the part of a delta that continues the earlier ones is added to the step."""
+"""How much of the part of a delta that continues the earlier ones is added to the step, times the noise reduction."""
 OVERSHOOT_COSINE = 0.3
 """At minus this cosine between a delta and the earlier ones, the step only averages."""
 MIN_KEPT_COSINE = 0.5

@@ -52,7 +52,7 @@ _STRETCHES: Final = (2.91, 2.78, 2.47, 1.92, 1.32)
 class Band:
     """Tiles of one ``width`` in a tensor that is seen as a matrix. They run down the rows if it ``is_tall``.
 
-    A vector has the width 1.
+    A vector or an embedding has the width 1.
     """
 
     piece: Piece
@@ -185,7 +185,8 @@ def _view_chunks(band: Band, slab: Matrix) -> Iterator[NDArray[np.float32]]:
 
 
 def _find_matrix_shape(piece: Piece) -> tuple[int, int]:
-    is_matrix = len(piece.shape) > 1 and 1 < piece.shape[0] < piece.elements
+    # Embeddings are half of a small language model, and whitening them doesn't lower its loss.
+    is_matrix = piece.role != "embedding" and len(piece.shape) > 1 and 1 < piece.shape[0] < piece.elements
     return (piece.shape[0], piece.elements // piece.shape[0]) if is_matrix else (1, piece.elements)
 
 

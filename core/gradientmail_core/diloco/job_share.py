@@ -26,6 +26,8 @@ class JobShare:
         self._begun = NO_STEPS
         self._is_resting = False
         self.job = Job(0)
+        self.stride = 1
+        """How many steps all nodes train during one of this node."""
 
     async def open(self, job: Job, earlier: StepSet = NO_STEPS) -> None:
         """Take part in the job; see :meth:`JobClaims.open`."""
@@ -44,9 +46,10 @@ class JobShare:
             self._node.end_rest()
         return step
 
-    def begin_step(self, step: int) -> None:
-        """Note that the optimizer's next step includes the data of ``step``."""
+    def begin_step(self, step: int) -> int:
+        """Note that the optimizer's next step includes the data of ``step``. Return the :attr:`stride`."""
         self._begun |= StepSet.between(step, step + 1)
+        return self.stride
 
     def count_begun(self) -> None:
         """Note that the optimizer has made a step. Call it before the learner's ``step``."""
@@ -61,6 +64,7 @@ class JobShare:
     async def estimate_position(self) -> int:
         """Return how many steps all nodes have probably trained, and let the node prepare for the end."""
         rest, share = self._claims.estimate_rest()
+        self.stride = round(1 / share)
         self._learner.steps_left = steps_left = round(rest * share)
         self._node.run_view.last_step = self._learner.state.global_step + steps_left
         return max(self.job.steps - rest, 0)

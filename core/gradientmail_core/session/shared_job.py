@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol, TypeVar, cast
@@ -33,6 +34,14 @@ S = TypeVar("S", bound=_SharingSession)
 def on_leader_of(node: NodeSession[S]) -> OnLeader:
     """Return the function through which the processes of ``node`` reach its job."""
     return lambda work: node.run_on_leader(lambda session: work(session._get_job()))
+
+
+def set_stride(stride: int) -> None:
+    """Tell PyTorch's optimizers for how many of the job's steps this thread's next one stands."""
+    if "torch" in sys.modules:  # the core has to work without PyTorch
+        from gradientmail_core.adapters import torch_momentum
+
+        torch_momentum.set_stride(stride)
 
 
 class SharedJob:
@@ -89,7 +98,7 @@ class SharedJob:
     def begin_step(self) -> StepBatches:
         """Return the batches of the next step, and move ``position`` to its end."""
         step = self._upcoming[0]
-        self._on_leader(lambda leader: leader.share.begin_step(step))
+        set_stride(self._on_leader(lambda leader: leader.share.begin_step(step)))
         if self._find_upcoming(1) is None:
             self.position = self.job.steps
         else:
@@ -98,6 +107,7 @@ class SharedJob:
 
     def finish_step(self) -> None:
         """Note that the step has ended, and that the session has counted it unless the optimizer skipped it."""
+        set_stride(1)
         self._upcoming.popleft()
         self._finished_steps += 1
         self._estimate = self._on_leader(SessionJob.finish_step)
@@ -116,6 +126,7 @@ class SharedJob:
 
     def close(self) -> None:
         """Release the loader's workers."""
+        set_stride(1)
         self._source.close()
 
     # -- for the source of batches -------------------------------------------------------------------------

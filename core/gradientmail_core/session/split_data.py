@@ -9,7 +9,7 @@ from gradientmail_core.adapters.job_batches import BatchSource, Ranks, SequenceS
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.protocol.job import Job
 from gradientmail_core.session.reused_mailbox import check_steps_left
-from gradientmail_core.session.shared_job import OnLeader, SharedJob
+from gradientmail_core.session.shared_job import OnLeader, SharedJob, set_stride
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch_schedules import ScriptSchedules
@@ -90,8 +90,11 @@ class SplitData(Generic[T]):
             self._unfinished = shared.begin_step().batches
             if self._schedules is not None:
                 self._schedules.begin_step(shared.position)
-            for batch in self._unfinished:
-                yield cast(T, batch)
+            try:
+                for batch in self._unfinished:
+                    yield cast(T, batch)
+            finally:  # the loop may be left, and go on with another training
+                set_stride(1)
             self._finish_step()
             if not is_last and self._epoch * shared.job.epoch_steps <= shared.position < self.steps:
                 return

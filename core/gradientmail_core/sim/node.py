@@ -109,6 +109,7 @@ class TrainedStep:
     step: int
     local_step: int
     position: int
+    stride: int = 1
 
 
 @dataclass(slots=True)
@@ -319,12 +320,12 @@ class SimulatedNode:
                 await self.clock.sleep(self.rest_seconds)
                 self.stall_seconds += self.rest_seconds
                 continue
-            share.begin_step(step)
+            stride = share.begin_step(step)
             upcoming, started_at = await share.take(), self.clock.now()
             position = job.steps if upcoming is None else choose_position(position, estimate + 1, job.steps, ())
             await self._spend_stride(learner)
             seconds = self.clock.now() - started_at
-            self.on_job_step(TrainedStep(step, learner.state.local_step, position))
+            self.on_job_step(TrainedStep(step, learner.state.local_step, position, stride))
             self.model.train_step_of_job(step, noise)
             share.count_begun()
             await self._count_step(engine, learner)
