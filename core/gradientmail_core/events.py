@@ -698,6 +698,25 @@ class CommitSkipped:
 
 
 @dataclass(frozen=True, slots=True)
+class InitialModelIncomplete:
+    """The store lacks parts of the model with which the run began. This node has lost them, or it ``is_leaving``."""
+
+    is_leaving: bool
+
+    def __str__(self) -> str:
+        remedy = "start the training script once more, on any machine: it uploads the rest"
+        if self.is_leaving:
+            return (
+                "leaving before the initial model is completely uploaded. Unless another node uploads it, the run "
+                f"can't be exported. Then {remedy}"
+            )
+        return (
+            "a part of the initial model was lost with the disk for temporary files, before it was uploaded. Storing "
+            f"the merged parameters in its place. If this node fails before that, {remedy}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class PayloadRestored:
     """This node uploaded committed data again because another node could not read it."""
 
@@ -818,6 +837,7 @@ Event: TypeAlias = (
     | HandoverSkipped
     | ObjectIgnored
     | CommitSkipped
+    | InitialModelIncomplete
     | PayloadRestored
     | StoreStalled
     | GossipRoundFinished
@@ -857,6 +877,7 @@ def event_level(event: Event) -> int:
             | HandoverSkipped()
             | ObjectIgnored()
             | CommitSkipped()
+            | InitialModelIncomplete()
             | PayloadRestored()
             | StoreStalled()
             | GossipRejoined()

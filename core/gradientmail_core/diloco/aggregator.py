@@ -36,7 +36,7 @@ from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.events import CommitRaceLost, RoundCommitted
 from gradientmail_core.mapped_files import count_faults
 from gradientmail_core.protocol.commit_log import CommittedRound, commit_round, read_round
-from gradientmail_core.protocol.committed_payloads import get_section, store_participants
+from gradientmail_core.protocol.committed_payloads import get_section, put_section, store_participants
 from gradientmail_core.protocol.keys import parse_blob_round
 from gradientmail_core.protocol.records import RoundRecord, Section
 from gradientmail_core.protocol.strict_json import Rejected
@@ -154,6 +154,33 @@ class Aggregator:
         if result is None:
             return RoundOutcome(commit, clock.now(), state.parameters, state.outer_state)
         return RoundOutcome(commit, clock.now(), result.parameters, result.outer_state, result.is_own_training)
+
+    async def commit_in_full(self) -> RoundOutcome:
+        """End the open round without a merge, and name all parameters. Another node's commit may come first."""
+        host, state, latest = self._host, self._state, self._state.latest
+        full = await state.repeat_after_faults(
+            lambda: put_section(
+                host.mailbox, host.clock, "parameters", latest.next_round, host.node, state.layout, state.parameters,
+                uploader=host.uploader, compression=state.settings.compression,
+            )
+        )  # fmt: skip
+        record = make_round_record(
+            host,
+            self._run,
+            latest,
+            collected=CollectedSnapshots(),
+            sections=(full, *(one for one in latest.sections if one.name in ("outer_state", "residual"))),
+            estimates=latest.estimates,
+            cosine=None,
+            newest_step=latest.newest_step,
+            expected_step=latest.newest_step,
+            aggregator=self._choose_next_aggregator(),
+            skipped_version=state.skipped_version,
+        )
+        commit = await commit_round(host.mailbox, host.clock, record)
+        if commit.record != record:
+            await self._delete_unused_payloads([full], commit.record)
+        return RoundOutcome(commit, host.clock.now())
 
     async def _find_replacing_commit(self) -> CommittedRound | None:
         """Return the commit that has replaced the latest one, which only stores without atomic creates allow."""

@@ -29,7 +29,7 @@ from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, Restore
 from gradientmail_core.diloco.overdue_rounds import own_upload_delay
 from gradientmail_core.diloco.repair import PayloadRepairer
 from gradientmail_core.diloco.snapshots import EncodedSnapshot, FragmentFeedback, encode_snapshot
-from gradientmail_core.diloco.versions import HeldVersion, load_commit
+from gradientmail_core.diloco.versions import HeldVersion, load_commit, needs_initial_parameters
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
@@ -317,6 +317,17 @@ class Fragment:
     async def repair(self) -> None:
         """Restore the latest payloads if another node misses them."""
         await self._repairer.repair()
+
+    async def replace_initial_parameters(self) -> bool:
+        """Try to make the latest commit readable without the initial parameters; return whether it is.
+
+        The fragment's task must have stopped.
+        """
+        state = self.state
+        may_commit = self._host.can_commit(self._host.node) and self._run.manifest.create_guarantee != "none"
+        if (may_commit or state.is_aggregator) and await needs_initial_parameters(state.source, state.latest):
+            await self._adopt_commit(await self._aggregator.commit_in_full())
+        return not await needs_initial_parameters(state.source, state.latest)
 
     async def write_hint(self) -> None:
         """Help nodes that join to find the latest commit, if this node has made it."""

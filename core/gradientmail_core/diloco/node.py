@@ -50,6 +50,7 @@ from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import (
     BatchShareChanged,
     FragmentAligned,
+    InitialModelIncomplete,
     NodeWaiting,
     RunJoined,
     RunResumed,
@@ -131,7 +132,7 @@ class Node(NodeBase[Learner]):
                 held = list_held_parts(run.manifest, run.layouts, own)
             else:
                 held = await find_held_parts(self._host.clock, run.manifest, run.layouts, own)
-            self._base = BaseUploader(self._host, self.run_view.nodes, held, run.settings.compression)
+            self._base = BaseUploader(self._host, run, self.run_view.nodes, held, self._note_lost_base)
             self._base_upload = self._start_task(self._base.upload())
             commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds, own, held)
             self._commits = commits
@@ -486,6 +487,7 @@ class Node(NodeBase[Learner]):
             finished_at=self._finished_at,
         )
         await final.catch_up(patience)
+        await self._replace_lost_base(patience)
         for fragment in self.fragments:
             await self._within(patience, fragment.write_hint())
         await self._heartbeats.send("x")
@@ -500,6 +502,30 @@ class Node(NodeBase[Learner]):
             return
         self._host.emit(NodeWaiting("uploading the rest of the initial model, so that the run can be exported"))
         await self._within(patience if self._leaving.is_hurried else math.inf, asyncio.wait([upload]))
+
+    def _note_lost_base(self, number: int) -> None:
+        """Let the next commit name all parameters of a fragment, whose initial ones were lost with a disk."""
+        if not any(fragment.state.needs_full_version for fragment in self.fragments):
+            self._host.emit(InitialModelIncomplete(is_leaving=False))
+        if self.fragments:
+            self.fragments[number].state.needs_full_version = True
+
+    async def _replace_lost_base(self, patience: float) -> None:
+        """Store fragments in full that still need lost initial parameters. Warn if the run can't be exported."""
+        base = self._base
+        assert base is not None, "join comes first"
+
+        async def replace_all() -> bool:
+            lost = await base.find_lost_fragments()
+            return all([await self.fragments[number].replace_initial_parameters() for number in lost])
+
+        with contextlib.suppress(DeadlineExceeded), surviving():
+            is_replaced = await self._host.clock.within(
+                patience if self._leaving.is_hurried else math.inf, replace_all()
+            )
+            if is_replaced and not base.parts_left:
+                return
+        self._host.emit(InitialModelIncomplete(is_leaving=True))
 
     @property
     def progress(self) -> int:

@@ -111,10 +111,8 @@ async def _load_latest_commit(
     latest = await _find_newer_commit(host, run, latest) or latest
     latest = await _limit_by_previous_commit(host, run, latest)
     source = VersionSource(host.mailbox, host.clock, run.manifest, layout, base)
-    is_lean = run.manifest.algorithm.get("commit_codec") == AUTOMATIC
-    full_version = find_full_version(latest.sections, run.fragment_count)
-    is_from_base = full_version == 0 or (full_version is None and (is_lean or latest.version < run.settings.full_every))
-    initial = await base.wait_for(host, layout, asks=bool(own)) if run.manifest.base and is_from_base else None
+    is_from_base = run.manifest.base and await needs_initial_parameters(source, latest)
+    initial = await base.wait_for(host, layout, asks=bool(own)) if is_from_base else None
     if isinstance(initial, Rejected):
         return _continue_without_base(host, latest, own, initial)
     latest, parameters = await load_commit(host, run, source, latest)
@@ -132,6 +130,18 @@ async def _load_latest_commit(
     return LoadedCommit(
         latest.restart_timing(host.clock.now()), parameters, merged=False, skipped_version=skipped_version
     )
+
+
+async def needs_initial_parameters(source: VersionSource, latest: LatestCommit) -> bool:
+    """Return whether a commit can only be loaded with the parameters with which the run began."""
+    version, sections = latest.version, latest.sections
+    while (full := find_full_version(sections, latest.fragment_count)) is None:
+        if source.manifest.algorithm.get("commit_codec") == AUTOMATIC:  # each commit names the newest full version
+            return True
+        version -= 1
+        if version < 0 or not (sections := tuple(await source.read_sections(version) or ())):
+            return False
+    return full == 0
 
 
 def _continue_without_base(host: Host, latest: LatestCommit, own: Sequence[FlatArray], why: Rejected) -> LoadedCommit:

@@ -5,7 +5,7 @@ downloads those in which it differs. All nodes that have a part upload it in the
 what a joining node waits for.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -16,10 +16,11 @@ from gradientmail_core.algorithms.stored_settings import AlgorithmSettings
 from gradientmail_core.clock import Clock
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.membership import Membership
-from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.errors import DiskFailed
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.mailbox.base import Body, Mailbox, list_all
-from gradientmail_core.mapped_files import surviving
+from gradientmail_core.mapped_files import count_faults, surviving
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol import base_parts
 from gradientmail_core.protocol.committed_payloads import encode_section, get_section, put_section
@@ -64,7 +65,11 @@ async def store_initial_parameters(
     groups = [[first, *rest] if first else rest for first, rest in zip(small, others, strict=True)]
     held = await host.clock.compute(partial(_describe_parts, layouts, parameters, groups))
     first_parts = [one for one in held if one.part.pieces == small[one.layout.fragment]]
-    await transfer_each(first_parts, partial(_upload_part, host, compression))
+    if not all(await transfer_each(first_parts, partial(_upload_part, host, compression))):
+        raise DiskFailed(
+            "The disk for temporary files has failed, with the initial model.",
+            "Start the node again, with TMPDIR on another disk.",
+        )
     base = tuple(tuple(one.part for one in held if one.layout is layout) for layout in layouts)
     digests = [digest(canonical_json(parts)) for parts in base]
     sections = (
@@ -117,9 +122,9 @@ def _describe_parts(
     return [described[index] for index in range(len(wanted))]
 
 
-async def _upload_part(host: Host, compression: Compression | None, held: HeldPart) -> None:
-    """Upload a part, unless its values were lost with a disk."""
-    codec = get_codec(held.part.codec)
+async def _upload_part(host: Host, compression: Compression | None, held: HeldPart) -> bool:
+    """Upload a part. Return False if its values were lost with a disk."""
+    codec, key = get_codec(held.part.codec), base_key(held.part.sha256)
 
     def encode() -> Body | None:
         if not large_arrays.is_readable(held.values):
@@ -128,41 +133,81 @@ async def _upload_part(host: Host, compression: Compression | None, held: HeldPa
         body, sha256 = encode_section("parameters", base_parts.make_part_layout(held.layout, held.part), codec, values)
         return host.uploader.compress_body(body, codec, compression) if sha256 == held.part.sha256 else None
 
-    if (body := await host.clock.compute(encode)) is not None:
-        await host.uploader.upload(host.mailbox, host.clock, base_key(held.part.sha256), body)
+    while True:
+        faults = count_faults()
+        body = await host.clock.compute(encode)
+        if count_faults() != faults:
+            continue
+        if body is None:
+            return False
+        await host.uploader.upload(host.mailbox, host.clock, key, body)
+        if count_faults() == faults:
+            return True
+        await host.mailbox.delete(key)  # it may consist of zeros, and no node would replace it
 
 
 class BaseUploader:
-    """Uploads the ``held`` parts that the store lacks, one at a time, and then lets go of their memory."""
+    """Uploads the ``held`` parts that the store lacks, one at a time, and then lets go of their memory.
+
+    ``on_lost`` is called once with each fragment of which a part was lost with a disk.
+    """
 
     def __init__(
-        self, host: Host, nodes: Membership, held: Sequence[HeldPart], compression: Compression | None
+        self, host: Host, run: Run, nodes: Membership, held: Sequence[HeldPart], on_lost: Callable[[int], None]
     ) -> None:
-        self._host, self._nodes, self._compression = host, nodes, compression
-        self._missing = dict(enumerate(held))
+        self._host, self._run, self._nodes, self._on_lost = host, run, nodes, on_lost
+        # All nodes number the parts alike, whichever they hold. The small ones come last, where two may upload the same.
+        sizes = {
+            part.sha256: base_parts.make_part_layout(run.layouts[p], part).size
+            for p, parts in enumerate(run.manifest.base)
+            for part in parts
+        }
+        by_digest, order = {one.part.sha256: one for one in held}, sorted(sizes, key=lambda sha256: -sizes[sha256])
+        self._missing = {n: by_digest[sha256] for n, sha256 in enumerate(order) if sha256 in by_digest}
+        self._lost: set[str] = set()
 
     @property
     def parts_left(self) -> int:
-        """How many of the parts may still be missing."""
+        """How many of the parts may still be missing, besides the lost ones."""
         return len(self._missing)
 
     async def upload(self) -> None:
-        """Return once the store has all held parts."""
+        """Return once the store has all held parts that aren't lost."""
         with surviving():
             while self._missing:
-                listed = {entry.key for entry in await list_all(self._host.mailbox, BASE)}
+                listed = await self._list_parts()
                 self._missing = {n: one for n, one in self._missing.items() if base_key(one.part.sha256) not in listed}
                 if self._missing:
                     number = self._choose_part(listed)
-                    await _upload_part(self._host, self._compression, self._missing[number])
+                    if not await _upload_part(self._host, self._run.settings.compression, self._missing[number]):
+                        self._note_loss(base_key(self._missing[number].part.sha256))
                     del self._missing[number]
 
+    async def find_lost_fragments(self) -> list[int]:
+        """Return the fragments with a part that was lost here, and that no other node has uploaded."""
+        return self._find_fragments(self._lost - await self._list_parts()) if self._lost else []
+
+    def _note_loss(self, key: str) -> None:
+        known = self._find_fragments(self._lost)
+        self._lost.add(key)
+        for fragment in self._find_fragments(self._lost):
+            if fragment not in known:
+                self._on_lost(fragment)
+
+    def _find_fragments(self, keys: set[str]) -> list[int]:
+        return [p for p, parts in enumerate(self._run.manifest.base) if keys & {base_key(one.sha256) for one in parts}]
+
+    async def _list_parts(self) -> set[str]:
+        return {entry.key for entry in await list_all(self._host.mailbox, BASE)}
+
     def _choose_part(self, listed: set[str]) -> int:
-        """Return a part that a node waits for, else one of this node's share, else the last one of the others'."""
+        """Return a part that a node waits for, else one of this node's share, else one of the last of the others'."""
         nodes = sorted({*self._nodes.present_nodes(), self._host.node})
+        rank = nodes.index(self._host.node)
         wanted = (n for n, one in self._missing.items() if base_key(one.part.sha256, wanted=True) in listed)
-        own = (n for n in self._missing if nodes[n % len(nodes)] == self._host.node)
-        return next(wanted, next(own, max(self._missing)))
+        own = (n for n in self._missing if n % len(nodes) == rank)
+        last = sorted(self._missing, reverse=True)[: max(len(nodes) - 1, 1)]
+        return next(wanted, next(own, last[rank % len(last)]))
 
 
 class BaseReader:

@@ -1,10 +1,13 @@
 """Nodes that have loaded the same model start at once, and upload it in the background."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
-from gradientmail_core.events import CommitSkipped
+from gradientmail_core import mapped_files
+from gradientmail_core.events import CommitSkipped, InitialModelIncomplete
+from gradientmail_core.protocol.job import Job
 from gradientmail_core.sim.node import wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import run_virtually
@@ -24,10 +27,11 @@ def test_node_waits_only_for_the_tensors_in_which_it_differs(differs, most_steps
     run_virtually(main)
 
 
-def test_nodes_share_the_upload_and_finish_it_before_they_leave():
+@pytest.mark.parametrize("differs", [(), (0,)])
+def test_nodes_share_the_upload_and_finish_it_before_they_leave(differs):
     async def main(loop):
         run = LargeRun(loop)
-        nodes = [run.start(name, steps=2, min_nodes=2) for name in "ab"]
+        nodes = [run.start(name, steps=2, differs=differs, min_nodes=2) for name in "ab"]
         await wait_until_done(nodes)
         bits = [8 * node.mailbox.traffic.bytes_up / PARAMETERS for node in nodes]
         assert all(14 < each < 24 for each in bits), bits
@@ -61,5 +65,95 @@ def test_run_whose_model_nobody_has_continues_from_another_one_and_says_so():
         second = run.start("a", differs=range(64))
         await wait_until_done([second])
         assert await run.exports(second) and list_events(second, CommitSkipped)
+
+    run_virtually(main)
+
+
+def lose_initial_model(node):
+    """Replace what the node has yet to upload by zeros, as a failing disk does."""
+    missing = node.engine._base._missing
+    assert len(missing) > 1
+    missing.update({number: replace(held, values=0 * held.values) for number, held in missing.items()})
+
+
+def list_warnings(node):
+    return [event.is_leaving for event in list_events(node, InitialModelIncomplete)]
+
+
+@pytest.mark.parametrize("settings", [{}, {"commit_codec": "INT8", "sync_every": 8}])
+@pytest.mark.parametrize(("steps", "has_stopped"), [(40, False), (2, True)])
+@pytest.mark.parametrize("is_job", [False, True])
+def test_lost_initial_model_is_replaced_by_the_merged_one(settings, steps, has_stopped, is_job):
+    async def main(loop):
+        run = LargeRun(loop, **settings)
+        node = run.start("a", steps, job=Job(steps) if is_job else None)
+        await asyncio.sleep(3.0)
+        while has_stopped and (node.learner.outstanding or not node.engine.run_view.leaving):
+            await asyncio.sleep(0.1)
+        lose_initial_model(node)
+        await wait_until_done([node])
+        assert await run.exports(node) and list_warnings(node) == [False]
+        assert any(record.is_void for record in await read_commit_log(run.shared)) == has_stopped
+        other = run.start("b", 20, differs=range(64), job=Job(steps + 20) if is_job else None)
+        await wait_until_done([other])
+        assert await run.exports(other) and not list_events(other, CommitSkipped)
+
+    run_virtually(main)
+
+
+@pytest.mark.parametrize("losers", ["a", "ab"])
+@pytest.mark.parametrize("steps", [2, 40])
+def test_nodes_end_on_the_exported_model_although_disks_fail(losers, steps):
+    async def main(loop):
+        run = LargeRun(loop)
+        nodes = {name: run.start(name, min_nodes=2, job=Job(steps)) for name in "ab"}
+        await asyncio.sleep(6.0)
+        for name in losers:
+            lose_initial_model(nodes[name])
+        await wait_until_done(list(nodes.values()))
+        assert await run.exports(*nodes.values())
+
+    run_virtually(main)
+
+
+def test_part_that_a_disk_spoils_on_its_way_is_uploaded_again(monkeypatch):
+    monkeypatch.setattr(mapped_files, "_lost", [])
+
+    async def main(loop):
+        run = LargeRun(loop)
+        node = run.start("a", steps=2)
+        await asyncio.sleep(3.0)
+        put = node.mailbox.put
+
+        async def put_zeros(key, body):
+            if key.startswith("base/") and not mapped_files.count_faults():
+                mapped_files._lost.append(key)
+                body = bytes(body)[:-64] + bytes(64)
+            await put(key, body)
+
+        monkeypatch.setattr(node.mailbox, "put", put_zeros)
+        await wait_until_done([node])
+        assert mapped_files.count_faults() and await run.exports(node) and not list_warnings(node)
+
+    run_virtually(main)
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_node_without_time_for_the_upload_says_how_to_complete_it(is_lost):
+    async def main(loop):
+        run = LargeRun(loop)
+        node = run.start("a")
+        await asyncio.sleep(2.0)
+        node.notice_preemption(4.0)
+        while is_lost and not node.engine.run_view.leaving:
+            await asyncio.sleep(0.1)
+        if is_lost:
+            lose_initial_model(node)
+        await wait_until_done([node])
+        assert "start the training script once more" in str(list_events(node, InitialModelIncomplete)[-1])
+        assert list_warnings(node)[-1]
+        again = run.start("a", steps=2)
+        await wait_until_done([again])
+        assert await run.exports(again) and not list_events(again, CommitSkipped)
 
     run_virtually(main)
