@@ -59,6 +59,7 @@ from gradientmail_core.events import (
     SyncerRoleChanged,
 )
 from gradientmail_core.mailbox.base import CreateGuarantee
+from gradientmail_core.mapped_files import surviving
 from gradientmail_core.polling import PAID, PAUSED
 from gradientmail_core.protocol.keys import LIVE
 from gradientmail_core.tensors.model import FlatArray, Model

@@ -15,7 +15,7 @@ REFUSED_WAIT_SECONDS = 20.0
 async def wait_for_nodes(
     run_view: RunView, heartbeats: Heartbeats, count: int, earlier: frozenset[str] | None = None
 ) -> None:
-    """Wait until ``count`` nodes train or wait, this one included; report who is there at growing intervals.
+    """Wait until ``count`` nodes train, wait or pause, this one included; report who is there now and then.
 
     Nodes that have come and left again meanwhile count too: another node may train for less time than passes
     between two listings. With ``earlier``, all other incarnations than these count. This node then remains a
@@ -31,7 +31,7 @@ async def wait_for_nodes(
     accepted, refused_at = set[str](), dict[HeartbeatKey, float]()
     while True:
         await heartbeats.list_nodes()
-        now, nodes = host.clock.now(), run_view.nodes.active_nodes()
+        now, nodes = host.clock.now(), run_view.nodes.live_trainers()
         left = run_view.nodes.nodes_that_left_since(known_before)
         if earlier is not None:
             known, left = run_view.nodes.known.heartbeats, set()

@@ -128,6 +128,16 @@ async def test_waits_for_nodes_and_reports_it(place: Place, run_view: RunView, h
     assert run_view.nodes.active_nodes() == ["a", "b"]
 
 
+async def test_node_that_paused_before_it_was_seen_ends_the_wait(
+    place: Place, run_view: RunView, heartbeats: Heartbeats
+) -> None:
+    waiting = asyncio.ensure_future(wait_for_nodes(run_view, heartbeats, 2))
+    await asyncio.sleep(1.0)
+    await put_heartbeat(place, "b", state="e")
+    await asyncio.sleep(2.0)
+    assert waiting.done()
+
+
 async def test_refused_node_is_named_and_not_waited_for_long(
     place: Place, run_view: RunView, heartbeats: Heartbeats
 ) -> None:

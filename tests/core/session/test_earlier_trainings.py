@@ -60,6 +60,7 @@ def test_failed_training_is_continued_only_by_its_model(trained, tmp_path, error
 
 def test_second_training_waits_for_min_nodes_without_holding_up_the_first(tmp_path):
     waits, log = threading.Event(), []
+    short = {"lease_timeout": 30}  # a paused aggregator looks for snapshots once in a sixth of it
 
     def note(event):
         if isinstance(event, NodeWaiting) and "min_nodes" in str(event) and "a ended" in log:
@@ -68,7 +69,7 @@ def test_second_training_waits_for_min_nodes_without_holding_up_the_first(tmp_pa
     def node(name):
         model = torch.nn.Linear(2, 2)
         for training in (1, 2):
-            with Session(model, mailbox=tmp_path, node=name, min_nodes=2, callbacks=[note]) as session:
+            with Session(model, mailbox=tmp_path, node=name, min_nodes=2, callbacks=[note], **short) as session:
                 log.append(f"{name} began {training}")
                 with torch.no_grad():
                     model.weight.add_(0.1)
