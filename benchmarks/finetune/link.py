@@ -50,24 +50,36 @@ def throttle(url: str, bits_per_second: float) -> Iterator[str]:
 
 
 def _accept(listener: socket.socket, target: tuple[str, int], up: Direction, down: Direction) -> None:
-    with contextlib.suppress(OSError):
-        while True:
-            client, server = listener.accept()[0], socket.create_connection(target)
-            last_used = [down]
-            for source, sink, direction in ((client, server, up), (server, client, down)):
-                sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                threading.Thread(target=_forward, args=(source, sink, direction, last_used), daemon=True).start()
+    """Serve connections until the listener is closed. One that fails doesn't concern the others."""
+    while listener.fileno() >= 0:
+        try:
+            client = listener.accept()[0]
+        except OSError:
+            time.sleep(CHUNK_SECONDS)
+        else:
+            threading.Thread(target=_serve, args=(client, target, up, down), daemon=True).start()
+
+
+def _serve(client: socket.socket, target: tuple[str, int], up: Direction, down: Direction) -> None:
+    """Forward both directions. The sockets are closed when neither needs them: their numbers are reused at once."""
+    with contextlib.suppress(OSError), client, socket.create_connection(target) as server:
+        for end in (client, server):
+            end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        last_used = [down]
+        responses = threading.Thread(target=_forward, args=(server, client, down, last_used), daemon=True)
+        responses.start()
+        _forward(client, server, up, last_used)
+        responses.join()
 
 
 def _forward(source: socket.socket, sink: socket.socket, direction: Direction, last_used: list[Direction]) -> None:
     chunk = memoryview(bytearray(direction.chunk_bytes))
-    with source, contextlib.suppress(OSError):
-        try:
-            while size := source.recv_into(chunk):
-                if last_used[0] is not direction:  # a request or a response begins
-                    last_used[0] = direction
-                    time.sleep(ROUND_TRIP_SECONDS / 2)
-                time.sleep(max(direction.reserve(size, time.monotonic()) - time.monotonic(), 0.0))
-                sink.sendall(chunk[:size])
-        finally:
-            sink.shutdown(socket.SHUT_RDWR)
+    with contextlib.suppress(OSError):
+        while size := source.recv_into(chunk):
+            if last_used[0] is not direction:  # a request or a response begins
+                last_used[0] = direction
+                time.sleep(ROUND_TRIP_SECONDS / 2)
+            time.sleep(max(direction.reserve(size, time.monotonic()) - time.monotonic(), 0.0))
+            sink.sendall(chunk[:size])
+    with contextlib.suppress(OSError):
+        sink.shutdown(socket.SHUT_RDWR)  # this ends the other direction, too

@@ -496,6 +496,12 @@ class Node(NodeBase[Learner]):
             await final.load_last_commits(patience)
         self._host.emit(SessionEnded(self._host.node, self.rounds_seen, ""))
 
+    async def abort(self, reason: str) -> None:
+        """Stop at once. A node that had finished its training says if the run can't be exported."""
+        if self.run_view.leaving == FINISHED and self._base is not None and self._base.parts_left:
+            self._host.emit(InitialModelIncomplete(is_leaving=True))
+        await super().abort(reason)
+
     async def _finish_base(self, patience: float) -> None:
         """Wait until the store has the initial parameters: without them, the run can't be exported."""
         upload = self._base_upload

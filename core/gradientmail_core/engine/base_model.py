@@ -156,7 +156,7 @@ class BaseUploader:
         self, host: Host, run: Run, nodes: Membership, held: Sequence[HeldPart], on_lost: Callable[[int], None]
     ) -> None:
         self._host, self._run, self._nodes, self._on_lost = host, run, nodes, on_lost
-        # All nodes number the parts alike, whichever they hold. The small ones come last, where two may upload the same.
+        # All nodes number the parts alike, whichever they hold. Small ones come last, where two may upload the same.
         sizes = {
             part.sha256: base_parts.make_part_layout(run.layouts[p], part).size
             for p, parts in enumerate(run.manifest.base)

@@ -17,6 +17,7 @@ from gradientmail_core.mailbox.retrying import RetryingMailbox
 CONCURRENT_CREATES = 16
 PROBE_PREFIX = "probe/"
 REPEATED_READS = 3
+MAX_BODY_BYTES = 1024  # a read without a limit is only repeated after the time for a large download
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,11 +70,11 @@ async def _contend(mailbox: Mailbox, key: str, body: bytes, is_first: bool) -> C
 
 
 async def _evaluate_race(mailbox: Mailbox, key: str, bodies: list[bytes], winners: list[bytes]) -> ProbeResult:
-    before = await mailbox.get(key)
+    before = await mailbox.get(key, limit=MAX_BODY_BYTES)
     if before is None:
         raise MailboxUnavailable("An object that was just written can't be read.")
     repeated = await mailbox.create(key, b"late")
-    after = await mailbox.get(key)
+    after = await mailbox.get(key, limit=MAX_BODY_BYTES)
     if after is None:
         raise MailboxUnavailable("An object that was just read can't be read again.")
     if repeated is CreateOutcome.CREATED or after != before:
@@ -88,10 +89,10 @@ async def _evaluate_race(mailbox: Mailbox, key: str, bodies: list[bytes], winner
 async def caches_missing_keys(mailbox: Mailbox, key: str) -> bool:
     """Whether a read of the missing ``key`` makes the store report it as missing after it was written."""
     try:
-        await mailbox.get(key)
+        await mailbox.get(key, limit=MAX_BODY_BYTES)
         await mailbox.put(key, b"here")
         for _ in range(REPEATED_READS):
-            if await mailbox.get(key) is not None:
+            if await mailbox.get(key, limit=MAX_BODY_BYTES) is not None:
                 return False
         return key in [entry.key async for entry in mailbox.list(key)]
     finally:

@@ -157,3 +157,15 @@ def test_node_without_time_for_the_upload_says_how_to_complete_it(is_lost):
         assert await run.exports(again) and not list_events(again, CommitSkipped)
 
     run_virtually(main)
+
+
+def test_node_that_gives_up_on_the_store_says_how_to_complete_the_upload():
+    async def main(loop):
+        node = LargeRun(loop).start("a", steps=2)
+        await asyncio.sleep(12.0)
+        node.mailbox.is_online = False
+        await node.engine.leave_or_abort(5.0)
+        assert list_warnings(node) == [True]
+        await node.kill()
+
+    run_virtually(main)
