@@ -58,8 +58,9 @@ def export_model(
         model = download_model(url)
         write_folder(model, target, hf)
     values = sum(tensor.size for tensor in model.tensors.values())
+    of_job = "" if model.job_steps is None else f" of {model.job_steps}"
     console.print(
-        f"Wrote run {model.run[:8]} at step {model.step} to {target}: {len(model.tensors)} tensors, "
+        f"Wrote run {model.run[:8]} at step {model.step}{of_job} to {target}: {len(model.tensors)} tensors, "
         f"{values:,} parameters."
     )
 

@@ -54,7 +54,7 @@ def _summarize(report: RunReport) -> str:
         return f"{nodes}. Nothing was merged yet."
     last = report.merges[-1]
     when = "" if last.time is None else f", {format_age(max(report.now - last.time, 0.0))}"
-    return f"{nodes}. Last merge: step {last.step:,}{when}. {format_count(last.tokens)} samples or tokens merged."
+    return f"{nodes}. Last merge: step {last.step:,}{when}. {format_count(last.tokens)} {report.data_unit} merged."
 
 
 def _make_node_table(nodes: Sequence[NodeReport], rows: int) -> Table:
@@ -90,7 +90,7 @@ def _describe_traffic(last: MergeReport, report: RunReport) -> str:
     text = f"Traffic of all nodes: {format_bytes(last.bytes_up)} up, {format_bytes(last.bytes_down)} down."
     if report.prices.egress_byte:
         dollars = report.egress_dollars
-        bought = f" A dollar merges {format_count(last.tokens / dollars)} samples or tokens." if dollars else ""
+        bought = f" A dollar merges {format_count(last.tokens / dollars)} {report.data_unit}." if dollars else ""
         return f"{text} {report.prices.store} charges about ${dollars:.2f} for the downloads.{bought}"
     return f"{text} {report.prices.store} charges nothing for it." if report.prices.store else text
 

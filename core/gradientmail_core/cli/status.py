@@ -18,6 +18,7 @@ from gradientmail_core.cli.report_page import render_page
 from gradientmail_core.cli.report_server import ReportServer
 from gradientmail_core.cli.state_labels import STATE_LABELS
 from gradientmail_core.errors import DirectoryNotFound, RunNotFound
+from gradientmail_core.events import count_of
 from gradientmail_core.inspect.history import HistoryReader
 from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.inspect.status import NodeStatus, RoundStatus, RunStatus, format_age, read_status
@@ -134,13 +135,13 @@ def format_status(status: RunStatus) -> Iterator[str]:
     if status.settings.get("sync_every") == 0:
         settings.insert(0, "merged as often as it pays")
     yield f"  {status.settings.get('name', 'DiLoCo')}, {', '.join(settings)}"
-    yield f"  {format_count(status.parameters)} parameters, {format_count(status.tokens)} samples or tokens merged"
+    yield f"  {format_count(status.parameters)} parameters, {format_count(status.tokens)} {status.data_unit} merged"
     if status.dollars:
-        bought = f"{format_count(status.tokens / status.dollars)} samples or tokens per dollar"
+        bought = f"{format_count(status.tokens / status.dollars)} {status.data_unit} per dollar"
         yield f"  merges have cost about ${status.dollars:,.2f} at the list prices of {status.store}: {bought}"
     if isinstance(budget := status.settings.get("max_cost"), float):
         yield f"  budget: ${budget:,.2f} a day for each node"
-    yield from _format_section("Nodes", [_format_node(node) for node in status.nodes])
+    yield from _format_section("Nodes", [_format_node(node, status) for node in status.nodes])
     yield from _format_section(
         f"Newest {status.unit} of each fragment",
         [f"fragment {index}: {each.version}, {format_age(each.age)}" for index, each in enumerate(status.fragments)],
@@ -156,12 +157,12 @@ def _format_section(title: str, lines: Sequence[str]) -> Iterator[str]:
         yield from (f"  {line}" for line in lines)
 
 
-def _format_node(node: NodeStatus) -> str:
+def _format_node(node: NodeStatus, status: RunStatus) -> str:
     state = STATE_LABELS[node.state]
     details = [
         state if node.is_alive or node.state == "x" else f"not responding (was {state})",
-        f"step {node.step:,}",
-        f"{format_count(node.tokens)} samples or tokens in its last merge" if node.tokens is not None else "",
+        f"step {node.step:,}" if status.job is None else f"trained {count_of(node.step, 'step')}",
+        f"{format_count(node.tokens)} {status.data_unit} in its last merge" if node.tokens is not None else "",
         node.framework,
         f"seen {format_age(node.age)}",
     ]

@@ -10,7 +10,7 @@ from gradientmail_core.diloco.merge_cost import guess_delta_codec
 from gradientmail_core.events import REFUSAL_EXPLANATIONS, join_names
 from gradientmail_core.inspect.history import Merge, RunHistory
 from gradientmail_core.inspect.run_reader import NodeActivity, find_node_activity
-from gradientmail_core.inspect.status import format_age
+from gradientmail_core.inspect.status import DATA_UNIT, count_merged_steps, format_age, name_data_unit
 from gradientmail_core.mailbox.prices import Prices, find_prices
 from gradientmail_core.protocol.keys import NodeState, SnapshotKey, parse_blob_round, parse_live_key
 from gradientmail_core.protocol.liveness import TRAINING_STATES
@@ -54,7 +54,7 @@ class MergeReport:
 
     Attributes:
         time: When it was committed, in seconds since 1970, or None if unknown.
-        step: Optimizer steps of the run.
+        step: Optimizer steps of the run; in a shared job, of all nodes together.
         tokens: All tokens merged so far, or samples if the program counts these.
         loss: The participants' average training loss, or None if unknown.
         nodes: Number of participants.
@@ -87,6 +87,7 @@ class RunReport:
         merges: All merges, oldest first. Of a very long run, an even selection.
         prices: What the run's store charges.
         notes: What needs attention: waits, and work that was not merged, newest first.
+        data_unit: What the ``tokens`` of the merges count.
     """
 
     run: str
@@ -98,6 +99,7 @@ class RunReport:
     merges: tuple[MergeReport, ...]
     prices: Prices
     notes: tuple[str, ...]
+    data_unit: str = DATA_UNIT
 
     @property
     def training(self) -> int:
@@ -133,6 +135,7 @@ def describe_history(history: RunHistory, lease_timeout: float) -> RunReport:
         merges=tuple(_describe_merges(history)),
         prices=find_prices(history.url),
         notes=(*_describe_waits(history, nodes, lease_timeout), *_describe_refusals(reversed(recent), history.now)),
+        data_unit=name_data_unit(merge.record for merge in recent),
     )
 
 
@@ -185,7 +188,7 @@ def _describe_merges(history: RunHistory) -> Iterator[MergeReport]:
         weight = sum(tokens for _, tokens in known)
         yield MergeReport(
             time=merge.written,
-            step=record.step,
+            step=count_merged_steps(record),
             tokens=tokens,
             loss=sum(loss * tokens for loss, tokens in known) / weight if weight else None,
             nodes=record.participant_count,

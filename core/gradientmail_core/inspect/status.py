@@ -1,7 +1,7 @@
 """The status of a run, from what :mod:`gradientmail_core.inspect.run_reader` reads."""
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 
 from gradientmail_core.algorithms.diloco import parse_diloco
@@ -21,9 +21,11 @@ from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.job import find_newer_assignment
 from gradientmail_core.protocol.keys import NodeState
 from gradientmail_core.protocol.liveness import LEARNING_STATES, MAX_HEARTBEAT_BYTES, TRAINING_STATES, parse_framework
+from gradientmail_core.protocol.records import Manifest, RoundRecord
 from gradientmail_core.protocol.step_sets import NO_STEPS
 
 MAX_FRAMEWORKS_READ = 32  # one request each
+DATA_UNIT = "samples or tokens"
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +88,7 @@ class RunStatus:
         store: The store's provider; empty if the store is your own.
         dollars: The list price of all merges, if they had as many nodes as the recent ones.
         job: With ``split_work``, the steps that all nodes together have merged, and those of the whole job.
+        data_unit: What ``tokens`` count.
     """
 
     run: str
@@ -101,6 +104,7 @@ class RunStatus:
     store: str = ""
     dollars: float = 0.0
     job: tuple[int, int] | None = None
+    data_unit: str = DATA_UNIT
 
     @property
     def summary(self) -> str:
@@ -147,18 +151,32 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
         stored=count_bytes_by_kind(run),
         store=prices.store,
         dollars=_estimate_dollars(run, prices),
-        job=await _count_job_steps(host, run),
+        job=await count_job_steps(host, run.definition.manifest, (next(iter(c.records), None) for c in run.chains)),
+        data_unit=name_data_unit(record for chain in run.chains for record in chain.records),
     )
 
 
-async def _count_job_steps(host: Host, run: RunContents) -> tuple[int, int] | None:
-    manifest = run.definition.manifest
+def name_data_unit(records: Iterable[RoundRecord]) -> str:
+    """Return what the ``tokens`` of these records count. Without an argument, ``session.step()`` counts steps."""
+    counts_steps = [one.tokens <= one.steps for record in records for one in record.participants]
+    return "steps" if counts_steps and all(counts_steps) else DATA_UNIT
+
+
+def count_merged_steps(record: RoundRecord) -> int:
+    """Return how far the run is with this record: the steps of all nodes in a shared job, otherwise those of each."""
+    return record.step if record.job_steps is None else len(record.job_steps)
+
+
+async def count_job_steps(
+    host: Host, manifest: Manifest, newest: Iterable[RoundRecord | None]
+) -> tuple[int, int] | None:
+    """Return a job's steps that the ``newest`` records of all fragments contain, and all of them; or None."""
     if not manifest.splits_work:
         return None
     _, assignment = await find_newer_assignment(host.mailbox, manifest.run, 0)
     if assignment is None:
         return None
-    merged = intersect((chain.records[0].job_steps if chain.records else None) or NO_STEPS for chain in run.chains)
+    merged = intersect((record.job_steps if record else None) or NO_STEPS for record in newest)
     return assignment.job.steps - len(assignment.wanted - merged), assignment.job.steps
 
 
@@ -231,7 +249,7 @@ def _round_statuses(run: RunContents) -> list[RoundStatus]:
         RoundStatus(
             record.round,
             record.round % run.fragment_count,
-            record.step,
+            count_merged_steps(record),
             tuple((participant.node, participant.steps) for participant in record.participants),
             tuple((refusal.node, refusal.reason) for refusal in record.refusals),
         )

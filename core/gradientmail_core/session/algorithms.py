@@ -17,6 +17,7 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.gossip.context import GossipRun
 from gradientmail_core.gossip.node import GossipNode, load_newest_model
+from gradientmail_core.inspect.status import count_job_steps
 from gradientmail_core.session.migration.tape_view import find_tape_step
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import Schema
@@ -51,12 +52,15 @@ def create_node(
             raise ConfigurationError(f"{algorithm!r} is no algorithm.", "Give DiLoCo(...) or FactoredGossip(...).")
 
 
-async def download_parameters(host: Host, found: FoundRun) -> tuple[Sequence[FlatArray], int]:
-    """Return the newest merged parameters of each fragment, and the run's step. Writes nothing."""
+async def download_parameters(host: Host, found: FoundRun) -> tuple[Sequence[FlatArray], int, int | None]:
+    """Return the newest merged parameters of each fragment, the run's step, and the last one of its job, if any.
+
+    In a shared job, the step counts those of all nodes that the parameters contain. Writes nothing.
+    """
     settings = found.manifest.algorithm
     if settings.get("name") == GOSSIP:
         run = GossipRun.from_manifest(found.manifest, found.layouts, parse_gossip(settings))
-        return await load_newest_model(host, run)
+        return *await load_newest_model(host, run), None
     # The commits say where they are in the run. Only the step of a run without commits follows from its settings.
     sync_every = settings.get("sync_every")
     diloco = DiLoCo(
@@ -65,4 +69,5 @@ async def download_parameters(host: Host, found: FoundRun) -> tuple[Sequence[Fla
     commits = await load_latest_commits(host, Run(found.manifest, found.digest, found.layouts, diloco), {})
     latest = [commit.latest for commit in commits]
     step = await find_tape_step(host, found.manifest.run, latest) or max(commit.newest_step for commit in latest)
-    return [commit.parameters for commit in commits], step
+    job = await count_job_steps(host, found.manifest, (commit.record for commit in latest))
+    return [commit.parameters for commit in commits], *(job or (step, None))

@@ -37,13 +37,15 @@ class CommittedModel:
     """The newest merged parameters of a run, by name, in fp32 and in their own shapes.
 
     ``attribute`` is the attribute that contains the model in the module of the node that created the run, or None. In
-    that module's ``state_dict``, the names start with it.
+    that module's ``state_dict``, the names start with it. With ``split_work``, ``step`` counts the merged steps of all
+    nodes, and ``job_steps`` those of the whole job.
     """
 
     run: str
     step: int
     tensors: Mapping[str, NDArray[np.float32]]
     attribute: str | None = None
+    job_steps: int | None = None
 
 
 def load_latest(
@@ -63,7 +65,7 @@ def load_latest(
                 "This model has other tensors than the run:\n  " + "\n  ".join(differences) + "\n",
                 "Create the run's model, then load it again.",
             )
-        parameters, step = loop.run(download_parameters(host, found))
+        parameters, step, _ = loop.run(download_parameters(host, found))
     for layout, values in zip(found.layouts, parameters, strict=True):
         pieces = tuple(piece for piece in layout.pieces if not piece.name.startswith(OUTSIDE_MODEL))
         adapted.write(replace(layout, pieces=pieces), values)
@@ -86,7 +88,7 @@ def download_model(
     Raises :class:`RunMismatch` if there is no run at ``mailbox``.
     """
     with _open_run(mailbox, secret) as (loop, host, found):
-        parameters, step = loop.run(download_parameters(host, found))
+        parameters, step, job_steps = loop.run(download_parameters(host, found))
     schema = manifest_schema(found.manifest)
     tensors = {tensor.name: np.empty(tensor.shape, np.float32) for tensor in schema.tensors}
     for layout, flat in zip(found.layouts, parameters, strict=True):
@@ -95,7 +97,7 @@ def download_model(
             tensor = tensors[piece.name]
             (tensor if piece.rows is None else tensor[slice(*piece.rows)])[...] = values
     inside = {name: values for name, values in tensors.items() if not name.startswith(OUTSIDE_MODEL)}
-    return CommittedModel(found.manifest.run, step, inside, schema.attribute)
+    return CommittedModel(found.manifest.run, step, inside, schema.attribute, job_steps)
 
 
 def download_remote_checkpoint(
