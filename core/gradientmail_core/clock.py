@@ -71,6 +71,8 @@ class SystemClock:
         # One worker is enough: the kernels use several threads themselves, and two merges at once would only compete
         # for memory bandwidth.
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="gradientmail-compute")
+        self.busy_seconds = 0.0
+        """For how long the worker has computed."""
 
     def now(self) -> float:
         return time.monotonic()
@@ -82,7 +84,14 @@ class SystemClock:
         return await run_with_deadline(self, seconds, work)
 
     async def compute(self, work: Callable[[], T]) -> T:
-        return await asyncio.get_running_loop().run_in_executor(self._worker, work)
+        return await asyncio.get_running_loop().run_in_executor(self._worker, self._time_work, work)
+
+    def _time_work(self, work: Callable[[], T]) -> T:
+        started_at = self.now()
+        try:
+            return work()
+        finally:
+            self.busy_seconds += self.now() - started_at
 
     def close(self) -> None:
         """Stop the worker thread. If that is still busy after a second, it ends by itself later."""

@@ -474,7 +474,9 @@ class JobSummary:
 
     Of the job's ``steps``, ``finished_steps`` were merged while this node took part, and ``missing_steps`` aren't yet.
     The node trained ``own_steps``. It took part for ``seconds``, with joining and leaving. Alone, it would have needed
-    ``alone_seconds`` for the finished steps, as estimated from its usual step.
+    ``alone_seconds`` for the finished steps, as estimated from its own, without the time that merging took from them.
+    It would probably have reached the same loss in ``equivalent_steps``. The run ``is_worth_it`` if it was clearly
+    faster than those.
     """
 
     steps: int
@@ -483,6 +485,8 @@ class JobSummary:
     own_steps: int
     seconds: float
     alone_seconds: float
+    equivalent_steps: int = 0
+    is_worth_it: bool = True
 
     def __str__(self) -> str:
         share = min(self.own_steps / max(self.finished_steps, 1), 1.0)
@@ -496,6 +500,11 @@ class JobSummary:
             text += _precise(self.alone_seconds)
             if self.seconds >= self.alone_seconds:
                 text += ", so the other machines saved no time. `gradientmail plan` shows when they do"
+            elif not self.is_worth_it:
+                text += (
+                    f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone, so the "
+                    "other machines saved little or no time. `gradientmail plan` shows when they do"
+                )
         if self.missing_steps:
             text += f". The job isn't finished: {self.missing_steps:,} of its {self.steps:,} steps aren't merged yet"
         return text

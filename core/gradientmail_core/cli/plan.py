@@ -6,13 +6,14 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from cyclopts import Parameter
 from rich.table import Table
 
 from gradientmail_core.algorithms.budget import DEFAULT_BUDGET
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
+from gradientmail_core.algorithms.worth import LEAST_SPEED_UP, LONG_JOB_STEPS
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.cli.parameters import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
@@ -23,7 +24,7 @@ from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.diagnosis import Check, run_checks
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
 from gradientmail_core.mailbox.store_checks import LATENCY, THROUGHPUT, check_latency, check_throughput
-from gradientmail_core.sim.forecast import LEAST_SPEED_UP, Forecast, forecast_job, make_steady_request
+from gradientmail_core.sim.forecast import Forecast, forecast_job, make_steady_request
 from gradientmail_core.sim.planning import (
     CHOSEN,
     INTERVAL_TOLERANCE,
@@ -44,6 +45,8 @@ MEASURED_BYTES: Final = 8 * 2**20
 SHORTEST_COMPARED_SECONDS: Final = 3600.0
 """Figures for each day say little about a shorter training."""
 FEW_MERGES: Final = 10
+LONG_LEAVING_SHARE: Final = 0.2
+"""If leaving takes more of the time, a wrong size of the initial model can make the forecast useless."""
 TIME_UNITS: Final = (("days", SECONDS_PER_DAY), ("hours", 3600.0), ("minutes", 60.0))
 
 
@@ -79,6 +82,8 @@ def plan_run(
     parameters: Size | None = None,
     model: Annotated[str | None, Parameter(metavar="NAME")] = None,
     config: Annotated[Path | None, Parameter(metavar="FILE")] = None,
+    dtype: Literal["F32", "BF16"] = "F32",
+    lora: Annotated[bool, Parameter(negative="")] = False,
     nodes: Positive = 2,
     bandwidth: Bandwidth = 12.5e6,
     latency: Duration = 0.03,
@@ -106,6 +111,8 @@ def plan_run(
         model: A model's directory or name, such as Qwen2.5-1.5B. A name without a size is looked up on the Hugging
             Face Hub.
         config: Count the parameters of the model with this config.json.
+        dtype: Precision in which the pretrained model was saved. With BF16, its upload is shorter.
+        lora: The trained parameters are new LoRA adapters, half of which are zeros. Their upload is shorter.
         nodes: Number of machines.
         bandwidth: Bandwidth of each machine to the store.
         latency: Latency of a request to the store.
@@ -139,6 +146,8 @@ def plan_run(
         prices=store,
         max_cost=max_cost,
         trains_on_cpu=cpu,
+        dtype=dtype,
+        is_lora=lora,
     )
     if measure is not None:
         request = asyncio.run(_measure_connection(request, measure))
@@ -232,12 +241,24 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
         f"Your {request.steps:,} steps take {format_time(forecast.alone_seconds)} on one machine, and about "
         f"{format_time(forecast.seconds)} on {nodes}. That includes {format_time(forecast.joining_seconds)} until all "
         f"have joined, and {format_time(forecast.leaving_seconds)} for the last merge and for leaving.",
-        f"With {merges:,} merge{'' if merges == 1 else 's'}, expect about the loss that one machine has after "
-        f"{float(f'{forecast.equivalent_steps:.2g}'):,.0f} steps. So {nodes} machines are worth about "
-        f"{forecast.speed_up:.1f}. The loss is a rough estimate from fine-tunes of small pretrained models.",
+        f"The loss will probably be higher: with {forecast.most_steps:,.0f} steps on each machine and {merges:,} "
+        f"merge{'' if merges == 1 else 's'}, about what one machine reaches in "
+        f"{float(f'{forecast.equivalent_steps:.2g}'):,.0f} steps. So for the same loss, {nodes} machines are worth "
+        f"about {forecast.speed_up:.1f}{', which is slower than one' if forecast.speed_up < 1 else ''}.",
+        "The time is simulated. The loss is a rough estimate from short fine-tunes of small models on two and four "
+        "machines; it depends on your model and data.",
         f"Each machine costs ${forecast.store_dollars:,.2f} for the store, besides its own price: "
         f"${forecast.egress_dollars:,.2f} for downloads and ${forecast.request_dollars:,.2f} for requests.",
     ]
+    if (
+        forecast.leaving_seconds > LONG_LEAVING_SHARE * forecast.seconds
+        and request.dtype == "F32"
+        and not request.is_lora
+    ):
+        size = format_bytes(request.parameters * request.initial_bits / 8)
+        lines.append(
+            f"The machines upload the initial model before they leave: {size}. With --dtype BF16 or --lora, it is less."
+        )
     if machine_price is not None:
         alone = machine_price * forecast.alone_seconds / SECONDS_PER_DAY
         together = nodes * (machine_price * forecast.seconds / SECONDS_PER_DAY + forecast.store_dollars)
@@ -266,6 +287,8 @@ def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
             f"Expect a higher loss: with this {limit}, the model is merged only every {chosen.interval:,} steps, "
             f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
         )
+    if request.nodes > 2 and forecast.most_steps < LONG_JOB_STEPS / 2:
+        lines.append("Each machine makes few steps, so more than two add little. Compare with --nodes 2.")
     if forecast.egress_dollars > 1.0 and request.max_cost is None:
         lines.append(
             f"The run keeps a budget of ${DEFAULT_BUDGET:g} a day for each machine; max_cost changes that. "
@@ -285,6 +308,8 @@ def _explain_little_worth(forecast: Forecast, chosen: Estimate) -> str:
         return f"Crashes cost {1 - chosen.useful_share:.0%} of the machines' time."
     if forecast.alone_seconds / forecast.seconds < LEAST_SPEED_UP:
         return f"Joining and leaving take the time that sharing the steps saves. {remedy}"
+    if forecast.merges >= FEW_MERGES and forecast.request.max_cost is None:
+        return f"The higher loss takes most of what sharing the steps saves. {remedy}"
     if forecast.request.max_cost is not None:
         remedy = f"{remedy} So may a larger budget."
     return f"The machines would merge too rarely to learn much from each other. {remedy}"

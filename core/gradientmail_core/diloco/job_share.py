@@ -95,11 +95,6 @@ class JobShare:
         return self._claims.trained
 
     @property
-    def step_seconds(self) -> float:
-        """The usual time of a step on this node."""
-        return self._claims.step_seconds
-
-    @property
     def _ledger(self) -> JobLedger:
         assert self._learner.job is not None, "open comes first"
         return self._learner.job

@@ -1,10 +1,14 @@
 """A session's part in a shared job, with the requests made on the node's own loop."""
 
 import time
+from array import array
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Protocol, TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.worth import LEAST_SPEED_UP, estimate_alone_seconds, estimate_equivalent_steps
+from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.job_share import JobShare
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
@@ -51,7 +55,7 @@ class SessionJob:
     """The steps of one session. Only the training thread uses it.
 
     ``rest`` calls that of the ``share``, and ``wait_for_news`` waits a moment for commits. Waits are added to the
-    ``statistics``. The session began to join at ``started_at``.
+    ``statistics``. The session began to join at ``started_at``. The model has so many ``fragments``.
     """
 
     def __init__(
@@ -63,11 +67,13 @@ class SessionJob:
         wait_for_news: Callable[[], None],
         statistics: SessionStatistics,
         started_at: float,
+        fragments: int,
     ) -> None:
         self.share = share
         self._host, self._run, self._rest, self._wait_for_news = host, run, rest, wait_for_news
-        self._statistics, self._started_at = statistics, started_at
-        self._opened_at = self._stepped_at = 0.0
+        self._statistics, self._started_at, self._fragments = statistics, started_at, fragments
+        self._stepped_at, self._step_seconds = 0.0, array("f")
+        self._work_at_start = self._work_at_step = (0.0, 0.0)
         self._done_before = 0
 
     @property
@@ -82,7 +88,8 @@ class SessionJob:
                 "Call split() once, before the loop over the epochs: loader = session.split(loader, epochs=3).",
             )
         self._run(self.share.open(job, earlier))
-        self._opened_at = self._stepped_at = self._read_training_clock()
+        self._stepped_at = self._read_training_clock()
+        self._work_at_start = self._work_at_step = time.thread_time(), self._run(self._read_background_clock())
         self._done_before = len(self.share.done)
         return job.steps if self.share.is_complete else min(self._run(self.share.estimate_position()), job.steps - 1)
 
@@ -121,7 +128,14 @@ class SessionJob:
     def finish_step(self) -> int:
         """Note that a step has ended. Return how many steps all nodes have probably trained."""
         before, self._stepped_at = self._stepped_at, self._read_training_clock()
-        return self._run(self.share.finish_step(max(self._stepped_at - before, 1e-6)))
+        self._step_seconds.append(seconds := max(self._stepped_at - before, 1e-6))
+
+        async def finish() -> tuple[int, float]:
+            return await self.share.finish_step(seconds), await self._read_background_clock()
+
+        position, background_seconds = self._run(finish())
+        self._work_at_step = time.thread_time(), background_seconds
+        return position
 
     def agree(self, name: str, proposal: str) -> str:
         """Return what the first node has proposed under this name."""
@@ -130,14 +144,21 @@ class SessionJob:
     def summarize(self) -> JobSummary:
         """Return what the job has bought so far."""
         share, done = self.share, len(self.share.done)
-        finished = done - self._done_before
+        finished, seconds = done - self._done_before, time.monotonic() - self._started_at
+        thread, background = (now - before for before, now in zip(self._work_at_start, self._work_at_step, strict=True))
+        alone_seconds = estimate_alone_seconds(self._step_seconds, finished, thread, background)
+        others = max(len(self._statistics.other_nodes.keys() - {self._host.node}), 1)
+        most_steps = max(share.trained, (finished - share.trained) / others, 1)
+        equivalent = estimate_equivalent_steps(finished, most_steps, self._statistics.shared_merges / self._fragments)
         return JobSummary(
             steps=share.job.steps,
             finished_steps=finished,
             missing_steps=share.job.steps - done,
             own_steps=share.trained,
-            seconds=time.monotonic() - self._started_at,
-            alone_seconds=self._stepped_at - self._opened_at + (finished - share.trained) * share.step_seconds,
+            seconds=seconds,
+            alone_seconds=alone_seconds,
+            equivalent_steps=round(equivalent),
+            is_worth_it=alone_seconds * equivalent >= LEAST_SPEED_UP * seconds * finished,
         )
 
     def _run_as_wait(self, work: Coroutine[object, None, T]) -> T:
@@ -145,6 +166,11 @@ class SessionJob:
         result = self._run(work)
         self._statistics.stall_seconds += time.monotonic() - started_at
         return result
+
+    async def _read_background_clock(self) -> float:
+        """Return for how many seconds the node's loop and its computations have worked."""
+        clock = self._host.clock
+        return time.thread_time() + (clock.busy_seconds if isinstance(clock, SystemClock) else 0.0)
 
     def _read_training_clock(self) -> float:
         """Return a time in seconds that stands still while training waits for the run."""
@@ -158,6 +184,5 @@ def make_job(
     engine, learner, waiting = parts.engine, joined.learner, joined.waiting
     assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
     share = JobShare(engine, learner, waiting.loop.call_soon)
-    return SessionJob(
-        share, engine.host, run, lambda: waiting.update_model(share.rest), wait_for_news, parts.statistics, started_at
-    )
+    rest = partial(waiting.update_model, share.rest)
+    return SessionJob(share, engine.host, run, rest, wait_for_news, parts.statistics, started_at, len(engine.layouts))

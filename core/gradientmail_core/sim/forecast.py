@@ -7,23 +7,11 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final
 
-import numpy as np
-
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.worth import LEAST_SPEED_UP, estimate_equivalent_steps
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.planning import BYTES_MERGED, MAX_SIMULATED_FRAGMENTS, Estimate, PlanRequest, make_fleet
 from gradientmail_core.units import SECONDS_PER_DAY
-
-GAIN_BY_MERGES: Final = {0: 0.0, 1: 0.2, 4: 0.4, 10: 0.85, 20: 0.9}
-"""How much of a second machine's steps counts, by the merges in a whole training.
-
-Two nodes that fine-tuned MiniLM and DistilGPT2 had gains of -0.1 and 0.5 with one merge, 0.3 with three or four, and
-0.6 to 1.0 with eight or ten. More merges promise no more than synchronous training gained, which was up to 0.9.
-"""
-GAIN_PER_DOUBLING: Final = 0.7
-"""An assumption: each doubling of the machines gains this part of what the one before gained."""
-LEAST_SPEED_UP: Final = 1.2
-"""Less is within the error of the estimate, and not worth the price of another machine."""
 
 MAX_NODES, MAX_NODE_FRAGMENTS = 16, 64
 """Most simulated nodes, and most of them times the fragments. With more, a plan would take minutes."""
@@ -63,7 +51,7 @@ class Forecast:
     @property
     def equivalent_steps(self) -> float:
         """The steps in which one machine probably reaches the same loss."""
-        return self.most_steps * estimate_worth(self.request.steps / self.most_steps, self.merges)
+        return estimate_equivalent_steps(self.request.steps, self.most_steps, self.merges)
 
     @property
     def speed_up(self) -> float:
@@ -77,14 +65,6 @@ class Forecast:
     @property
     def store_dollars(self) -> float:
         return self.egress_dollars + self.request_dollars
-
-
-def estimate_worth(machines: float, merges: float) -> float:
-    """Return how many times its own steps one of so many ``machines`` would need alone, for the loss of all."""
-    gain = float(np.interp(merges, list(GAIN_BY_MERGES), list(GAIN_BY_MERGES.values())))
-    whole, rest = divmod(math.log2(max(machines, 1.0)), 1.0)
-    doublings = (1 - GAIN_PER_DOUBLING**whole) / (1 - GAIN_PER_DOUBLING) + rest * GAIN_PER_DOUBLING**whole
-    return float(2 ** (gain * doublings))
 
 
 def make_steady_request(request: PlanRequest) -> PlanRequest:
@@ -115,9 +95,8 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
         tokens=request.tokens,
     )
     strides = max(round(own_steps * nodes / stride), 1)
-    timing = time_job(
-        replace(fleet, stride=stride, prices=request.prices, jitter=0.02, trains_on_cpu=request.trains_on_cpu), strides
-    )
+    fleet = replace(fleet, stride=stride, prices=request.prices, jitter=0.02, trains_on_cpu=request.trains_on_cpu)
+    timing = time_job(fleet, strides, request.initial_bits)
     simulated_steps = strides * stride / nodes
     later_steps = max(request.steps / request.nodes - simulated_steps, 0.0)
     # The simulation of the start and the end has no crashes.

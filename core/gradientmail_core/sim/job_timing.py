@@ -3,14 +3,18 @@
 Unlike in other simulations, the initial parameters take their time to travel, and merging takes time on the CPU.
 """
 
+import math
 from dataclasses import dataclass
 from typing import Final
 
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.mailbox.base import Body
+from gradientmail_core.protocol.base_parts import SMALL_SHARE
 from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.keys import BASE
 from gradientmail_core.sim.computing import ComputingClock
-from gradientmail_core.sim.fleet import Fleet, FleetRun
-from gradientmail_core.sim.node import SimulatedNode, StridingLearner, wait_until_done
+from gradientmail_core.sim.fleet import SCALED_ELEMENTS, Fleet, FleetRun, ScaledModel
+from gradientmail_core.sim.node import SimulatedNode, StridingLearner, ToyModel, wait_until_done
 from gradientmail_core.sim.store import SimulatedStore, Traffic
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
@@ -37,9 +41,12 @@ class JobTiming:
     traffic: Traffic
 
 
-def time_job(fleet: Fleet, strides: int) -> JobTiming:
-    """Simulate a job of so many ``strides`` of the fleet, whose nodes all start at once."""
-    return run_virtually(lambda loop: _JobRun(loop, fleet, strides).time())
+def time_job(fleet: Fleet, strides: int, initial_bits: float = 32.0) -> JobTiming:
+    """Simulate a job of so many ``strides`` of the fleet, whose nodes all start at once.
+
+    Each parameter of the initial model takes ``initial_bits`` in the store.
+    """
+    return run_virtually(lambda loop: _JobRun(loop, fleet, strides, initial_bits).time())
 
 
 class _TimedNode(SimulatedNode):
@@ -65,9 +72,18 @@ class _TimedNode(SimulatedNode):
 
 
 class _JobRun(FleetRun):
-    def __init__(self, loop: VirtualLoop, fleet: Fleet, strides: int) -> None:
+    def __init__(self, loop: VirtualLoop, fleet: Fleet, strides: int, initial_bits: float) -> None:
         super().__init__(loop, fleet)
-        self._strides = strides
+        self._strides, self._initial_bits = strides, initial_bits
+
+    def _make_model(self) -> ToyModel:
+        """Return a model with enough tensors to be uploaded like a real one: the smallest first, the rest in parts."""
+        pieces = 2 ** max(math.ceil(-math.log2(SMALL_SHARE * self._fragments)), 0)
+        return ScaledModel(self._fragments * pieces, SCALED_ELEMENTS // pieces, self._fleet.parameters)
+
+    def _simulated_bytes(self, key: str, body: Body) -> int:
+        size = super()._simulated_bytes(key, body)
+        return round(size * self._initial_bits / 32) if key.startswith(BASE) else size
 
     def _make_clock(self, number: int) -> VirtualClock:
         return ComputingClock(self.loop, self._fleet.parameters / self._fragments)

@@ -8,6 +8,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import product
+from typing import Literal
 
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
@@ -26,6 +27,8 @@ MEASURED_CYCLES, LEAST_MEASURED_ROUNDS = 4, 12
 STRIDES_PER_CYCLE = 60
 BYTES_MERGED = 0.5
 """About how many bytes for each parameter a slow connection carries while the model is merged once."""
+INITIAL_BITS = {"F32": 26.6, "BF16": 10.7}
+"""For each parameter of a model that was saved in this format, as nodes upload it: without loss, and compressed."""
 MAX_SIMULATED_NODES, MAX_SIMULATED_FRAGMENTS = 32, 8
 LEAST_USEFUL_SHARE = 0.95
 LEASE_SECONDS = Timeouts().lease
@@ -50,7 +53,7 @@ class PlanRequest:
     """The run to plan. ``bandwidth`` is in bytes per second, all times are in seconds.
 
     ``max_cost`` is the budget in dollars for each node and day, at the store's ``prices``. The middle of a training of
-    so many ``steps`` is simulated.
+    so many ``steps`` is simulated. The trained parameters begin with the precision of ``dtype``.
     """
 
     parameters: int
@@ -66,6 +69,13 @@ class PlanRequest:
     max_cost: float | None = None
     url: str = ""
     trains_on_cpu: bool = False
+    dtype: Literal["F32", "BF16"] = "F32"
+    is_lora: bool = False
+
+    @property
+    def initial_bits(self) -> float:
+        """What each parameter of the initial model takes in the store. Half of a new adapter consists of zeros."""
+        return INITIAL_BITS[self.dtype] / (2 if self.is_lora else 1)
 
 
 @dataclass(frozen=True, slots=True)

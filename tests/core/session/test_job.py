@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 
 from gradientmail_core import DiLoCo, FactoredGossip, Session
+from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import JobSummary, WorkRepeated
-from gradientmail_core.session import load_latest
+from gradientmail_core.session import job, load_latest
 from gradientmail_core.sim.node import ToyModel
 
 
@@ -74,6 +75,29 @@ def test_encrypted_job_is_shared_and_exported(tmp_path):
         assert (summary.steps, summary.own_steps, summary.missing_steps) == (40, len(steps), 0)
 
 
+def test_commands_count_the_steps_of_all_nodes(tmp_path, capsys):
+    run = tmp_path / "run"
+    (_, steps, _), _ = train_two(run, split_work=True)
+    assert load_latest(ToyModel(), mailbox=run) == 40
+    for command in (["export", run, tmp_path / "model"], ["status", run], ["status", run, "--html", tmp_path / "page"]):
+        assert run_command(list(map(str, command))) == 0
+    output = capsys.readouterr().out
+    assert "at step 40 of 40 to" in output and "40 steps merged" in output and "step 40, fragment 0" in output
+    assert f"a: left, trained {len(steps)} step" in output
+    assert "samples or tokens" not in output + (tmp_path / "page").read_text()
+
+
+def test_summary_counts_the_merges_and_leaves_out_background_work(tmp_path, monkeypatch):
+    calls = []
+    monkeypatch.setattr(job, "estimate_alone_seconds", lambda *arguments: calls.append(arguments) or 1e6)
+    monkeypatch.setattr(job, "estimate_equivalent_steps", lambda steps, most_steps, merges: merges * 1e-9)
+    for _, _, events in train_two(tmp_path, split_work=True):
+        [summary] = [event for event in events if isinstance(event, JobSummary)]
+        assert summary.alone_seconds == 1e6 and not summary.is_worth_it
+    assert sum(len(step_seconds) for step_seconds, *_ in calls) == 40
+    assert all(steps == 40 and thread >= 0 and background >= 0 for _, steps, thread, background in calls)
+
+
 def test_nodes_that_repeat_each_other_are_told_once(tmp_path):
     for _, _, events in train_two(tmp_path):
         [hint] = [event for event in events if isinstance(event, WorkRepeated)]
@@ -90,6 +114,10 @@ def test_nodes_that_repeat_each_other_are_told_once(tmp_path):
         ),
         (JobSummary(200, 200, 0, 200, 9000.0, 8990.0), "this machine trained 200 steps of the job in 2.5 hours"),
         (JobSummary(200, 200, 0, 100, 130.0, 113.0), "about 113 s, so the other machines saved no time"),
+        (
+            JobSummary(192, 192, 0, 96, 101.0, 113.0, 115, False),
+            "about 113 s. But the loss is probably that of about 115 steps alone, so the other machines saved little",
+        ),
         (JobSummary(200, 80, 120, 40, 30.0, 50.0), "The job isn't finished: 120 of its 200 steps aren't merged yet"),
     ],
 )

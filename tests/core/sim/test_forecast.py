@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.sim import forecast
-from gradientmail_core.sim.forecast import estimate_worth, forecast_job, make_steady_request
+from gradientmail_core.sim.forecast import forecast_job, make_steady_request
 from gradientmail_core.sim.planning import PlanRequest, simulate_default
 
 ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000)
@@ -42,7 +42,8 @@ def test_crashes_take_time():
     assert predict(replace(ADAPTERS, mtbf=300.0)).seconds > 1.1 * predict(ADAPTERS).seconds
 
 
-def test_worth_grows_with_merges_and_machines_but_never_exceeds_these():
-    assert 1 == estimate_worth(2, 0) < estimate_worth(2, 3) < estimate_worth(2, 30) < 2
-    worth = [estimate_worth(machines, 100) for machines in (1, 1.5, 2, 3, 4, 8)]
-    assert worth == sorted(set(worth)) and worth[0] == 1 and worth[-1] < 8 * 0.6
+def test_initial_model_takes_the_time_of_its_stored_bytes():
+    slow = PlanRequest(parameters=8_000_000, nodes=2, bandwidth=1e5, steps=20)
+    plain, adapters = predict(slow), predict(replace(slow, dtype="BF16", is_lora=True))
+    saved_bytes = slow.parameters * (26.6 - 10.7 / 2) / 8
+    assert plain.seconds - adapters.seconds == pytest.approx(saved_bytes / 2 / slow.bandwidth, rel=0.2)
