@@ -1,13 +1,12 @@
 """A session's part in a shared job, with the requests made on the node's own loop."""
 
 import time
-from array import array
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Protocol, TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.worth import LEAST_SPEED_UP, estimate_alone_seconds, estimate_equivalent_steps
+from gradientmail_core.algorithms.worth import LEAST_SPEED_UP, estimate_equivalent_steps
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.job_share import JobShare
 from gradientmail_core.diloco.learner import Learner
@@ -20,6 +19,7 @@ from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.algorithms import Algorithm
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.statistics import SessionStatistics
+from gradientmail_core.session.step_times import StepTimes, is_on_processor
 from gradientmail_core.session.waiting import next_report
 from gradientmail_core.session.wiring import Parts
 
@@ -68,12 +68,12 @@ class SessionJob:
         statistics: SessionStatistics,
         started_at: float,
         fragments: int,
+        times: StepTimes,
     ) -> None:
-        self.share = share
+        self.share, self.times = share, times
         self._host, self._run, self._rest, self._wait_for_news = host, run, rest, wait_for_news
         self._statistics, self._started_at, self._fragments = statistics, started_at, fragments
-        self._stepped_at, self._step_seconds = 0.0, array("f")
-        self._work_at_start = self._work_at_step = (0.0, 0.0)
+        self._stepped_at = 0.0
         self._done_before = 0
 
     @property
@@ -89,7 +89,7 @@ class SessionJob:
             )
         self._run(self.share.open(job, earlier))
         self._stepped_at = self._read_training_clock()
-        self._work_at_start = self._work_at_step = time.thread_time(), self._run(self._read_background_clock())
+        self.times.start(self._run(self._read_background_clock()))
         self._done_before = len(self.share.done)
         return job.steps if self.share.is_complete else min(self._run(self.share.estimate_position()), job.steps - 1)
 
@@ -128,13 +128,13 @@ class SessionJob:
     def finish_step(self) -> int:
         """Note that a step has ended. Return how many steps all nodes have probably trained."""
         before, self._stepped_at = self._stepped_at, self._read_training_clock()
-        self._step_seconds.append(seconds := max(self._stepped_at - before, 1e-6))
+        seconds = max(self._stepped_at - before, 1e-6)
 
         async def finish() -> tuple[int, float]:
             return await self.share.finish_step(seconds), await self._read_background_clock()
 
         position, background_seconds = self._run(finish())
-        self._work_at_step = time.thread_time(), background_seconds
+        self.times.add(seconds, background_seconds)
         return position
 
     def agree(self, name: str, proposal: str) -> str:
@@ -145,8 +145,7 @@ class SessionJob:
         """Return what the job has bought so far."""
         share, done = self.share, len(self.share.done)
         finished, seconds = done - self._done_before, time.monotonic() - self._started_at
-        thread, background = (now - before for before, now in zip(self._work_at_start, self._work_at_step, strict=True))
-        alone_seconds = estimate_alone_seconds(self._step_seconds, finished, thread, background)
+        alone_seconds = self.times.estimate_alone(finished)
         others = max(len(self._statistics.other_nodes.keys() - {self._host.node}), 1)
         most_steps = max(share.trained, (finished - share.trained) / others, 1)
         equivalent = estimate_equivalent_steps(finished, most_steps, self._statistics.shared_merges / self._fragments)
@@ -185,4 +184,7 @@ def make_job(
     assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
     share = JobShare(engine, learner, waiting.loop.call_soon)
     rest = partial(waiting.update_model, share.rest)
-    return SessionJob(share, engine.host, run, rest, wait_for_news, parts.statistics, started_at, len(engine.layouts))
+    times = StepTimes(on_processor=is_on_processor(parts.model))
+    return SessionJob(
+        share, engine.host, run, rest, wait_for_news, parts.statistics, started_at, len(engine.layouts), times
+    )

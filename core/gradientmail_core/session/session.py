@@ -401,7 +401,9 @@ class Session:
         if self._job is not None:
             self._job.count_step()
         waiting.is_model_torn = True
-        changed = learner.step(samples)
+        changed = (
+            learner.step(samples) if self._job is None else self._job.times.time_copies(lambda: learner.step(samples))
+        )
         waiting.is_model_torn = False
         self._resuming.load_pending()
         if engine.failure is not None:

@@ -7,7 +7,7 @@ from gradientmail_core import DiLoCo, FactoredGossip, Session
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import JobSummary, WorkRepeated
-from gradientmail_core.session import job, load_latest
+from gradientmail_core.session import load_latest, step_times
 from gradientmail_core.sim.node import ToyModel
 
 
@@ -87,15 +87,15 @@ def test_commands_count_the_steps_of_all_nodes(tmp_path, capsys):
     assert "samples or tokens" not in output + (tmp_path / "page").read_text()
 
 
-def test_summary_counts_the_merges_and_leaves_out_background_work(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("saved", "is_worth_it"), [(1e6, True), (1e-6, False)])
+def test_summary_compares_with_the_time_alone(saved, is_worth_it, tmp_path, monkeypatch):
     calls = []
-    monkeypatch.setattr(job, "estimate_alone_seconds", lambda *arguments: calls.append(arguments) or 1e6)
-    monkeypatch.setattr(job, "estimate_equivalent_steps", lambda steps, most_steps, merges: merges * 1e-9)
+    monkeypatch.setattr(step_times, "estimate_alone_seconds", lambda *arguments: calls.append(arguments) or saved)
     for _, _, events in train_two(tmp_path, split_work=True):
         [summary] = [event for event in events if isinstance(event, JobSummary)]
-        assert summary.alone_seconds == 1e6 and not summary.is_worth_it
+        assert (summary.alone_seconds, summary.is_worth_it) == (saved, is_worth_it)
+        assert 20 <= summary.equivalent_steps <= 40
     assert sum(len(step_seconds) for step_seconds, *_ in calls) == 40
-    assert all(steps == 40 and thread >= 0 and background >= 0 for _, steps, thread, background in calls)
 
 
 def test_nodes_that_repeat_each_other_are_told_once(tmp_path):
