@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import TypeVar
 
 from gradientmail_core.algorithms.worth import estimate_alone_seconds
-from gradientmail_core.session.replacing import find_module
+from gradientmail_core.session.earlier_sessions import find_module
 
 T = TypeVar("T")
 
