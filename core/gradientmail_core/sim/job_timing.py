@@ -72,7 +72,7 @@ class _TimedNode(SimulatedNode):
 
 
 class _JobRun(FleetRun):
-    def __init__(self, loop: VirtualLoop, fleet: Fleet, strides: int, initial_bits: float) -> None:
+    def __init__(self, loop: VirtualLoop, fleet: Fleet, strides: int, initial_bits: float = 32.0) -> None:
         super().__init__(loop, fleet)
         self._strides, self._initial_bits = strides, initial_bits
 
