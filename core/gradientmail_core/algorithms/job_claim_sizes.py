@@ -42,7 +42,7 @@ def choose_claim_size(
 ) -> int:
     """Return how many of the ``free`` steps of a job of so many ``steps`` a node claims that has ``trained`` some."""
     if not free or own.step_seconds <= 0:
-        return min(free, 1)
+        return min(free, max(2 - own.untrained, 1))  # a trainer asks for its second step before it trains the first
     share = compute_share(own, others)
     # In the time of this node's next step, the others may train all that is left.
     if share * (count_untrained(free, others) + own.untrained) < (own.untrained + 1) / 2 and any(
