@@ -15,7 +15,7 @@ import subprocess
 import time
 import tracemalloc
 from collections.abc import Callable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from itertools import accumulate
 from pathlib import Path
@@ -31,12 +31,14 @@ from gradientmail_core.diloco.versions import apply_change
 from gradientmail_core.tensors.changes import encode_change
 from gradientmail_core.tensors.codecs import F32, Codec, get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, encode_fragment
-from gradientmail_core.tensors.error_feedback import FeedbackEncoder, allocate_residual, compute_residual
+from gradientmail_core.tensors.error_feedback import FeedbackEncoder, Residual, allocate_residual
 from gradientmail_core.tensors.kernels import add, checksum, thread_count
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 Shapes = list[tuple[int, ...]]
 
+WORDS = 30522
+"""The rows of BERT's word embedding."""
 FOLLOWER = "load change"
 """The only part that the aggregator doesn't compute: it has the new parameters already."""
 
@@ -53,9 +55,9 @@ def list_adapter_shapes(linear_layers: list[tuple[int, int]]) -> Shapes:
 
 
 MODELS = {
-    "minilm": list_shapes(30522, 384, 1536, 6),
-    "bert-base": list_shapes(30522, 768, 3072, 12),
-    "bert-large-17": list_shapes(30522, 1024, 4096, 17),  # 17 of its 24 layers
+    "minilm": list_shapes(WORDS, 384, 1536, 6),
+    "bert-base": list_shapes(WORDS, 768, 3072, 12),
+    "bert-large-17": list_shapes(WORDS, 1024, 4096, 17),  # 17 of its 24 layers
     "lora": list_adapter_shapes([(576, 576), (576, 192), (576, 1536)] * 2 + [(1536, 576)]) * 30,  # of SmolLM2-135M
 }
 
@@ -78,7 +80,8 @@ def list_parts(layout: FragmentLayout, codec: Codec) -> Iterator[tuple[str, Call
     deltas = [encode_fragment(codec, values) for values in (delta, earlier)]
     shares = [Contribution(str(n), 1.0, each.read, encoded_squares(each, layout)) for n, each in enumerate(deltas)]
     outer = settings.outer.for_round(5, merge=MeasuredMerge(layout, 1.5))
-    residual = compute_residual(delta, partial(codec.decode, deltas[0].parts), "BF16")
+    residual = allocate_residual(layout.size, "BF16")
+    FeedbackEncoder(codec, Residual(), residual).encode(layout.size, partial(subtract_part, delta, earlier, ()))
 
     def encode_delta() -> InMemoryFragment:
         encoder = FeedbackEncoder(codec, residual, allocate_residual(layout.size, "BF16"))
@@ -105,7 +108,10 @@ def list_parts(layout: FragmentLayout, codec: Codec) -> Iterator[tuple[str, Call
 def measure(shapes: Shapes, repeat: int, codec: Codec) -> Iterator[Row]:
     """Measure all parts for a model that is one fragment."""
     offsets = accumulate(map(math.prod, shapes), initial=0)
-    layout = FragmentLayout(0, tuple(map(Piece, map(str, range(len(shapes))), shapes, offsets)))
+    pieces = map(Piece, map(str, range(len(shapes))), shapes, offsets)
+    layout = FragmentLayout(
+        0, tuple(replace(one, role="embedding") if one.shape[0] == WORDS else one for one in pieces)
+    )
     source, target = np.ones((2, layout.size), np.float32)
     for name, work in list_parts(layout, codec):
         tracemalloc.start()

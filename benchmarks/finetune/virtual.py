@@ -34,7 +34,7 @@ class TrainedModel(ToyModel):
     def __init__(self, script: Script, job: Job) -> None:
         self._loop, self._adapter = PlainLoop(script, job), TorchModel(job.model)
         self._order = random.Random(script.seed).sample(range(len(job.samples)), script.steps * script.task.batch)
-        self._batch, self._position = script.task.batch, 0
+        self._batch, self._position, self._stride = script.task.batch, 0, 1
         self.schema, self.frozen_fingerprint, self.steps = self._adapter.schema, None, 0
 
     def read(self, layout: FragmentLayout, out: FlatArray) -> None:
@@ -48,11 +48,12 @@ class TrainedModel(ToyModel):
 
     def follow_job(self, step: TrainedStep) -> None:
         """Note how far the job is, which decides the next step's learning rate, and how fast it moves."""
-        self._position = step.position
-        set_stride(step.stride)
+        self._position, self._stride = step.position, step.stride
 
     def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
+        set_stride(self._stride)
         self._loop.step(self._order[step * self._batch : (step + 1) * self._batch], self._position - 1)
+        set_stride(1)
         self.steps += 1
 
 

@@ -95,7 +95,7 @@ def test_late_join_and_sigkill_repeat_only_unmerged_samples(plugin, tmp_path):
     [(plugin, {}) for plugin in AVAILABLE]
     + [(plugin, {"accumulate": 4, "samples": 118}) for plugin in ("hf", "lightning")]
     + [(plugin, {"accumulate": 2}) for plugin in AVAILABLE if plugin in ("plain", "mlx")]
-    + [(plugin, {"stream": True}) for plugin in TORCH],
+    + [(plugin, {name: True}) for plugin in TORCH for name in ("stream", "adam")],
     ids=str,
 )
 def test_one_node_trains_as_without_a_run(plugin, settings, tmp_path):
@@ -115,6 +115,14 @@ def test_short_last_steps_and_workers(plugin, tmp_path):
 
     assert count_samples(*nodes.values()) == dict.fromkeys(range(118), 3)
     assert_common_end(nodes.values(), 24)
+
+
+@pytest.mark.parametrize("plugin", TORCH)
+def test_momentum_fades_with_the_steps_of_both_nodes(plugin, tmp_path):
+    common = {"plugin": plugin, "min_nodes": 2, "adam": True, "epochs": 1, "samples": 160, "batch_seconds": 0.04}
+    for lines in run_nodes(tmp_path, common, a={}, b={}).values():
+        assert 0.9**2 in [line["beta"] for line in select(lines, "beta in step")]
+        assert [line["beta"] for line in select(lines, "beta at end")] == [0.9]
 
 
 @pytest.mark.parametrize("plugin", TORCH)

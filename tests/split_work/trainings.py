@@ -36,6 +36,7 @@ class Training:
     stream: bool = False
     seed: int | None = None
     dropout: bool = False
+    adam: bool = False
     batch_seconds: float = 0.0
     min_nodes: int = 1
     lease: float = 120.0
@@ -111,10 +112,17 @@ class Table(torch.nn.Module):
         return {"loss": 5.0 + (kept * (values.detach() - values)).sum()}
 
     def make_optimizer(self):
-        self.optimizer = torch.optim.SGD(self.parameters(), lr=1.0)
+        self.optimizer = (torch.optim.AdamW if self.setup.adam else torch.optim.SGD)(self.parameters(), lr=1.0)
+        if self.setup.adam:
+            self.optimizer.register_step_pre_hook(lambda *_: self.write_beta("beta in step"))
         return self.optimizer, torch.optim.lr_scheduler.LambdaLR(self.optimizer, self.setup.rate)
 
+    def write_beta(self, kind):
+        self.setup.write(kind, beta=self.optimizer.param_groups[0]["betas"][0])
+
     def write_end(self, step):
+        if self.setup.adam:
+            self.write_beta("beta at end")
         self.setup.write("end", weights=self.weights.tolist(), rate=self.optimizer.param_groups[0]["lr"], step=step)
 
 

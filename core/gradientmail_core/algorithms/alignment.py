@@ -21,14 +21,13 @@ as merged.
 """
 
 import enum
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TypeAlias, assert_never
 
 import numpy as np
 
 from gradientmail_core.algorithms.outer_optimizers import OuterOptimizer
-from gradientmail_core.algorithms.stored_settings import NamedAlgorithm, check_range, parse_algorithm
+from gradientmail_core.algorithms.stored_settings import NamedAlgorithm, check_range
 from gradientmail_core.tensors.kernels import for_blocks
 from gradientmail_core.tensors.model import FlatArray
 
@@ -84,12 +83,6 @@ class Eager(NamedAlgorithm):
 
 
 Alignment: TypeAlias = Overwrite | Blend | Carry | Adaptive | Eager
-_CLASSES: tuple[type[Alignment], ...] = (Overwrite, Blend, Carry, Adaptive, Eager)
-
-
-def parse_alignment(settings: Mapping[str, object]) -> Alignment:
-    """Return the alignment with these settings, or raise :class:`ConfigurationError`."""
-    return parse_algorithm(settings, _CLASSES, "alignment")
 
 
 class KeptWork(enum.Enum):

@@ -6,7 +6,9 @@ from collections.abc import Collection, Coroutine
 from dataclasses import replace
 
 from gradientmail_core.algorithms.spool import Spool
+from gradientmail_core.diloco.estimates import median_step_seconds
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
+from gradientmail_core.diloco.learner import WARMUP_STEPS
 from gradientmail_core.diloco.merging import (
     collect_job_steps,
 )
@@ -114,9 +116,15 @@ class SnapshotCollector:
             self._run_view.nodes.live_learners(),
             self._state.settings,
             self._state.latest.estimates,
-            is_first=self._state.latest.version == 0,
+            is_first=self._state.latest.version == 0 or self._is_step_time_unknown,
             is_patient=self._run.is_patient,
         )
+
+    @property
+    def _is_step_time_unknown(self) -> bool:
+        """Whether the run is too young for a grace that follows from the time of a step."""
+        latest = self._state.latest
+        return latest.newest_step < WARMUP_STEPS and median_step_seconds(self._round.collected, latest.estimates) <= 0
 
     async def _find_newcomers(self, now: float) -> bool:
         """List the nodes, at most once a cycle; return whether there are learners that this node didn't know.

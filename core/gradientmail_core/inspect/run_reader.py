@@ -125,10 +125,6 @@ class RunContents:
             self.objects, self.now, itertools.chain.from_iterable(chain.activity for chain in self.chains)
         )
 
-    def age_of(self, entry: Entry) -> float | None:
-        """Seconds since an object was written, or None if the store reports no times."""
-        return None if entry.modified is None else max(self.now - entry.modified, 0.0)
-
 
 async def read_run(host: Host, now: float) -> RunContents | None:
     """The run in the host's mailbox, or None if there is none.

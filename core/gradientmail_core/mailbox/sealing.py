@@ -34,7 +34,6 @@ CONTENT_TAG_BYTES = 32
 FRAME_BYTES = 2**20
 FRAME_TAG_BYTES = 16
 NAME_TAG_DIGITS = 16
-MAX_FRAMES = 2**32
 
 
 @dataclass(frozen=True, slots=True, repr=False)

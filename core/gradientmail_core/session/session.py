@@ -57,6 +57,7 @@ from gradientmail_core.session.program_end import call_after_fork, call_at_exit,
 from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.same_batches import SameBatches
+from gradientmail_core.session.shared_job import set_stride
 from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.statistics import SessionStatistics
@@ -748,6 +749,7 @@ class Session:
             TERMINATION.end_session(self._estimate_notice)
             job = self._job if self._job is not None and self._job.is_open else None
             if job is not None:
+                set_stride(1)  # a step may have begun
                 self._host.emit(job.summarize())
             is_complete = job is not None and job.share.is_complete
             self._host.emit(summarize(self._parts, self._joined.learner, is_job_complete=is_complete))

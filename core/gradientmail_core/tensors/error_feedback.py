@@ -15,7 +15,7 @@ The residual is reset to zero when it no longer fits:
 * The codec changes.
 """
 
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
@@ -25,14 +25,12 @@ from numpy.typing import NDArray
 from gradientmail_core import large_arrays
 from gradientmail_core.tensors.codec_base import Codec, Uint8Array
 from gradientmail_core.tensors.codec_buffers import encode_span
-from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
+from gradientmail_core.tensors.codec_float import widen_bf16
 from gradientmail_core.tensors.encoded_fragment import ComputeValues, InMemoryFragment
-from gradientmail_core.tensors.kernels import for_blocks, for_spans, scratch
+from gradientmail_core.tensors.kernels import for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 
 ResidualDtype: TypeAlias = Literal["F32", "BF16"]
-Decode: TypeAlias = Callable[[int, int, FlatArray], None]
-"""``decode(start, stop, out)`` writes the decoded elements of a block to ``out``."""
 
 RESET_REASONS = frozenset({"nonfinite", "outlier"})
 """Reasons for a refusal after which the residual is reset."""
@@ -83,38 +81,6 @@ def resolve_pending(feedback: ErrorFeedback, merged: Container[str]) -> ErrorFee
 def reset_feedback(feedback: ErrorFeedback) -> ErrorFeedback:
     """Return the state with a residual of zero and nothing pending."""
     return ErrorFeedback(feedback.codec)
-
-
-def add_residual(values: FlatArray, residual: Residual, out: FlatArray, decay: float = 1.0) -> None:
-    """Compute ``out = values + decay·residual``; ``out`` may be ``values``."""
-    factor = np.float32(decay)
-
-    def block(start: int, stop: int) -> None:
-        decayed = scratch("decayed", stop - start, np.float32)
-        _read_residual(residual, start, stop, decayed)
-        np.multiply(decayed, factor, out=decayed)
-        np.add(values[start:stop], decayed, out=out[start:stop])
-
-    for_blocks(values.size, block)
-
-
-def compute_residual(values: FlatArray, decode: Decode, dtype: ResidualDtype = "F32") -> Residual:
-    """Return the residual ``values - decoded``, stored as ``dtype``."""
-    residual = allocate_residual(values.size, dtype)
-    kept = residual.values
-    assert kept is not None
-
-    def block(start: int, stop: int) -> None:
-        error = scratch("codec error", stop - start, np.float32)
-        decode(start, stop, error)
-        np.subtract(values[start:stop], error, out=error)
-        if dtype == "BF16":
-            round_to_bf16(error, kept[start:stop].view(np.uint16))
-        else:
-            kept[start:stop] = error
-
-    for_blocks(values.size, block)
-    return residual
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -143,12 +143,6 @@ def parse_payload(body: Body, layout: FragmentLayout, codec: Codec) -> Payload |
     return Payload(metadata, tuple(_part_views(data, codec, layout.size)), hashlib.sha256(data).hexdigest())
 
 
-def data_parts(body: Body, layout: FragmentLayout, codec: Codec) -> list[Uint8Array]:
-    """Return views of the codec's parts in a payload from :func:`encode_payload`."""
-    view = memoryview(body)
-    return _part_views(view[view.nbytes - _data_bytes(payload_entries(layout, codec)) :], codec, layout.size)
-
-
 def read_metadata(body: Body) -> Mapping[str, str] | Malformed:
     """Return the metadata of a safetensors file without checking its tensors."""
     header = _read_header(body, MAX_HEADER_BYTES)

@@ -24,7 +24,9 @@ def test_claims_are_limited_by_time_by_the_job_and_by_its_rest():
 
 
 def test_first_claims_are_small():
-    assert (size(own_seconds=0.0, trained=0), size(trained=2)) == (1, 2)
+    assert (size(own_seconds=0.0, trained=0), size(trained=2)) == (2, 2)
+    busy = holder("a", 0.0, StepSet.between(0, 2))
+    assert choose_claim_size(busy, [], free=100, steps=100, trained=0, claim_seconds=0.1) == 1
 
 
 def test_quick_steps_outlast_a_claim():

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager, Overwrite, parse_alignment
+from gradientmail_core.algorithms.alignment import Adaptive, Blend
 from gradientmail_core.algorithms.merge import Median, Rda, TrimmedMean, WeightedMean, parse_merge
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Nesterov, parse_outer_optimizer
 from gradientmail_core.algorithms.partition import ByBytes, Strided, parse_partition
@@ -20,7 +20,6 @@ ALGORITHMS: list[tuple[Any, Callable[[Mapping[str, object]], Any]]] = [
         for outer in (Nesterov(0.4, 0.5, 3.0, 0.3), HeavyBall(), SGD(0.5), Adam(beta2=0.95))
     ),
     *((partition, parse_partition) for partition in (ByBytes(), Strided())),
-    *((rule, parse_alignment) for rule in (Overwrite(), Blend(0.25), Carry(), Adaptive(0.7, 0.2, 3), Eager())),
 ]
 
 
@@ -74,12 +73,11 @@ def test_invalid_merge_settings_are_rejected(settings: Mapping[str, object]) -> 
 
 
 @pytest.mark.parametrize(
-    "settings",
-    [{"name": "Blend", "mixing": 1.5}, {"name": "Adaptive", "high": 0.1}, {"name": "Adaptive", "hysteresis": 0}],
+    ("make", "settings"), [(Blend, {"mixing": 1.5}), (Adaptive, {"high": 0.1}), (Adaptive, {"hysteresis": 0})]
 )
-def test_invalid_alignment_settings_are_rejected(settings: Mapping[str, object]) -> None:
+def test_invalid_alignment_settings_are_rejected(make, settings):
     with pytest.raises(ConfigurationError):
-        parse_alignment(settings)
+        make(**settings)
 
 
 def test_error_lists_valid_names() -> None:

@@ -112,7 +112,7 @@ def test_bytes_depend_on_neither_threads_nor_the_place_of_the_result(monkeypatch
 
 
 @pytest.mark.parametrize("agreement", [-0.15, 0.8])
-@pytest.mark.parametrize(("run_step", "boost"), [(50, 1.0), (90, 0.5)])
+@pytest.mark.parametrize(("run_step", "boost"), [(50, 1.0), (95, 0.5)])
 @pytest.mark.parametrize("shape", [(20, 300), (300, 20)])
 def test_step_follows_its_formula(shape, agreement, run_step, boost):
     delta = draw(*shape) + 4 * draw(shape[0], 1, seed=1) * draw(1, shape[1], seed=2)
@@ -170,6 +170,22 @@ def test_step_vanishes_with_the_delta(scale):
     earlier = draw(20, 30)
     delta = earlier * np.float32(scale)
     assert np.abs(take_step(delta, 1000 * earlier, 100.0)).max() <= 6 * np.abs(delta).max()
+
+
+@pytest.mark.parametrize(("noise_reduction", "counted"), [(0.5, 1.0), (2.0, 2.0), (4.0, 4.0), (64.0, 4.0)])
+def test_step_makes_up_for_the_noise_that_merging_removes(noise_reduction, counted):
+    delta = draw(50)
+    expected = (1.25 * math.sqrt(counted) + 0.6 * counted) * delta
+    np.testing.assert_allclose(take_step(delta, delta, noise_reduction), expected, rtol=1e-5)
+
+
+def test_embeddings_are_not_whitened():
+    delta, earlier = draw(2, 300, 20)
+    layout, parameters = FragmentLayout(0, (Piece("words", delta.shape, 0, role="embedding"),)), np.zeros_like(delta)
+    Isotropic().for_round(5, merge=MeasuredMerge(layout)).step(
+        parameters.ravel(), delta.ravel(), (earlier.flatten(),), 2
+    )
+    np.testing.assert_array_equal(-parameters.ravel(), take_step(delta.ravel(), earlier.ravel()))
 
 
 def test_pruned_weights_stay_zero():

@@ -1,3 +1,6 @@
+import pytest
+import torch
+
 from gradientmail_core import Session
 from gradientmail_core.adapters.job_batches import SequenceSource
 from gradientmail_core.protocol.job import Job
@@ -31,3 +34,17 @@ def test_steps_that_the_optimizer_skips_are_not_repeated(tmp_path):
     assert train(tmp_path, is_counted=lambda position: position in (2, 3)) == list(
         zip("abcde", range(1, 6), strict=True)
     )
+
+
+@pytest.mark.parametrize("end", ["break", "abort", "close"])
+def test_later_trainings_keep_their_momentum_after_a_step_that_never_ended(end, tmp_path):
+    optimizer, seen = torch.optim.Adam([torch.nn.Parameter(torch.zeros(1))]), []
+    optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.param_groups[0]["betas"][0]))
+    with Session(ToyModel(), mailbox=tmp_path, split_work=True) as session:
+        batches = iter(session.split("abcde", epochs=1))
+        session._get_job().share.stride = 2
+        next(batches)
+        optimizer.step()
+        {"break": batches.close, "abort": session.abort, "close": session.close}[end]()
+        optimizer.step()
+    assert seen == [0.9**2, 0.9]

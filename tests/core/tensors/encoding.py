@@ -25,3 +25,9 @@ def round_trip(codec: Codec, values: FlatArray) -> tuple[FlatArray, list[Uint8Ar
     """Return the decoded values and the codec's parts."""
     parts = encode(codec, values)
     return decode(codec, parts, 0, values.size), parts
+
+
+def read_residual(residual):
+    """Return its values in fp32."""
+    values = residual.values
+    return values if values.dtype == np.float32 else (values.astype(np.uint32) << 16).view(np.float32)

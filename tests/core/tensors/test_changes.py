@@ -6,9 +6,10 @@ from gradientmail_core.diloco.versions import apply_change
 from gradientmail_core.tensors.changes import encode_change
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import F32, get_codec
-from gradientmail_core.tensors.error_feedback import Residual, add_residual
+from gradientmail_core.tensors.error_feedback import Residual
 from gradientmail_core.tensors.kernels import SPAN
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
+from tests.core.tensors.encoding import read_residual
 
 
 @pytest.mark.parametrize("name", ["INT2", "INT4", "INT8", "BF16", "TOPK(412/4096,F4)"])
@@ -21,8 +22,7 @@ def test_readers_get_the_same_bytes_and_nothing_is_lost(name, dtype, tolerance):
         result = encode_change(get_codec(name), parameters, stepped, remainder, dtype)
         assert apply_change(parameters, result.change, F32()).tobytes() == stepped.tobytes()
         parameters, remainder = stepped, result.remainder
-    add_residual(parameters, remainder, parameters)
-    assert np.abs(parameters - expected).max() < tolerance
+    assert np.abs(parameters + read_residual(remainder) - expected).max() < tolerance
 
 
 def test_earlier_remainder_stays_intact_and_none_has_to_be_kept():

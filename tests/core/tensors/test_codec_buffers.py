@@ -7,7 +7,7 @@ import pytest
 
 from gradientmail_core.tensors.codec_buffers import ExactBuffers, buffer_spans, wire_codec
 from gradientmail_core.tensors.codecs import BLOCK, CODECS, get_codec
-from gradientmail_core.tensors.payload import data_parts, encode_payload, parse_payload
+from gradientmail_core.tensors.payload import encode_payload, parse_payload
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 LOSSY = [name for name, codec in CODECS.items() if not codec.lossless] + ["TOPK(64/4096,INT2)"]
@@ -44,7 +44,7 @@ def test_buffers_are_exact_in_any_range(name: str) -> None:
         (2 * BLOCK, LAYOUT.size),
     ]:
         out = np.full(stop - start, np.nan, np.float32)
-        codec.decode(data_parts(body, LAYOUT, codec), start, stop, out)
+        codec.decode(parse_payload(body, LAYOUT, codec).parts, start, stop, out)
         assert np.array_equal(out[exact[start:stop]], NOISE[start:stop][exact[start:stop]])
         assert np.isfinite(out).all() and not np.array_equal(out, NOISE[start:stop])
 
@@ -57,7 +57,7 @@ def test_buffers_do_not_affect_other_values(name: str) -> None:
     large_buffers = np.where(others == 0.0, np.float32(1e6), others)
     body = encode_payload(LAYOUT, codec, large_buffers, lambda data: {"data": data})
     plain = encode_payload(LAYOUT, get_codec(name), others, lambda data: {"data": data})
-    parts, expected = data_parts(body, LAYOUT, codec)[1:], data_parts(plain, LAYOUT, get_codec(name))
+    parts, expected = parse_payload(body, LAYOUT, codec).parts[1:], parse_payload(plain, LAYOUT, get_codec(name)).parts
     assert [part.tobytes() for part in parts] == [part.tobytes() for part in expected]
 
 
@@ -67,7 +67,7 @@ def test_nan_in_buffer_is_kept() -> None:
     codec = wire_codec(LAYOUT, "INT4")
     body = encode_payload(LAYOUT, codec, values, lambda data: {"data": data})
     out = np.empty(64, np.float32)
-    codec.decode(data_parts(body, LAYOUT, codec), 0, 64, out)
+    codec.decode(parse_payload(body, LAYOUT, codec).parts, 0, 64, out)
     assert np.isnan(out[38]) and np.isfinite(np.delete(out, 38)).all()
 
 

@@ -4,15 +4,15 @@ import pytest
 from gradientmail_core.tensors.codecs import BLOCK, get_codec
 from gradientmail_core.tensors.error_feedback import (
     ErrorFeedback,
+    FeedbackEncoder,
     Residual,
     add_pending,
-    add_residual,
-    compute_residual,
+    allocate_residual,
     reset_feedback,
     resolve_pending,
     use_codec,
 )
-from tests.core.tensors.encoding import encode
+from tests.core.tensors.encoding import read_residual
 
 LOSSY = ["F16", "BF16", "F8_E4M3", "F4", "F4_E3M0", "INT8", "INT4", "INT2", "TOPK(64/4096,INT2)", "TOPK(412/4096,F4)"]
 
@@ -21,27 +21,22 @@ def make_noise(size, seed=0):
     return np.random.default_rng(seed).standard_normal(size, dtype=np.float32)
 
 
-def make_decoder(codec, values):
-    """Encode the values, and return the function that decodes them."""
-    parts = encode(codec, values)
-    return lambda start, stop, out: codec.decode(parts, start, stop, out)
+def send(name, delta, earlier, dtype="F32", decay=1.0):
+    """Return what arrives of a delta, and the new residual."""
+    encoder = FeedbackEncoder(get_codec(name), earlier, allocate_residual(delta.size, dtype), decay)
+    encoded = encoder.encode(delta.size, lambda start, out: np.copyto(out, delta[start : start + out.size]))
+    decoded = np.empty_like(delta)
+    encoder.codec.decode(encoded.parts, 0, delta.size, decoded)
+    return decoded, encoder.residual
 
 
 def compute_mean_error(name, rounds, dtype, feedback=True):
     """Return the relative error of the sum of all decoded deltas."""
-    codec, size = get_codec(name), 5000
-    residual, expected, received = Residual(), np.zeros(size), np.zeros(size)
-    decoded = np.empty(size, np.float32)
+    delta, residual, received = make_noise(5000), Residual(), np.zeros(5000)
     for _ in range(rounds):
-        delta = make_noise(size)
-        values = delta.copy()
-        add_residual(values, residual, values)
-        decode = make_decoder(codec, values)
-        decode(0, size, decoded)
-        residual = compute_residual(values, decode, dtype) if feedback else Residual()
-        expected += delta
+        decoded, residual = send(name, delta, residual if feedback else Residual(), dtype)
         received += decoded
-    return float(np.linalg.norm(expected - received) / np.linalg.norm(expected))
+    return float(np.linalg.norm(delta - received / rounds) / np.linalg.norm(delta))
 
 
 @pytest.mark.parametrize("dtype", ["F32", "BF16"])
@@ -57,31 +52,23 @@ def test_error_feedback_removes_mean_error(name, dtype):
 
 
 def test_sent_sum_plus_residual_is_exact():
-    codec, size = get_codec("INT4"), 3 * BLOCK + 5
-    residual, expected, received, decoded = Residual(), np.zeros(size), np.zeros(size), np.empty(size, np.float32)
+    size = 5 * BLOCK + 5
+    residual, expected, received = Residual(), np.zeros(size), np.zeros(size)
     for round in range(5):
-        delta, values = make_noise(size, round), np.empty(size, np.float32)
-        add_residual(delta, residual, values)
-        decode = make_decoder(codec, values)
-        for start in range(0, size, BLOCK):
-            decode(start, min(start + BLOCK, size), decoded[start : start + BLOCK])
-        residual = compute_residual(values, decode)
+        decoded, residual = send("INT4", delta := make_noise(size, round), residual)
         expected, received = expected + delta, received + decoded
     assert np.allclose(received + residual.values, expected, atol=1e-5)
 
 
 def test_decay_scales_the_residual():
-    values, out = make_noise(100), np.empty(100, np.float32)
-    add_residual(values, Residual(np.full(100, 2, np.float32)), out, decay=0.5)
-    assert np.array_equal(out, values + np.float32(1))
+    decoded, _ = send("F32", make_noise(100), Residual(np.full(100, 2, np.float32)), decay=0.5)
+    assert np.array_equal(decoded, make_noise(100) + np.float32(1))
 
 
 def test_bf16_residual_takes_half_the_memory():
-    residual = compute_residual(make_noise(1000), lambda start, stop, out: out.fill(0), "BF16")
+    decoded, residual = send("INT2", make_noise(1000), Residual(), "BF16")
     assert residual.values.nbytes == 2000
-    out = np.zeros(1000, np.float32)
-    add_residual(out, residual, out)
-    assert np.allclose(out, make_noise(1000), rtol=2**-8)
+    assert np.allclose(read_residual(residual), make_noise(1000) - decoded, rtol=2**-8)
 
 
 OLD, NEW = Residual(np.zeros(1, np.float32)), Residual(np.ones(1, np.float32))
