@@ -111,9 +111,10 @@ class SnapshotCollector:
         wanted, collected = self._run_view.job_steps, self._round.collected
         if wanted is not None and collected.accepted and not wanted - collect_job_steps(self._state.latest, collected):
             return -math.inf  # no node has anything to add
+        own = [self._host.node] if self._round.snapshot_taken else []  # a node that leaves may still be encoding it
         return compute_merge_time(
             self._round.collected,
-            self._run_view.nodes.live_learners(),
+            {*self._run_view.nodes.live_learners(), *own},
             self._state.settings,
             self._state.latest.estimates,
             is_first=self._state.latest.version == 0 or self._is_step_time_unknown,
