@@ -58,8 +58,8 @@ from gradientmail_core.sim.gossip_node import SimulatedGossipNode
 from gradientmail_core.sim.node import SimulatedNode, wait_until_done
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
 from gradientmail_core.tensors.codecs import CODECS, get_codec
-from gradientmail_core.tensors.compression import decompress_if_needed
 from gradientmail_core.tensors.payload import Malformed, is_complete, parse_payload, read_metadata
+from gradientmail_core.tensors.zstd_compression import decompress_if_needed
 
 MAX_SECONDS = 0.05
 MAX_INPUT_BYTES = 2**16

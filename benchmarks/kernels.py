@@ -18,12 +18,12 @@ import numpy as np
 from gradientmail_core.algorithms.merge import Contribution, Rda
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.tensors.codecs import get_codec
-from gradientmail_core.tensors.compression import compress, decompress
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
 from gradientmail_core.tensors.kernels import thread_count
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.payload import Malformed
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
+from gradientmail_core.tensors.zstd_compression import compress, decompress
 
 MI = 2**20
 CODECS = {

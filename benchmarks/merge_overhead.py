@@ -23,7 +23,7 @@ from gradientmail_core import large_arrays
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.partition import ByBytes
-from gradientmail_core.diloco.alignment import Aligner, AlignmentPolicy
+from gradientmail_core.diloco.aligner import Aligner, AlignmentPolicy
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import read_fragment
 

@@ -32,11 +32,12 @@ from gradientmail_core.adapters.torch_loaders import (
     count_samples,
     describe_fixed_order,
 )
-from gradientmail_core.adapters.torch_samples import sample_weights
+from gradientmail_core.adapters.torch_reinitialized import sample_weights
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.protocol.liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
@@ -65,7 +66,7 @@ from gradientmail_hf.fast_forward import (
     shift_old_loop,
     skip_to_end,
 )
-from gradientmail_hf.remote_checkpoint import TrainerCheckpoint
+from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
 from gradientmail_hf.split_work import TrainerJob, check_splittable
 from gradientmail_hf.trainer_access import Method, check_trainer, find_caller, insert_callback, wrap_method
 
@@ -139,8 +140,8 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         role: str | None = None,
         secret: str | os.PathLike[str] | None = None,
         encrypt: bool = False,
-        lease_timeout: float = 120.0,
-        progress_timeout: float = 300.0,
+        lease_timeout: float = LEASE_TIMEOUT,
+        progress_timeout: float = PROGRESS_TIMEOUT,
         close_timeout: float | None = None,
         remote_checkpoint_every: int | None = None,
         tokens: TokenCounter | None = None,

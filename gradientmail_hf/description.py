@@ -6,7 +6,7 @@ from transformers import Trainer
 
 from gradientmail_core.adapters.configuration import describe_tokenizer, select_fields
 from gradientmail_core.adapters.job_batches import fingerprint
-from gradientmail_core.adapters.torch_training import describe_held_out
+from gradientmail_core.adapters.torch_compared_training import describe_held_out
 from gradientmail_core.protocol.description import Description
 from gradientmail_core.session.earlier_trainings import Recipe
 

@@ -12,11 +12,11 @@ from typing import cast
 from torch import Tensor
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core.adapters.torch_job import count_dataset, find_ranks, open_loader
+from gradientmail_core.adapters.torch_job_batches import count_dataset, find_ranks, open_loader
 from gradientmail_core.adapters.torch_schedules import TrainerSchedules
 from gradientmail_core.algorithms.job_position import Interval
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession

@@ -3,7 +3,7 @@
 from typing import TYPE_CHECKING
 
 from gradientmail_core.adapters.configuration import describe_tokenizer
-from gradientmail_core.adapters.torch_training import describe_held_out
+from gradientmail_core.adapters.torch_compared_training import describe_held_out
 from gradientmail_core.protocol.description import Description
 
 if TYPE_CHECKING:

@@ -8,12 +8,12 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import TYPE_CHECKING, Any, cast
 
-from gradientmail_core.adapters.torch_job import count_dataset, find_ranks, open_loader
+from gradientmail_core.adapters.torch_job_batches import count_dataset, find_ranks, open_loader
 from gradientmail_core.adapters.torch_names import is_a
 from gradientmail_core.adapters.torch_schedules import ScriptSchedules, TrainerSchedules
 from gradientmail_core.algorithms.job_position import Interval
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession

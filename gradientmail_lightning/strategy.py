@@ -29,11 +29,12 @@ from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_loaders import BatchSizeFn, CommonOrder, count_samples, describe_fixed_order
 from gradientmail_core.adapters.torch_names import is_a
 from gradientmail_core.adapters.torch_queue import SharedQueueDataset
-from gradientmail_core.adapters.torch_samples import sample_weights
+from gradientmail_core.adapters.torch_reinitialized import sample_weights
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.protocol.liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.environment import (
@@ -54,7 +55,7 @@ from gradientmail_lightning.description import describe_trainer
 from gradientmail_lightning.fast_forward import count_steps, fast_forward_trainer, skip_batches
 from gradientmail_lightning.hooks import SessionHooks
 from gradientmail_lightning.interrupts import interruptible_waits
-from gradientmail_lightning.remote_checkpoint import RestoreMixin, TrainerCheckpoint
+from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, TrainerCheckpoint
 from gradientmail_lightning.shared_datasets import SharedDatasets
 from gradientmail_lightning.split_work import JobLoader, TrainerJob
 
@@ -134,8 +135,8 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         role: str | None = None,
         secret: str | os.PathLike[str] | None = None,
         encrypt: bool = False,
-        lease_timeout: float = 120.0,
-        progress_timeout: float = 300.0,
+        lease_timeout: float = LEASE_TIMEOUT,
+        progress_timeout: float = PROGRESS_TIMEOUT,
         close_timeout: float | None = None,
         remote_checkpoint_every: int | None = None,
         callbacks: Sequence[Callback] | None = None,

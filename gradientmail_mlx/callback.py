@@ -35,7 +35,7 @@ from gradientmail_mlx.data import (
     rows_per_iteration,
     take_own_rows,
 )
-from gradientmail_mlx.remote_checkpoint import DataPosition
+from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.split_work import TrainerJob
 
 _NO_BATCH: Final[Batch] = ()

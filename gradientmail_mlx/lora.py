@@ -21,10 +21,10 @@ from gradientmail_core.session.environment import (
     ENV_PREFIX,
     algorithm_from_env,
     mailbox_from_env,
-    resolve_checkpoint_interval,
     resolve_role,
     resolve_split_work,
 )
+from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval
 from gradientmail_core.user_text import read_variable
 from gradientmail_mlx.training import train
 

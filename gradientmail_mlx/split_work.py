@@ -16,7 +16,7 @@ from mlx_lm.tuner import trainer as stock
 from gradientmail_core.adapters.job_batches import Ranks, StreamSource
 from gradientmail_core.algorithms.job_position import Interval
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.shared_job import SharedJob, on_leader_of

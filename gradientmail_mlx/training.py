@@ -20,12 +20,13 @@ from mlx_lm.tuner.callbacks import TrainingCallback
 from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.adapters.mlx_checkpoint import MlxCheckpoint
 from gradientmail_core.adapters.mlx_distributed import MlxProcesses
-from gradientmail_core.adapters.mlx_samples import sample_weights
+from gradientmail_core.adapters.mlx_reinitialized import sample_weights
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import (
     Callback,
 )
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.protocol.liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
@@ -35,7 +36,7 @@ from gradientmail_core.session.trainer_stages import TrainerStages
 from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_mlx.callback import DataOptions, EvaluationMode, NodeCallback, expect_iterations, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
-from gradientmail_mlx.remote_checkpoint import DataPosition
+from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.split_work import Schedules, TrainerJob
 
 
@@ -61,8 +62,8 @@ def train(
     role: str | None = None,
     secret: str | os.PathLike[str] | None = None,
     encrypt: bool = False,
-    lease_timeout: float = 120.0,
-    progress_timeout: float = 300.0,
+    lease_timeout: float = LEASE_TIMEOUT,
+    progress_timeout: float = PROGRESS_TIMEOUT,
     close_timeout: float | None = None,
     remote_checkpoint_every: int | None = None,
     callbacks: Sequence[Callback] | None = None,

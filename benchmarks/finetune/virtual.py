@@ -19,7 +19,7 @@ from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_momentum import set_stride
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.mailbox.memory import MemoryMailbox
-from gradientmail_core.protocol.job import Job as SharedSteps
+from gradientmail_core.protocol.job_records import Job as SharedSteps
 from gradientmail_core.sim.computing import ComputingClock
 from gradientmail_core.sim.node import SimulatedNode, ToyModel, TrainedStep, wait_until_done
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore

@@ -16,7 +16,7 @@ import pytest
 
 from gradientmail_core import Carry, DiLoCo, DirectoryMailbox, MemoryMailbox, Session, large_arrays, mapped_files
 from gradientmail_core.clock import SystemClock
-from gradientmail_core.diloco.alignment import Aligner, AlignmentPolicy
+from gradientmail_core.diloco.aligner import Aligner, AlignmentPolicy
 from gradientmail_core.errors import DiskFailed
 from gradientmail_core.mailbox.retrying import RetryingMailbox
 from gradientmail_core.sim.node import ToyModel, wait_until_done

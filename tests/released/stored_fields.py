@@ -18,7 +18,7 @@ import torch
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.algorithms import default_codec
-from gradientmail_core.protocol import gossip, job, keys, patterns, records
+from gradientmail_core.protocol import gossip, job_records, keys, patterns, records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
@@ -170,7 +170,9 @@ def write_format_2():
 
 def write_format_3():
     steps = StepSet.between(0, 4)
-    assignment = job.Assignment(RUN, "0", job.Job(4), steps, steps, (job.Holder("a", "0", steps),))
+    assignment = job_records.Assignment(
+        RUN, "0", job_records.Job(4), steps, steps, (job_records.Holder("a", "0", steps),)
+    )
     examples = {"commit": replace(ROUND, job_steps=steps), "snapshot": replace(SNAPSHOT, job_steps=steps)}
     for name, record in (examples | {"assignment": assignment}).items():
         yield from list_fields(name, json.loads(record.encode()))

@@ -9,7 +9,7 @@ import pytest
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD
-from gradientmail_core.diloco import alignment
+from gradientmail_core.diloco import aligner
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualLoop
@@ -88,6 +88,6 @@ def test_bf16_parameters_lose_small_updates() -> None:
 
 
 def test_rounding_in_deltas_cancels_updates(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(alignment, "find_rounded_spans", lambda model, layout: ())
+    monkeypatch.setattr(aligner, "find_rounded_spans", lambda model, layout: ())
     committed, local = final_values(IdleBf16Model)
     assert committed > 1.0 - 4 * UPDATE and local == 1.0

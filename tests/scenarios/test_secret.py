@@ -24,8 +24,8 @@ from gradientmail_core.session.secret import RUN_CONTENTS
 from gradientmail_core.sim.node import SimulatedNode, wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop
-from gradientmail_core.tensors.compression import decompress_if_needed
 from gradientmail_core.tensors.payload import Malformed
+from gradientmail_core.tensors.zstd_compression import decompress_if_needed
 from tests.core.engine.parts import SETTINGS, Place
 from tests.forked_python import ForkedPython
 from tests.virtual import in_virtual_time

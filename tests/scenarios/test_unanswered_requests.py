@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from gradientmail_core.mailbox.retrying import RetryPolicy
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.sim.node import wait_until_done
 from gradientmail_core.sim.virtual_time import run_virtually
 from tests.core.diloco.large_runs import LargeRun

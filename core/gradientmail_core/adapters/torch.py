@@ -31,10 +31,11 @@ from torch.distributed.tensor import DTensor
 
 from gradientmail_core.adapters import torch_deepspeed, torch_optimizer, torch_shards
 from gradientmail_core.adapters.fingerprint import combined_digest
-from gradientmail_core.adapters.torch_averages import LateAverages, find_copies, find_lookalikes
+from gradientmail_core.adapters.torch_compared_training import describe_learning_rates
 from gradientmail_core.adapters.torch_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
 from gradientmail_core.adapters.torch_description import describe_module
 from gradientmail_core.adapters.torch_fingerprint import describe_tensors, fingerprint, wraps_tensors
+from gradientmail_core.adapters.torch_moving_averages import LateAverages, find_copies, find_lookalikes
 from gradientmail_core.adapters.torch_names import (
     TensorLocation,
     common_attribute,
@@ -44,11 +45,10 @@ from gradientmail_core.adapters.torch_names import (
     strip_attribute_prefix,
     unwrap,
 )
-from gradientmail_core.adapters.torch_outside import find_current_optimizers, find_optimizers, find_outside
+from gradientmail_core.adapters.torch_outside_parameters import find_current_optimizers, find_optimizers, find_outside
+from gradientmail_core.adapters.torch_schedule_free import Views
 from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of, without_repetition
-from gradientmail_core.adapters.torch_training import describe_learning_rates
-from gradientmail_core.adapters.torch_views import Views
-from gradientmail_core.adapters.torch_watch import WriteWatch
+from gradientmail_core.adapters.torch_undone_merges import WriteWatch
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.description import Description
 from gradientmail_core.protocol.saved_state import SavedState

@@ -19,13 +19,8 @@ from gradientmail_core.algorithms.outer_optimizers import (
     parse_outer_optimizer,
 )
 from gradientmail_core.algorithms.partition import ByBytes, Partition, Strided, parse_partition
-from gradientmail_core.algorithms.stored_settings import (
-    MAX_SHOWN_CHARACTERS,
-    RemembersArguments,
-    adopt_settings,
-    change_setting,
-    describe_conflicts,
-)
+from gradientmail_core.algorithms.setting_conflicts import MAX_SHOWN_CHARACTERS, adopt_settings, describe_conflicts
+from gradientmail_core.algorithms.stored_settings import RemembersArguments, change_setting
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.payload_uploader import Compression
 from gradientmail_core.protocol.records import Estimates

@@ -54,12 +54,8 @@ from gradientmail_core.algorithms.outer_optimizers import (
     parse_outer_optimizer,
 )
 from gradientmail_core.algorithms.partition import ByBytes, Partition, block_number
-from gradientmail_core.algorithms.stored_settings import (
-    RemembersArguments,
-    Settings,
-    adopt_settings,
-    describe_conflicts,
-)
+from gradientmail_core.algorithms.setting_conflicts import adopt_settings, describe_conflicts
+from gradientmail_core.algorithms.stored_settings import RemembersArguments, Settings
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Schema, TensorSpec

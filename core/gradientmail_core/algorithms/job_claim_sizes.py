@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from statistics import fmean
 
-from gradientmail_core.protocol.job import Assignment, Holder
+from gradientmail_core.protocol.job_records import Assignment, Holder
 from gradientmail_core.protocol.step_sets import StepSet
 
 CLAIM_SECONDS = 20.0

@@ -2,9 +2,6 @@
 
 An algorithm is a frozen dataclass. Its JSON contains the class name under ``"name"``, and all fields. Nodes with equal
 settings compute the same results, up to rounding errors.
-
-Algorithms remember which settings the script has *named*. Only these can conflict with a stored run: for all others,
-the run's values count, so that a new default never locks a script out of its run.
 """
 
 import dataclasses
@@ -16,7 +13,6 @@ from gradientmail_core.errors import ConfigurationError
 
 T = TypeVar("T")
 
-MAX_SHOWN_CHARACTERS = 200
 
 Settings: TypeAlias = dict[str, object]
 """Values that can be written as JSON."""
@@ -89,7 +85,7 @@ def parse_algorithm(settings: Mapping[str, object], classes: Iterable[type[T]], 
     name = settings.get("name")
     if not isinstance(name, str) or name not in by_name:
         raise ConfigurationError(f"There is no {kind} {name!r}.", f"Use one of {', '.join(sorted(by_name))}.")
-    fields = {key: _from_json(value) for key, value in settings.items() if key != "name"}
+    fields = {key: from_json(value) for key, value in settings.items() if key != "name"}
     try:
         return cast(Callable[..., T], by_name[name])(**fields)
     except (TypeError, ValueError, OverflowError) as problem:
@@ -104,42 +100,6 @@ def change_setting(algorithm: T, name: str, value: object) -> T:
     return changed
 
 
-def describe_conflicts(named: Mapping[str, object], stored: Mapping[str, object]) -> list[str]:
-    """Describe each of the ``named`` settings that has another ``stored`` value, in one line each.
-
-    Of an algorithm among them, such as an outer optimizer, only the class and the named fields count.
-    """
-    return [
-        f"{name}: {_shorten(store_setting(value))} here, {_shorten(stored[name]) if name in stored else 'nothing'} "
-        "in the run"
-        for name, value in sorted(named.items())
-        if name not in stored or not _agrees(value, stored[name])
-    ]
-
-
-def adopt_settings(
-    own: Mapping[str, object], stored: Mapping[str, object], parsers: Mapping[str, Callable[[Settings], object]]
-) -> dict[str, object]:
-    """Return the ``stored`` values that differ from this node's ``own``. ``parsers`` make algorithms of theirs.
-
-    Algorithms that are equal are left out, because only the script knows a class of its own.
-    """
-    adopted: dict[str, object] = {}
-    for name, value in own.items():
-        theirs = stored.get(name)
-        if name not in stored or store_setting(value) == theirs:
-            continue
-        if name not in parsers:
-            adopted[name] = _from_json(theirs)
-        elif not isinstance(theirs, dict):
-            raise ConfigurationError(f"The setting {name} is {_shorten(theirs)}.")
-        elif isinstance(value, NamedAlgorithm) and theirs.get("name") == type(value).__name__:
-            adopted[name] = parse_algorithm(theirs, [type(value)], name)
-        else:
-            adopted[name] = parsers[name](theirs)
-    return adopted
-
-
 def store_setting(value: object) -> object:
     """Return the value of a setting as the manifest has it."""
     settings = getattr(value, "settings", None)
@@ -152,24 +112,14 @@ def check_range(name: str, value: float, low: float, high: float = math.inf) -> 
         raise ConfigurationError(f"{name}={value!r} is not supported.", f"Use a number from {low:g} to {high:g}.")
 
 
-def _agrees(value: object, stored: object) -> bool:
-    if not isinstance(value, NamedAlgorithm) or not isinstance(stored, dict):
-        return store_setting(value) == stored
-    defaults = {field.name for field in dataclasses.fields(value)} - value._named.keys()  # type: ignore[arg-type]
-    return all(name in defaults or stored.get(name) == each for name, each in value.settings().items())
-
-
 def _get_default(field: "dataclasses.Field[object]") -> object:
     return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
-
-
-def _shorten(value: object) -> str:
-    return repr(value)[:MAX_SHOWN_CHARACTERS]
 
 
 def _to_json(value: object) -> object:
     return list(value) if isinstance(value, tuple) else value
 
 
-def _from_json(value: object) -> object:
+def from_json(value: object) -> object:
+    """Return the value of a setting that the manifest has."""
     return tuple(value) if isinstance(value, list) else value

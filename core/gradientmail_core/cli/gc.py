@@ -11,7 +11,7 @@ from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.parameters import DEFAULT_LEASE, Duration, JsonFile, LeaseTimeout, Url
 from gradientmail_core.cli.quantities import format_bytes
 from gradientmail_core.errors import MailboxError, RunMismatch
-from gradientmail_core.inspect.garbage_collection import (
+from gradientmail_core.inspect.crash_leftovers import (
     CHECKPOINT_RETENTION_SECONDS,
     delete_garbage,
     find_garbage,

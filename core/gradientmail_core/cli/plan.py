@@ -13,7 +13,7 @@ from rich.table import Table
 
 from gradientmail_core.algorithms.budget import DEFAULT_BUDGET
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
-from gradientmail_core.algorithms.worth import LEAST_SPEED_UP, LONG_JOB_STEPS
+from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, LONG_JOB_STEPS
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.cli.parameters import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity

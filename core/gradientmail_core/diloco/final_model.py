@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.fragment import Fragment
 from gradientmail_core.engine.heartbeats import Heartbeats
-from gradientmail_core.engine.leaving import FINISHED
+from gradientmail_core.engine.leaving_mode import FINISHED
 from gradientmail_core.engine.node_base import LEAVE_MARGIN_SECONDS
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.mapped_files import surviving

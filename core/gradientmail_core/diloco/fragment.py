@@ -16,7 +16,7 @@ from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.algorithms.outer_optimizers import CommittedState
 from gradientmail_core.clock import DeadlineExceeded, smooth
 from gradientmail_core.diloco.aggregator import Aggregator, RoundOutcome
-from gradientmail_core.diloco.alignment import AlignmentPolicy, MergeOutcome
+from gradientmail_core.diloco.aligner import AlignmentPolicy, MergeOutcome
 from gradientmail_core.diloco.counters import is_poison
 from gradientmail_core.diloco.follower import Follower
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter, RoundState

@@ -7,7 +7,7 @@ from gradientmail_core.diloco.job_claims import JobClaims
 from gradientmail_core.diloco.job_ledger import JobLedger, add_trained
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 

@@ -12,7 +12,7 @@ from typing import assert_never
 from gradientmail_core.algorithms.alignment import Carry, KeptWork
 from gradientmail_core.algorithms.diloco import AUTOMATIC, MAX_JOINER_RAMP, Automatic
 from gradientmail_core.diloco import job_ledger
-from gradientmail_core.diloco.alignment import (
+from gradientmail_core.diloco.aligner import (
     INITIAL_ALIGNMENT_STATE,
     Aligner,
     AlignmentPolicy,
@@ -47,7 +47,7 @@ from gradientmail_core.diloco.messages import (
     Snapshot,
 )
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
-from gradientmail_core.engine.leaving import FINISHED, Leaving
+from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import (
     NODE_LEFT,
     ROLLED_BACK,

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from gradientmail_core.diloco.alignment import (
+from gradientmail_core.diloco.aligner import (
     MergeOutcome,
     PreparedChange,
 )

@@ -15,7 +15,7 @@ from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.batch_shares import current_shares
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.diloco.alignment import AlignmentPolicy
+from gradientmail_core.diloco.aligner import AlignmentPolicy
 from gradientmail_core.diloco.counters import count_merged_tokens
 from gradientmail_core.diloco.final_model import FinalModel
 from gradientmail_core.diloco.fragment import Fragment
@@ -36,14 +36,14 @@ from gradientmail_core.diloco.resuming import (
 from gradientmail_core.diloco.versions import load_latest_commits
 from gradientmail_core.engine.base_model import BaseUploader, find_held_parts, list_held_parts
 from gradientmail_core.engine.join import FoundRun
-from gradientmail_core.engine.leaving import FINISHED, Leaving
+from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_creation import create_run
+from gradientmail_core.engine.run_opening import accept_model, check_split_work, open_run, report_adopted
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel
-from gradientmail_core.engine.same_settings import accept_model, check_split_work, open_run, report_adopted
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create_on
 from gradientmail_core.engine.syncer_election import SyncerElection
 from gradientmail_core.errors import RunMismatch

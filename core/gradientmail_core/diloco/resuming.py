@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from gradientmail_core.algorithms.alignment import AdaptiveState
-from gradientmail_core.diloco.alignment import AlignmentState
+from gradientmail_core.diloco.aligner import AlignmentState
 from gradientmail_core.diloco.counters import FragmentCounters, LearnerState, count_pending_tokens
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.snapshots import SavedResidual

@@ -17,7 +17,7 @@ from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.merge import fragment_norm
 from gradientmail_core.algorithms.reduction import encoded_squares
 from gradientmail_core.algorithms.spool import Spool
-from gradientmail_core.diloco.alignment import subtract_part
+from gradientmail_core.diloco.aligner import subtract_part
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.messages import Snapshot
 from gradientmail_core.diloco.quorum import AcceptedSnapshot
@@ -27,7 +27,6 @@ from gradientmail_core.protocol.records import Refusal, RefusalReason, SnapshotR
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import get_codec
-from gradientmail_core.tensors.compression import decompress_if_needed
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment, InMemoryFragment
 from gradientmail_core.tensors.error_feedback import (
     ErrorFeedback,
@@ -52,6 +51,7 @@ from gradientmail_core.tensors.payload import (
     read_metadata,
 )
 from gradientmail_core.tensors.schema import FragmentLayout
+from gradientmail_core.tensors.zstd_compression import decompress_if_needed
 
 SNAPSHOT_METADATA = "gradientmail"  # the metadata field that holds the record
 SIGNATURE_METADATA = "signature"

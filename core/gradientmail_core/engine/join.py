@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from gradientmail_core.engine.handover import HANDOVERS
+from gradientmail_core.engine.handover_objects import HANDOVERS
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch

@@ -6,7 +6,7 @@ Each algorithm has one. Its methods are called on the training thread.
 from collections.abc import Sequence
 from typing import Protocol
 
-from gradientmail_core.engine.leaving import FINISHED, Leaving
+from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import FragmentTokens
 from gradientmail_core.tensors.model import FlatArray
 

@@ -16,7 +16,7 @@ from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.heartbeats import Heartbeats
 from gradientmail_core.engine.join import FoundRun, check_run_exists, find_run, list_lease_keys
 from gradientmail_core.engine.learner_interface import LearnerInterface
-from gradientmail_core.engine.leaving import FINISHED, Leaving
+from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.min_nodes import wait_for_nodes
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host

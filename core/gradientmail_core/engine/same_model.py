@@ -8,7 +8,7 @@ from typing import Final
 
 import numpy as np
 
-from gradientmail_core.algorithms.stored_settings import MAX_SHOWN_CHARACTERS
+from gradientmail_core.algorithms.setting_conflicts import MAX_SHOWN_CHARACTERS
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.create_once import bounded_get

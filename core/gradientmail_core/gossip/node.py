@@ -16,15 +16,15 @@ from gradientmail_core.algorithms.gossip import ALGORITHM_NAME, FactoredGossip
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.heartbeats import Heartbeats
 from gradientmail_core.engine.join import FoundRun
-from gradientmail_core.engine.leaving import FINISHED, Leaving
+from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_creation import create_run
+from gradientmail_core.engine.run_opening import accept_model, check_same_run, report_adopted
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel
-from gradientmail_core.engine.same_settings import accept_model, check_same_run, report_adopted
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import GossipRejoined, GossipRoundFinished, RunJoined, SessionEnded

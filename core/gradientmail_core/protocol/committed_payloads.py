@@ -21,11 +21,11 @@ from gradientmail_core.protocol.records import (
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import Codec, get_codec
-from gradientmail_core.tensors.compression import decompress_if_needed
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, is_plain_fp32
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.payload import Malformed, encode_payload, max_payload_bytes, parse_payload
 from gradientmail_core.tensors.schema import FragmentLayout
+from gradientmail_core.tensors.zstd_compression import decompress_if_needed
 
 
 async def store_participants(mailbox: Mailbox, record: RoundRecord) -> RoundRecord:

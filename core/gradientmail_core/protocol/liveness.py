@@ -28,6 +28,8 @@ PAUSED_STATES: frozenset[NodeState] = frozenset({"e", "p"})
 AGGREGATING_STATES: frozenset[NodeState] = frozenset({"t", "w", "e", "s"})
 MAX_JOINING_LEASES = 10
 MAX_SILENT_LEASES = 2
+LEASE_TIMEOUT, PROGRESS_TIMEOUT = 120.0, 300.0
+"""The defaults. A lease outlasts a short outage of the store, and the other one an evaluation or a checkpoint."""
 MAX_HEARTBEAT_BYTES = 1024
 ROUNDING_SECONDS = 1e-3
 """More than the rounding error of adding clock readings, and much less than any timeout."""
@@ -40,8 +42,8 @@ _NUMBER = attrgetter("number")
 class Timeouts:
     """When a node counts as down (``lease``) or as stuck (``progress``), in seconds without news of it."""
 
-    lease: float = 120.0
-    progress: float = 300.0
+    lease: float = LEASE_TIMEOUT
+    progress: float = PROGRESS_TIMEOUT
 
     @property
     def heartbeat_interval(self) -> float:

@@ -9,7 +9,7 @@ from typing import Literal, TypeAlias
 from gradientmail_core.clock import Clock, smooth
 from gradientmail_core.mailbox.base import Body, Mailbox
 from gradientmail_core.tensors.codec_base import Codec
-from gradientmail_core.tensors.compression import CompressionSpeeds, compress, element_bytes, is_worth_compressing
+from gradientmail_core.tensors.zstd_compression import CompressionSpeeds, compress, element_bytes, is_worth_compressing
 
 Compression: TypeAlias = Literal["zstd", "auto"]
 """Compress always, or only if it is faster at the measured upload speed."""

@@ -11,8 +11,8 @@ from numpy.typing import NDArray
 
 from gradientmail_core.adapters import adapt_model
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.engine.checkpoint_objects import RemoteCheckpointStore
 from gradientmail_core.engine.join import FoundRun, find_run
-from gradientmail_core.engine.remote_checkpoint import RemoteCheckpointStore
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, RunMismatch, SchemaMismatch
 from gradientmail_core.events import Callback, combine_callbacks, log_event

@@ -86,30 +86,10 @@ def read_switch(name: str, environment: Mapping[str, str]) -> bool:
     return word in ("1", "true", "yes", "on")
 
 
-def resolve_checkpoint_interval(every: int | None, node: str | None, environment: Mapping[str, str]) -> int | None:
-    """Return the steps between two remote checkpoints: ``every``, or the number in the environment, or None.
-
-    Raises :class:`ConfigurationError` if the number is invalid, or if ``node`` is None: a node needs a fixed name to
-    find its checkpoint again.
-    """
-    name = ENV_PREFIX + "REMOTE_CHECKPOINT_EVERY"
-    steps = _parse_value(name, environment[name]) if every is None and name in environment else every
-    if steps is None:
-        return None
-    if type(steps) is not int or steps < 1:
-        raise ConfigurationError(f"remote_checkpoint_every is {steps!r}.", "Use a number of steps, such as 1000.")
-    if node is None:
-        raise ConfigurationError(
-            "Remote checkpoints need a fixed node name.",
-            f"Give node=..., or set {ENV_PREFIX}NODE, the same at every start.",
-        )
-    return steps
-
-
 def algorithm_from_env(environment: Mapping[str, str]) -> DiLoCo:
     """Return DiLoCo with the settings of the environment. Raises :class:`ConfigurationError` for invalid ones."""
     names = {field: ENV_PREFIX + field.upper() for field in _ENV_FIELDS}
-    settings = {field: _parse_value(name, environment[name]) for field, name in names.items() if name in environment}
+    settings = {field: parse_variable(name, environment[name]) for field, name in names.items() if name in environment}
     return DiLoCo(**settings)  # type: ignore[arg-type]  # DiLoCo checks the values
 
 
@@ -172,13 +152,13 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
         if setting == "split_work":
             return used == resolve_split_work(None, {variable: text})
         if setting == "remote_checkpoint_every":
-            return used == _parse_value(variable, text)
+            return used == parse_variable(variable, text)
         return bool(used == getattr(algorithm_from_env({variable: text}), setting))
     except ConfigurationError:
         return False
 
 
-def _parse_value(name: str, given: str) -> object:
+def parse_variable(name: str, given: str) -> object:
     text = clean_text(given)
     if name.endswith("_CODEC") or (name.endswith("_OVERLAP_STEPS") and text == AUTOMATIC):
         return text

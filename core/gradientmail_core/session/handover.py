@@ -1,12 +1,12 @@
 """Hands a session's work to the node that replaces it, and continues for one that had to stop.
 
-See :mod:`gradientmail_core.engine.handover` for what is stored.
+See :mod:`gradientmail_core.engine.handover_objects` for what is stored.
 """
 
 import contextlib
 
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.engine.handover import Handover, HandoverWriter, OptimizerAccess, take_handover
+from gradientmail_core.engine.handover_objects import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import HandoverSkipped, HandoverTaken

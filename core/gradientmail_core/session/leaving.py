@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
 
-from gradientmail_core.engine.leaving import ABORTED, FINISHED, Leaving
+from gradientmail_core.engine.leaving_mode import ABORTED, FINISHED, Leaving
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS
 from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting, join_names
 from gradientmail_core.session.earlier_sessions import note_finished

@@ -68,11 +68,11 @@ class NewModelGuard:
             return {}
         # The core has to work without these frameworks.
         if framework_of(adapter) == "torch":
-            from gradientmail_core.adapters import torch_samples
+            from gradientmail_core.adapters import torch_reinitialized
 
-            return torch_samples.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
+            return torch_reinitialized.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
         if framework_of(adapter) == "mlx":
-            from gradientmail_core.adapters import mlx_samples
+            from gradientmail_core.adapters import mlx_reinitialized
 
-            return mlx_samples.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
+            return mlx_reinitialized.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
         return {}

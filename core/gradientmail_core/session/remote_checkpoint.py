@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from typing import Protocol, runtime_checkable
 
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.engine.remote_checkpoint import FALLBACK_FRESH, RemoteCheckpointStore
+from gradientmail_core.engine.checkpoint_objects import FALLBACK_FRESH, RemoteCheckpointStore
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.events import (
@@ -17,6 +17,7 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.background import BackgroundLoop
+from gradientmail_core.session.environment import ENV_PREFIX, parse_variable
 
 
 class Checkpointable(Protocol):
@@ -45,10 +46,8 @@ class RemoteCheckpointer:
     """Saves ``trainer`` and its session to the mailbox every ``every`` steps, and restores the newest checkpoint."""
 
     def __init__(self, trainer: Checkpointable, every: int) -> None:
-        if type(every) is not int or every < 1:
-            raise ConfigurationError(f"remote_checkpoint_every is {every!r}.", "Use a number of steps, such as 1000.")
         self._trainer = trainer
-        self._every = every
+        self._every = _check_interval(every)
         self._store: RemoteCheckpointStore | None = None
         self._pending_write: Future[None] | None = None
         self._captured: tuple[int, SavedState] | None = None
@@ -125,6 +124,31 @@ async def _write(store: RemoteCheckpointStore, host: Host, step: int, state: Sav
         host.emit(RemoteCheckpointFailed(host.node, step, str(problem)))
         return
     host.emit(RemoteCheckpointSaved(host.node, step, size, host.clock.now() - started))
+
+
+def resolve_checkpoint_interval(every: int | None, node: str | None, environment: Mapping[str, str]) -> int | None:
+    """Return the steps between two remote checkpoints: ``every``, or the number in the environment, or None.
+
+    Raises :class:`ConfigurationError` if the number is invalid, or if ``node`` is None: a node needs a fixed name to
+    find its checkpoint again.
+    """
+    name = ENV_PREFIX + "REMOTE_CHECKPOINT_EVERY"
+    steps = parse_variable(name, environment[name]) if every is None and name in environment else every
+    if steps is None:
+        return None
+    every = _check_interval(steps)
+    if node is None:
+        raise ConfigurationError(
+            "Remote checkpoints need a fixed node name.",
+            f"Give node=..., or set {ENV_PREFIX}NODE, the same at every start.",
+        )
+    return every
+
+
+def _check_interval(every: object) -> int:
+    if type(every) is not int or every < 1:
+        raise ConfigurationError(f"remote_checkpoint_every is {every!r}.", "Use a number of steps, such as 1000.")
+    return every
 
 
 def make_checkpointer(state: Checkpointable | None, every: int | None, node: str | None) -> RemoteCheckpointer | None:

@@ -23,7 +23,7 @@ from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.engine.diverged_nodes import make_divergence_error
-from gradientmail_core.engine.leaving import Leaving
+from gradientmail_core.engine.leaving_mode import Leaving
 from gradientmail_core.engine.roles import check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, SessionFailed
@@ -37,7 +37,7 @@ from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.keys import check_node_id
-from gradientmail_core.protocol.liveness import Timeouts
+from gradientmail_core.protocol.liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
 from gradientmail_core.session.algorithms import Algorithm, choose_algorithm, create_node, with_budget
 from gradientmail_core.session.arguments import check_numbers, length_of, parse_sample_count
 from gradientmail_core.session.background import BackgroundLoop, make_fork_error
@@ -46,7 +46,7 @@ from gradientmail_core.session.download import resolve_mailbox
 from gradientmail_core.session.earlier_sessions import note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.environment import find_ignored_variables, resolve_split_work
 from gradientmail_core.session.global_model import hold_merged_model
-from gradientmail_core.session.job import SessionJob, check_splitting, make_job
+from gradientmail_core.session.job_requests import SessionJob, check_splitting, make_job
 from gradientmail_core.session.joining import Joined, join_run
 from gradientmail_core.session.leaving import choose_for_abort, choose_for_close, estimate_notice, finish, hurry
 from gradientmail_core.session.new_model import NewModelGuard
@@ -154,8 +154,8 @@ class Session:
         node: str | None = None,
         min_nodes: int = 1,
         syncer: str | None = None,
-        lease_timeout: float = 120.0,
-        progress_timeout: float = 300.0,
+        lease_timeout: float = LEASE_TIMEOUT,
+        progress_timeout: float = PROGRESS_TIMEOUT,
         close_timeout: float | None = None,
         role: str = "both",
         own_order: bool = True,

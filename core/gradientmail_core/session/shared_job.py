@@ -10,9 +10,9 @@ from typing import Protocol, TypeVar, cast
 from gradientmail_core.adapters.job_batches import BatchSource, Json, StepBatches
 from gradientmail_core.algorithms.job_position import Interval, choose_position
 from gradientmail_core.errors import ConfigurationError, RunMismatch
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
-from gradientmail_core.session.job import SessionJob
+from gradientmail_core.session.job_requests import SessionJob
 from gradientmail_core.session.node_session import LeaderSession, NodeSession
 
 T = TypeVar("T")

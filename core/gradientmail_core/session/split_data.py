@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 from gradientmail_core.adapters.job_batches import BatchSource, Ranks, SequenceSource, StreamSource
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session.reused_mailbox import check_steps_left
 from gradientmail_core.session.shared_job import OnLeader, SharedJob, set_stride
 
@@ -152,7 +152,7 @@ def _open_source(
         return SequenceSource(data, accumulate), 0
     if "torch" not in sys.modules:  # the core has to work without PyTorch
         return StreamSource(lambda _: itertools.islice(data, batches), accumulate, Ranks()), 0
-    from gradientmail_core.adapters.torch_job import count_dataset, find_ranks, open_loader
+    from gradientmail_core.adapters.torch_job_batches import count_dataset, find_ranks, open_loader
 
     source = open_loader(data, batches=batches, accumulate=accumulate, steps=steps, ranks=find_ranks(processes))
     return source, count_dataset(data)

@@ -5,7 +5,7 @@ from array import array
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from gradientmail_core.algorithms.worth import estimate_alone_seconds
+from gradientmail_core.algorithms.speed_up_estimate import estimate_alone_seconds
 from gradientmail_core.session.earlier_sessions import find_module
 
 T = TypeVar("T")

@@ -12,13 +12,12 @@ from gradientmail_core.session.environment import (
     ENV_PREFIX,
     algorithm_from_env,
     mailbox_from_env,
-    resolve_checkpoint_interval,
     resolve_role,
     resolve_split_work,
 )
-from gradientmail_core.session.job import check_splitting
+from gradientmail_core.session.job_requests import check_splitting
 from gradientmail_core.session.new_model import allow_new_model
-from gradientmail_core.session.remote_checkpoint import Checkpointable
+from gradientmail_core.session.remote_checkpoint import Checkpointable, resolve_checkpoint_interval
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.trainer_stages import TrainerStages
 from gradientmail_core.tensors.model import Model

@@ -10,7 +10,7 @@ from typing import Final
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.protocol.base_parts import SMALL_SHARE
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import BASE
 from gradientmail_core.sim.computing import ComputingClock
 from gradientmail_core.sim.fleet import SCALED_ELEMENTS, Fleet, FleetRun, ScaledModel

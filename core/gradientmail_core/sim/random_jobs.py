@@ -23,7 +23,7 @@ from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD
 from gradientmail_core.diloco.messages import Snapshot
 from gradientmail_core.events import Event, JobStepsFreed
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.sim import random_runs, scenario
 from gradientmail_core.sim.node import NodeProcess, SimulatedNode, ToyModel, TrainedStep

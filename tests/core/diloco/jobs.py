@@ -1,7 +1,7 @@
 """Simulated nodes that share a job."""
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.sim.node import SimulatedNode
 from gradientmail_core.sim.store import NetworkConditions, SharedStore, SimulatedStore
 from gradientmail_core.sim.virtual_time import VirtualClock

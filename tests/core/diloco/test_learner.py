@@ -13,7 +13,7 @@ from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.diloco import Automatic
 from gradientmail_core.algorithms.due_steps import is_due
-from gradientmail_core.diloco.alignment import AlignmentPolicy, PreparedChange
+from gradientmail_core.diloco.aligner import AlignmentPolicy, PreparedChange
 from gradientmail_core.diloco.counters import (
     NEVER,
     LearnerState,

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.alignment import AdaptiveState
-from gradientmail_core.diloco.alignment import AlignmentState
+from gradientmail_core.diloco.aligner import AlignmentState
 from gradientmail_core.diloco.counters import (
     FragmentCounters,
     LearnerState,

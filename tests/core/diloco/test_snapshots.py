@@ -28,10 +28,10 @@ from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.records import Refusal, SnapshotRecord, digest, parse_snapshot
 from gradientmail_core.tensors.codecs import get_codec
-from gradientmail_core.tensors.compression import compress, element_bytes
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
 from gradientmail_core.tensors.error_feedback import ErrorFeedback, Residual
 from gradientmail_core.tensors.payload import Body, Malformed, encode_payload, parse_payload, read_metadata
+from gradientmail_core.tensors.zstd_compression import compress, element_bytes
 from tests.core.engine.parts import SETTINGS, make_host, make_latest_commit, make_run, make_snapshot_body
 
 RUN = make_run()

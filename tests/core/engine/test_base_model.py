@@ -7,7 +7,7 @@ import pytest
 
 from gradientmail_core import mapped_files
 from gradientmail_core.events import CommitSkipped, InitialModelIncomplete
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.sim.node import wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import run_virtually

@@ -12,7 +12,7 @@ import pytest
 from gradientmail_core.engine.join import FoundRun, find_run
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_creation import create_run
-from gradientmail_core.engine.same_settings import open_run
+from gradientmail_core.engine.run_opening import open_run
 from gradientmail_core.errors import RunMismatch, SchemaMismatch
 from gradientmail_core.events import NodeWaiting, RunCreated
 from gradientmail_core.mailbox import Faults, FaultyMailbox, RetryingMailbox

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.mixing import Pair, Peers
-from gradientmail_core.engine.leaving import FINISHED
+from gradientmail_core.engine.leaving_mode import FINISHED
 from gradientmail_core.events import DisagreementMeasured, ObjectIgnored
 from gradientmail_core.gossip.context import MeanCache
 from gradientmail_core.gossip.learner import GlobalMean, MixedStart, RoundEnd, RoundStart

@@ -15,9 +15,9 @@ from gradientmail_core.protocol.payload_uploader import (
 )
 from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.codecs import get_codec
-from gradientmail_core.tensors.compression import decompress_if_needed, is_compressed
 from gradientmail_core.tensors.payload import Malformed, encode_payload
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
+from gradientmail_core.tensors.zstd_compression import decompress_if_needed, is_compressed
 
 LAYOUT = FragmentLayout(0, (Piece("w", (300, 512), 0),))
 VALUES = np.random.default_rng(0).standard_normal(LAYOUT.size).astype(np.float32) * np.float32(1e-3)

@@ -2,7 +2,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradientmail_core.engine.leaving import ABORTED, FINISHED, Leaving
+from gradientmail_core.engine.leaving_mode import ABORTED, FINISHED, Leaving
 from gradientmail_core.session import leaving
 
 

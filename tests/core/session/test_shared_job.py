@@ -3,7 +3,7 @@ import torch
 
 from gradientmail_core import Session
 from gradientmail_core.adapters.job_batches import SequenceSource
-from gradientmail_core.protocol.job import Job
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.shared_job import SharedJob
 from gradientmail_core.sim.node import ToyModel

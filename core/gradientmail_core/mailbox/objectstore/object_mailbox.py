@@ -13,7 +13,7 @@ from typing import Protocol, TypeVar
 from gradientmail_core.errors import MailboxDenied, MailboxError
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, check_key, check_prefix, is_valid_key
 from gradientmail_core.mailbox.objectstore.credentials import CredentialSource
-from gradientmail_core.mailbox.objectstore.error_responses import (
+from gradientmail_core.mailbox.objectstore.retryable_errors import (
     ErrorKind,
     ErrorResponse,
     classify_error,

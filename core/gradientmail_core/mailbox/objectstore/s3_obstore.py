@@ -14,9 +14,9 @@ from obstore.store import ObjectStore, S3Store
 
 from gradientmail_core.mailbox.base import Body, Entry
 from gradientmail_core.mailbox.objectstore.credentials import CredentialSource, read_configured_certificates
-from gradientmail_core.mailbox.objectstore.error_responses import WRONG_REGION_CODES, ErrorResponse
 from gradientmail_core.mailbox.objectstore.location import S3Location
 from gradientmail_core.mailbox.objectstore.obstore import CLIENT_CONFIG, RETRY_CONFIG, ObstoreTransport
+from gradientmail_core.mailbox.objectstore.retryable_errors import WRONG_REGION_CODES, ErrorResponse
 from gradientmail_core.mailbox.objectstore.s3_bucket import (
     find_region,
     find_unfinished_uploads,

@@ -13,8 +13,8 @@ from gradientmail_core.algorithms.diloco import parse_diloco
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP_NAME
 from gradientmail_core.algorithms.gossip import parse_gossip
 from gradientmail_core.diloco.latest_commit import make_initial_commit
+from gradientmail_core.engine.checkpoint_objects import REMOTE_CHECKPOINTS, RemoteCheckpointStore, parse_checkpoint_key
 from gradientmail_core.engine.join import FoundRun, find_run
-from gradientmail_core.engine.remote_checkpoint import REMOTE_CHECKPOINTS, RemoteCheckpointStore, parse_checkpoint_key
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.errors import RunMismatch, RunNotFound
 from gradientmail_core.events import NodeWaiting, join_names

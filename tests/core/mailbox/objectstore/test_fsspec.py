@@ -7,8 +7,8 @@ from azure.core import exceptions as azure
 from gradientmail_core.errors import ConfigurationError, MailboxUnsupported, PayloadTooLarge
 from gradientmail_core.mailbox import CreateOutcome, Entry, open_mailbox, probe_store
 from gradientmail_core.mailbox.objectstore import fsspec
-from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse
 from gradientmail_core.mailbox.objectstore.object_mailbox import ObjectMailbox
+from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse
 
 
 def on_memory(scheme: str) -> ObjectMailbox:

@@ -7,9 +7,9 @@ from obstore.store import MemoryStore
 
 from gradientmail_core.errors import MailboxDenied, MailboxUnavailable, MailboxUnsupported
 from gradientmail_core.mailbox import CreateOutcome
-from gradientmail_core.mailbox.objectstore.error_responses import ErrorResponse
 from gradientmail_core.mailbox.objectstore.object_mailbox import ObjectMailbox
 from gradientmail_core.mailbox.objectstore.obstore import ObstoreTransport, open_azure_store, open_google_store
+from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse
 from tests.core.mailbox.objectstore.scripted import Reply, in_turn, scripted
 
 

@@ -9,8 +9,8 @@ import pytest
 from gradientmail_core import MailboxDenied, MemoryMailbox, RunMismatch
 from gradientmail_core.algorithms.diloco import parse_diloco
 from gradientmail_core.diloco.versions import load_latest_commits
+from gradientmail_core.engine.checkpoint_objects import RemoteCheckpointStore
 from gradientmail_core.engine.join import find_run
-from gradientmail_core.engine.remote_checkpoint import RemoteCheckpointStore
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.records import digest

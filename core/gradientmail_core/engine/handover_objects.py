@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
-from gradientmail_core.engine.remote_checkpoint import MAX_BYTES, MAX_PARTS, PART_BYTES
+from gradientmail_core.engine.checkpoint_objects import MAX_BYTES, MAX_PARTS, PART_BYTES
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import HandoverSkipped
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once

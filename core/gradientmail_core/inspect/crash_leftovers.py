@@ -27,8 +27,8 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from gradientmail_core.diloco.garbage_collection import read_referenced_payloads
-from gradientmail_core.engine.handover import HANDOVERS, find_free_handovers, parse_handover_key
-from gradientmail_core.engine.remote_checkpoint import REMOTE_CHECKPOINTS, parse_checkpoint_key
+from gradientmail_core.engine.checkpoint_objects import REMOTE_CHECKPOINTS, parse_checkpoint_key
+from gradientmail_core.engine.handover_objects import HANDOVERS, find_free_handovers, parse_handover_key
 from gradientmail_core.engine.run import Host
 from gradientmail_core.gossip.garbage_collection import MEANS_KEPT, ROUNDS_KEPT, find_kept_means, find_old_keys
 from gradientmail_core.gossip.roster import GossipListing

@@ -22,7 +22,7 @@ from mlx_lm.tuner import trainer as stock
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import RunResumed
 from gradientmail_mlx import train
-from gradientmail_mlx.remote_checkpoint import DataPosition
+from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from tests.killed_process import EXACT, FirstCheckpoint, killed_process, wait_to_be_killed
 from tests.mlx.nodes import Bigram, Node, Reports, Seen, counting
 
@@ -89,7 +89,7 @@ def check_restart(broken: Path, uninterrupted: tuple[Node, Seen], **options: Any
 
 
 def test_killed_node_continues_bit_for_bit(tmp_path):
-    module = "tests.mlx.test_remote_checkpoint"
+    module = "tests.mlx.test_remote_checkpoint_contents"
     program = f"from {module} import train_until_killed; train_until_killed({str(tmp_path / 'broken')!r})"
     with killed_process(program):
         whole = train_node(tmp_path / "whole", 0)

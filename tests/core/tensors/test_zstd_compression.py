@@ -9,7 +9,9 @@ from hypothesis import strategies as st
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.codecs import get_codec
-from gradientmail_core.tensors.compression import (
+from gradientmail_core.tensors.payload import Malformed, encode_payload, parse_payload
+from gradientmail_core.tensors.schema import FragmentLayout, Piece
+from gradientmail_core.tensors.zstd_compression import (
     CHUNK,
     HEAD,
     MAGIC,
@@ -21,8 +23,6 @@ from gradientmail_core.tensors.compression import (
     is_compressed,
     is_worth_compressing,
 )
-from gradientmail_core.tensors.payload import Malformed, encode_payload, parse_payload
-from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 
 def make_deltas(size, seed=0):

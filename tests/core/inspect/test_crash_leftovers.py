@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.errors import MailboxUnavailable, RunMismatch
-from gradientmail_core.inspect.garbage_collection import CHECKPOINT_RETENTION_SECONDS, Garbage
+from gradientmail_core.inspect.crash_leftovers import CHECKPOINT_RETENTION_SECONDS, Garbage
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.weak_stores import SingleWriterMailbox
 from gradientmail_core.protocol.gossip import MeanKey, ShareKey, parse_gossip_key

@@ -2,7 +2,7 @@
 
 import torch
 
-from gradientmail_core.adapters.torch_samples import sample_weights
+from gradientmail_core.adapters.torch_reinitialized import sample_weights
 
 
 def test_samples_are_small_copies_of_the_trainable_parameters():

@@ -57,7 +57,7 @@ def have_equal_parameters(one: Any, other: Any) -> bool:
 
 
 def test_killed_node_continues_bit_for_bit(tmp_path):
-    module = "tests.hf.test_remote_checkpoint"
+    module = "tests.hf.test_remote_checkpoint_contents"
     program = f"from {module} import train_until_killed; train_until_killed({str(tmp_path / 'broken')!r})"
     with killed_process(program):
         uninterrupted = fit(tmp_path / "whole", node(tmp_path / "whole"), model_with_dropout(0), max_steps=STEPS)

@@ -2,7 +2,7 @@ import pytest
 
 from gradientmail_core.errors import MailboxDenied, MailboxError, MailboxUnavailable, MailboxUnsupported
 from gradientmail_core.mailbox.base import MailboxThrottled
-from gradientmail_core.mailbox.objectstore.error_responses import (
+from gradientmail_core.mailbox.objectstore.retryable_errors import (
     ErrorKind,
     ErrorResponse,
     classify_error,

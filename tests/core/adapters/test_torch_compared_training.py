@@ -3,7 +3,7 @@
 import torch
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
-from gradientmail_core.adapters.torch_training import describe_held_out, describe_learning_rates
+from gradientmail_core.adapters.torch_compared_training import describe_held_out, describe_learning_rates
 
 
 class Unreadable(Dataset):

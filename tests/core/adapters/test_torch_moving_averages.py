@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from gradientmail_core import Session
-from gradientmail_core.adapters.torch_averages import find_copies, find_lookalikes
+from gradientmail_core.adapters.torch_moving_averages import find_copies, find_lookalikes
 
 
 def network(seed):

@@ -1,6 +1,6 @@
 import pytest
 
-from gradientmail_core.algorithms.worth import estimate_alone_seconds, estimate_equivalent_steps
+from gradientmail_core.algorithms.speed_up_estimate import estimate_alone_seconds, estimate_equivalent_steps
 
 
 def test_worth_grows_with_merges_and_machines_but_never_exceeds_these():

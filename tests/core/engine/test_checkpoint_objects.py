@@ -3,8 +3,8 @@ from collections.abc import Callable
 
 import pytest
 
-from gradientmail_core.engine import remote_checkpoint
-from gradientmail_core.engine.remote_checkpoint import FALLBACK_FRESH, FALLBACK_OLDER, RemoteCheckpointStore
+from gradientmail_core.engine import checkpoint_objects
+from gradientmail_core.engine.checkpoint_objects import FALLBACK_FRESH, FALLBACK_OLDER, RemoteCheckpointStore
 from gradientmail_core.events import RemoteCheckpointSkipped
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.base import Body
@@ -16,7 +16,7 @@ RUN = "5a" * 16
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(remote_checkpoint, "PART_BYTES", 256)
+    monkeypatch.setattr(checkpoint_objects, "PART_BYTES", 256)
 
 
 async def test_new_checkpoint_replaces_the_older_one(place: Place) -> None:

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.worth import LEAST_SPEED_UP, estimate_equivalent_steps
+from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.job_share import JobShare
 from gradientmail_core.diloco.learner import Learner
@@ -14,7 +14,7 @@ from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import JobSummary, NodeWaiting
-from gradientmail_core.protocol.job import Job, agree_on_order
+from gradientmail_core.protocol.job_records import Job, agree_on_order
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.algorithms import Algorithm
 from gradientmail_core.session.joining import Joined

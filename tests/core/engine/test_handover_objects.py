@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.engine.handover import HandoverWriter, take_handover
+from gradientmail_core.engine.handover_objects import HandoverWriter, take_handover
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import HandoverSkipped
 from gradientmail_core.protocol.saved_state import SavedState

@@ -22,7 +22,7 @@ from gradientmail_core.algorithms.alignment import (
 from gradientmail_core.algorithms.diloco import DEFAULT_OUTER, DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import SGD
 from gradientmail_core.algorithms.partition import ByBytes
-from gradientmail_core.diloco.alignment import MAX_REBASES, Aligner, AlignmentPolicy, MergeOutcome, compute_delta
+from gradientmail_core.diloco.aligner import MAX_REBASES, Aligner, AlignmentPolicy, MergeOutcome, compute_delta
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.model import FlatArray

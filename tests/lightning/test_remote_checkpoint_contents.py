@@ -69,7 +69,7 @@ def train_until_killed(folder: str) -> None:
 
 
 def test_killed_node_continues_bit_for_bit(lightning, tmp_path):
-    module = "tests.lightning.test_remote_checkpoint"
+    module = "tests.lightning.test_remote_checkpoint_contents"
     program = f"from {module} import train_until_killed; train_until_killed({str(tmp_path / 'broken')!r})"
     all_batches: list[Any] = []
     with killed_process(program):

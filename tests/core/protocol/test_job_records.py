@@ -4,7 +4,7 @@ import pytest
 
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.mailbox import MemoryMailbox, MeteredMailbox
-from gradientmail_core.protocol.job import (
+from gradientmail_core.protocol.job_records import (
     Assignment,
     Holder,
     Job,

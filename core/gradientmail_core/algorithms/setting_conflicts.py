@@ -1,0 +1,66 @@
+"""Which of a script's settings conflict with those of a stored run, and which ones it takes from the run.
+
+Algorithms remember which settings the script has *named*. Only these can conflict with a stored run: for all others,
+the run's values count, so that a new default never locks a script out of its run.
+"""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+
+from gradientmail_core.algorithms.stored_settings import (
+    NamedAlgorithm,
+    Settings,
+    from_json,
+    parse_algorithm,
+    store_setting,
+)
+from gradientmail_core.errors import ConfigurationError
+
+MAX_SHOWN_CHARACTERS = 200
+
+
+def describe_conflicts(named: Mapping[str, object], stored: Mapping[str, object]) -> list[str]:
+    """Describe each of the ``named`` settings that has another ``stored`` value, in one line each.
+
+    Of an algorithm among them, such as an outer optimizer, only the class and the named fields count.
+    """
+    return [
+        f"{name}: {_shorten(store_setting(value))} here, {_shorten(stored[name]) if name in stored else 'nothing'} "
+        "in the run"
+        for name, value in sorted(named.items())
+        if name not in stored or not _agrees(value, stored[name])
+    ]
+
+
+def adopt_settings(
+    own: Mapping[str, object], stored: Mapping[str, object], parsers: Mapping[str, Callable[[Settings], object]]
+) -> dict[str, object]:
+    """Return the ``stored`` values that differ from this node's ``own``. ``parsers`` make algorithms of theirs.
+
+    Algorithms that are equal are left out, because only the script knows a class of its own.
+    """
+    adopted: dict[str, object] = {}
+    for name, value in own.items():
+        theirs = stored.get(name)
+        if name not in stored or store_setting(value) == theirs:
+            continue
+        if name not in parsers:
+            adopted[name] = from_json(theirs)
+        elif not isinstance(theirs, dict):
+            raise ConfigurationError(f"The setting {name} is {_shorten(theirs)}.")
+        elif isinstance(value, NamedAlgorithm) and theirs.get("name") == type(value).__name__:
+            adopted[name] = parse_algorithm(theirs, [type(value)], name)
+        else:
+            adopted[name] = parsers[name](theirs)
+    return adopted
+
+
+def _agrees(value: object, stored: object) -> bool:
+    if not isinstance(value, NamedAlgorithm) or not isinstance(stored, dict):
+        return store_setting(value) == stored
+    defaults = {field.name for field in dataclasses.fields(value)} - value._named.keys()  # type: ignore[arg-type]
+    return all(name in defaults or stored.get(name) == each for name, each in value.settings().items())
+
+
+def _shorten(value: object) -> str:
+    return repr(value)[:MAX_SHOWN_CHARACTERS]
