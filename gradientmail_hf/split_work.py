@@ -12,7 +12,7 @@ from typing import cast
 from torch import Tensor
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core.adapters.torch_job_batches import count_dataset, find_ranks, open_loader
+from gradientmail_core.adapters.torch_job_order import count_dataset, find_ranks, open_loader
 from gradientmail_core.adapters.torch_schedules import TrainerSchedules
 from gradientmail_core.algorithms.job_position import Interval
 from gradientmail_core.errors import ConfigurationError

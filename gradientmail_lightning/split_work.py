@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import TYPE_CHECKING, Any, cast
 
-from gradientmail_core.adapters.torch_job_batches import count_dataset, find_ranks, open_loader
+from gradientmail_core.adapters.torch_job_order import count_dataset, find_ranks, open_loader
 from gradientmail_core.adapters.torch_names import is_a
 from gradientmail_core.adapters.torch_schedules import ScriptSchedules, TrainerSchedules
 from gradientmail_core.algorithms.job_position import Interval

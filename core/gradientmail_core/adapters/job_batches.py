@@ -1,4 +1,4 @@
-"""The batches of a shared job's steps, from a sequence or a stream. For loaders, see ``torch_job_batches``."""
+"""The batches of a shared job's steps, from a sequence or a stream. For loaders, see ``torch_job_order``."""
 
 import hashlib
 import itertools

@@ -26,7 +26,7 @@ class OwnOrder:
         self.seed, self.may_reseed = seed, bool(seed) and not is_resumed
         _of_thread.order = self
         if seed and "torch" in sys.modules:  # the core has to work without PyTorch
-            from gradientmail_core.adapters.torch_order import watch_loaders
+            from gradientmail_core.adapters.torch_own_order import watch_loaders
 
             watch_loaders(_find_order)
 

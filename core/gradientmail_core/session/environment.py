@@ -159,6 +159,7 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
 
 
 def parse_variable(name: str, given: str) -> object:
+    """Return the setting that the text of a variable means."""
     text = clean_text(given)
     if name.endswith("_CODEC") or (name.endswith("_OVERLAP_STEPS") and text == AUTOMATIC):
         return text

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from dataclasses import replace
 
 from gradientmail_core.engine.leaving_mode import ABORTED, FINISHED, Leaving
-from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS
+from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, LEAVE_MARGIN_SECONDS
 from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting, join_names
 from gradientmail_core.session.earlier_sessions import note_finished
 from gradientmail_core.session.joining import Joined
@@ -20,6 +20,12 @@ logger = logging.getLogger("gradientmail")
 
 INTERRUPTED_LEAVE_SECONDS = 5.0
 """How long a node may publish its last steps after Ctrl-C. A user who waits longer presses it again."""
+
+
+def choose_close_timeout(given: float | None, lease_timeout: float) -> float:
+    """Return after how many seconds without progress a node stops waiting for its last merges."""
+    # If another node crashes now, this one waits out its lease, and must then claim its round, commit it and leave.
+    return lease_timeout + 3 * LEAVE_MARGIN_SECONDS if given is None else given
 
 
 def choose_for_close(now: float, within: float | None) -> Leaving:

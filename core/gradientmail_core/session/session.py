@@ -48,7 +48,14 @@ from gradientmail_core.session.environment import find_ignored_variables, resolv
 from gradientmail_core.session.global_model import hold_merged_model
 from gradientmail_core.session.job_requests import SessionJob, check_splitting, make_job
 from gradientmail_core.session.joining import Joined, join_run
-from gradientmail_core.session.leaving import choose_for_abort, choose_for_close, estimate_notice, finish, hurry
+from gradientmail_core.session.leaving import (
+    choose_close_timeout,
+    choose_for_abort,
+    choose_for_close,
+    estimate_notice,
+    finish,
+    hurry,
+)
 from gradientmail_core.session.new_model import NewModelGuard
 from gradientmail_core.session.node_names import default_node, name_node
 from gradientmail_core.session.patterns import load_unit_number
@@ -211,7 +218,7 @@ class Session:
         )
         self._parts = Parts(self._model, algorithm, self._host, self._engine, meter, statistics, is_invited)
         self._resuming = Resuming(self._parts, checkpointer, self.state_dict)
-        self._close_timeout = lease_timeout + 30.0 if close_timeout is None else close_timeout
+        self._close_timeout = choose_close_timeout(close_timeout, lease_timeout)
         self._own_order, self._order = own_order, OwnOrder()
         self._new_model = NewModelGuard(self._model, node)
         self._same_batches: SameBatches | None = None

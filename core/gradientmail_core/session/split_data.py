@@ -152,7 +152,7 @@ def _open_source(
         return SequenceSource(data, accumulate), 0
     if "torch" not in sys.modules:  # the core has to work without PyTorch
         return StreamSource(lambda _: itertools.islice(data, batches), accumulate, Ranks()), 0
-    from gradientmail_core.adapters.torch_job_batches import count_dataset, find_ranks, open_loader
+    from gradientmail_core.adapters.torch_job_order import count_dataset, find_ranks, open_loader
 
     source = open_loader(data, batches=batches, accumulate=accumulate, steps=steps, ranks=find_ranks(processes))
     return source, count_dataset(data)

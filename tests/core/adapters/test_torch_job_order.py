@@ -7,7 +7,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
 from gradientmail_core.adapters.job_batches import Ranks
-from gradientmail_core.adapters.torch_job_batches import open_loader
+from gradientmail_core.adapters.torch_job_order import open_loader
 from gradientmail_core.errors import ConfigurationError
 from tests.core.adapters.jobs import Steps
 
