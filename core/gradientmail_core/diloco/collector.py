@@ -103,9 +103,15 @@ class SnapshotCollector:
     def _early_quorum_at(self) -> float:
         """Return from when on early snapshots make a quorum: when the round is expected and this node has reported."""
         node = self._host.node
-        if node in self._run_view.nodes.live_learners() and node not in self._round.collected.reported:
+        will_report = node in self._run_view.nodes.live_learners() and not self._has_nothing_to_add
+        if will_report and node not in self._round.collected.reported:
             return math.inf
         return self._state.latest.next_expected_at
+
+    @property
+    def _has_nothing_to_add(self) -> bool:
+        """Whether this node has neither a step of the job to train nor a snapshot for this round."""
+        return self._run_view.resting_since is not None and not self._round.snapshot_taken
 
     def _merge_at(self) -> float:
         wanted, collected = self._run_view.job_steps, self._round.collected
@@ -184,8 +190,8 @@ class SnapshotCollector:
 
     def _add_own_snapshot(self) -> None:
         """Take this node's own snapshot from memory."""
-        node = self._host.node
-        if self._requests.is_idle(node) and node not in self._requests and self._round.own_snapshot is not None:
+        node, round = self._host.node, self._round
+        if self._requests.is_idle(node) and node not in round.collected.reported and round.own_snapshot is not None:
             self._requests.start(node, self._fetch_snapshot(node))
 
     def _fetch_missing(self) -> None:
@@ -193,9 +199,17 @@ class SnapshotCollector:
         listed = self._run_view.snapshot_nodes.get(self._round.number, set())
         missing = {*self._run_view.nodes.live_learners(), *listed} - self._round.collected.reported - {self._host.node}
         nodes, listing = choose_requests(missing, listed)
+        if self._must_merge_earlier_process(listed):
+            nodes.append(self._host.node)
         self._fetch_snapshots(nodes)
         if listing and self._requests.is_idle(LISTING):
             self._requests.start(LISTING, self._list_and_fetch())
+
+    def _must_merge_earlier_process(self, listed: Collection[str]) -> bool:
+        """Return whether other nodes wait for a snapshot that this node has left before it was restarted."""
+        node = self._host.node
+        is_left = node in listed and node not in self._round.collected.reported
+        return is_left and self._has_nothing_to_add and bool({*self._run_view.nodes.live_aggregators()} - {node})
 
     async def _list_and_fetch(self) -> None:
         await self._state.list_snapshots()
@@ -255,8 +269,8 @@ class SnapshotCollector:
         self._state.waker.wake()
 
     async def _read_snapshot(self, node: str) -> Body | None:
-        if node == self._host.node:
-            return self._round.own_snapshot.body if self._round.own_snapshot is not None else None
+        if node == self._host.node and self._round.own_snapshot is not None:
+            return self._round.own_snapshot.body
         limit = max_snapshot_bytes(self._state.layout, self._run.settings)
         return await get_payload(self._host.mailbox, SnapshotKey(self._round.number, node).path, limit)
 
@@ -267,9 +281,6 @@ class SnapshotRequests:
     def __init__(self) -> None:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self.slots = asyncio.Semaphore(MAX_PARALLEL_DOWNLOADS)
-
-    def __contains__(self, name: str) -> bool:
-        return name in self._tasks
 
     def is_idle(self, name: str) -> bool:
         """Return whether no such request is running; raise the error of the last one if it failed."""

@@ -182,7 +182,9 @@ class FragmentState:
 
     def quorum_needed(self) -> int:
         """Return how many accepted snapshots make a quorum: ``quorum_size``, or fewer if fewer nodes can publish."""
-        nodes = self.reported_nodes.union(self.run_view.nodes.live_learners())
+        # A node without a step of the job may have nothing for this fragment, and itself wait for another one's round.
+        resting = self.run_view.nodes.waiting_nodes() if self.run.splits_work else ()
+        nodes = self.reported_nodes | {*self.run_view.nodes.live_learners()}.difference(resting)
         return min(self.run.settings.quorum_size, max(len(nodes), 1))
 
     async def list_snapshots(self) -> None:

@@ -276,7 +276,8 @@ class JobClaims:
         self._last_rounds = {
             one.process: self._last_rounds[one.process] for one in gone if one.process in self._last_rounds
         }
-        return [holder for holder in gone if holder.process not in self._last_rounds]
+        unsettled = self._host.node if self._host.clock.now() < self._settled_at else None  # a read may have missed it
+        return [holder for holder in gone if holder.process not in self._last_rounds and holder.node != unsettled]
 
     async def _find_last_rounds(self) -> None:
         """Find out which rounds must end before the steps of a node that is gone are known to be unmerged."""

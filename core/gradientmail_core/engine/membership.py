@@ -103,6 +103,10 @@ class Membership:
         """Return the nodes that train or wait, in name order, even if their training makes no progress."""
         return self._nodes_in(LEARNING_STATES)
 
+    def waiting_nodes(self) -> list[str]:
+        """Return the nodes that wait for others to join, or for their last steps of a job to be merged."""
+        return self._nodes_in(("w",))
+
     def live_trainers(self) -> list[str]:
         """Return the nodes that train, wait or pause, in name order. A node pauses during validation, for example."""
         return self._nodes_in(LEARNING_STATES | PAUSED_STATES)
