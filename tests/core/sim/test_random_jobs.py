@@ -17,6 +17,15 @@ def test_jobs_survive_faults():
     assert find_violation([*range(4), 21, 35, 72, 470]) is None
 
 
+@pytest.mark.parametrize("seed", [77, 482, 500, 325])
+def test_jobs_end_although_nodes_without_steps_wait_for_each_other(seed):
+    """In 77 and 482, the quorum needs such a node. In 500, it aggregates a round with its own earlier snapshot.
+
+    In 325, a restarted node misses the claims of its earlier process, whose last commit lands late.
+    """
+    assert find_violation([seed]) is None
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_many_jobs_survive_faults():
