@@ -21,7 +21,7 @@ SHORT_JOB_STEPS, LONG_JOB_STEPS = 125, 1000
 SHORT_DOUBLING_GAIN, LONG_DOUBLING_GAIN = 0.2, 0.7
 """Each doubling of the machines gains this part of what the one before gained, by the steps of each machine.
 
-The first was measured on four nodes with 40 to 125 steps each. The second is an assumption.
+The first fits the fine-tune that gained least from four nodes with 40 to 125 steps each. The second is an assumption.
 """
 LEAST_SPEED_UP: Final = 1.2
 """Less is within the error of the estimates, and not worth the price of another machine."""
