@@ -105,7 +105,7 @@ class Membership:
 
     def waiting_nodes(self) -> list[str]:
         """Return the nodes that wait for others to join, or for their last steps of a job to be merged."""
-        return self._nodes_in(("w",))
+        return self._nodes_in({"w"})
 
     def live_trainers(self) -> list[str]:
         """Return the nodes that train, wait or pause, in name order. A node pauses during validation, for example."""

@@ -213,7 +213,8 @@ def _node_statuses(run: RunContents, lease_timeout: float) -> Iterator[NodeStatu
     records = [record for chain in run.chains for record in chain.records]
     for record in sorted(records, key=lambda record: record.newest_step):
         tokens.update({participant.node: participant.tokens for participant in record.participants})
-        merged_steps.update({participant.node: record.step for participant in record.participants})
+        if record.job_steps is None:  # in a shared job, each node makes another number of steps
+            merged_steps.update({participant.node: record.step for participant in record.participants})
     for name, activity in run.nodes.items():
         yield NodeStatus(
             name=name,
