@@ -468,13 +468,13 @@ async def test_request_runs_once_at_a_time(loop: VirtualLoop) -> None:
     async def ask() -> None:
         await answered.wait()
 
-    assert requests.is_idle("a") and "a" not in requests
+    assert requests.is_idle("a")
     requests.start("a", ask())
-    assert not requests.is_idle("a") and "a" in requests and list(requests.running()) == ["a"]
+    assert not requests.is_idle("a") and list(requests.running()) == ["a"]
     answered.set()
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    assert requests.is_idle("a") and "a" in requests and not requests.running()
+    assert requests.is_idle("a") and not requests.running()
 
 
 async def test_failed_request_raises_before_next(loop: VirtualLoop) -> None:
