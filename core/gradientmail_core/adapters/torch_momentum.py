@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 MAX_STRIDE: Final = 4
-"""Two thirds are then left of the usual momentum. With less, it would hardly smooth the gradients any more."""
+"""A ``beta1`` of 0.9 then becomes 0.66. A lower one would hardly smooth the gradients any more."""
 
 _ADAM: Final = re.compile(r"_?(Fused|Paged|DeepSpeedCPU)?AdamW?(\d+bit|Fp8)?")
 """Those of PyTorch, DeepSpeed, bitsandbytes and torchao. Others, such as schedule-free ones, use betas differently."""

@@ -288,7 +288,7 @@ def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
             f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
         )
     if request.nodes > 2 and forecast.most_steps < LONG_JOB_STEPS / 2:
-        lines.append("Each machine makes few steps, so more than two add little. Compare with --nodes 2.")
+        lines.append("Each machine makes few steps, so more than two may add little. Compare with --nodes 2.")
     if forecast.egress_dollars > 1.0 and request.max_cost is None:
         lines.append(
             f"The run keeps a budget of ${DEFAULT_BUDGET:g} a day for each machine; max_cost changes that. "

@@ -31,7 +31,7 @@ from gradientmail_core.protocol.strict_json import (
 REMOTE_CHECKPOINTS = "checkpoints/"
 PART_BYTES = 64 * 2**20  # takes seconds on a usual connection, so an interrupted upload loses little
 MAX_PARTS = 10_000  # keys have four digits for them
-MAX_BYTES = MAX_PARTS * PART_BYTES
+MAX_BYTES = 64 * 2**30  # bounds the memory that a false record can make a node allocate
 FALLBACK_OLDER = "continuing from the checkpoint before it"
 FALLBACK_FRESH = "starting like a new node, from the run's newest parameters"
 _KEY = re.compile(r"checkpoints/([^/]+)/(\d{10}-[0-9a-f]{16})/(record|\d{4})\Z", re.ASCII)
@@ -67,7 +67,7 @@ class RemoteCheckpointStore:
         Raises :class:`ConfigurationError` if the state is too large or can't be encoded.
         """
         body = await self._host.clock.compute(lambda: encode_state(state))
-        if len(body) > MAX_BYTES:
+        if len(body) > min(MAX_BYTES, MAX_PARTS * PART_BYTES):
             raise ConfigurationError(
                 f"A remote checkpoint of {len(body):,} bytes is too large.", "Save checkpoints on disk instead."
             )
