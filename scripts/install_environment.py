@@ -28,8 +28,9 @@ AZURITE_FOLDER = ENVIRONMENT / "azurite"
 
 
 def fingerprint(requirements: Path) -> str:
-    """A hash of everything the environment depends on: pins, the project's metadata and the Python version."""
+    """A hash of everything the environment depends on: pins, the metadata, the C source and the Python version."""
     inputs = [requirements.read_bytes(), (ROOT / "pyproject.toml").read_bytes(), platform.python_version().encode()]
+    inputs += [path.read_bytes() for path in sorted((ROOT / "core").rglob("*.c"))]
     return hashlib.sha256(b"\0".join(inputs)).hexdigest()
 
 

@@ -42,6 +42,22 @@ def test_wheel_contains_the_library_only(wheel: Path) -> None:
     assert folders == {*packages, f"gradientmail_trainers-{PROJECT['version']}.dist-info"}
 
 
+def test_wheel_has_the_compiled_loops_of_this_platform(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        files = {Path(name).name for name in archive.namelist() if name.startswith("gradientmail_core/tensors/")}
+    libraries = {path.name for path in (ROOT / "core").rglob("*.so")}
+    assert {name for name in files if name.endswith((".c", ".so"))} == {"compiled_loops.c", *libraries}
+    assert wheel.name.endswith("-any.whl") == (not libraries)
+
+
+@pytest.mark.parametrize("compiler", ["false", "no-such-compiler"])
+def test_wheel_is_built_without_a_working_compiler(compiler: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(tmp_path)]
+    subprocess.run(command, cwd=ROOT, env=os.environ | {"CC": compiler}, check=True, capture_output=True)
+    with zipfile.ZipFile(next(tmp_path.glob("*-any.whl"))) as archive:
+        assert not [name for name in archive.namelist() if name.endswith(".so")]
+
+
 def test_install_commands_name_this_project_and_its_extras() -> None:
     wrong = []
     for path, number, line in text_lines():

@@ -31,6 +31,7 @@ from gradientmail_core.algorithms.whitening import (
     find_whiteners,
     group_bands,
 )
+from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.codecs import Codec
 from gradientmail_core.tensors.kernels import SPAN, dot, for_each, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
@@ -201,8 +202,11 @@ class _IsotropicRound(Isotropic):
         for_each(len(groups), step_group, len(groups) if delta.size <= TASK_ELEMENTS else 1)
 
     def _step_band(self, whitener: Whitener, slabs: "list[_Slab]", sums: "_BandSums") -> None:
-        of_white, of_delta, of_earlier = self._choose_shares(whitener, sums)
-        for deltas, earlier, parameters, new_earlier, new_parameters in slabs:
+        of_white, of_delta, of_earlier = shares = self._choose_shares(whitener, sums)
+        for slab in slabs:
+            if compiled_loops.step_outer(slab, whitener.band.is_tall, whitener.roots, (*shares, self.momentum)):
+                continue
+            deltas, earlier, parameters, new_earlier, new_parameters = slab
             white, change = (_scratch_like(name, deltas, np.float32) for name in ("outer.white", "outer.change"))
             whitener.apply(deltas, white)
             if of_earlier:

@@ -8,8 +8,8 @@ parameter doesn't grow with the model, and a matrix may be divided among fragmen
 Tiles that lie side by side form a *band*. A band is read in *slabs*, which fit into the processor's cache and usually
 consist of whole rows. So nothing has to be copied, and memory is read in order.
 
-BLAS multiplies the matrices in fp32. So the last bits of the results depend on the CPU and the BLAS, but not on the
-number of threads.
+The compiled loops or BLAS multiply the matrices in fp32. So the last bits of the results depend on the machine, but not
+on the number of threads.
 """
 
 import math
@@ -22,6 +22,7 @@ from typing import Final, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.kernels import BLOCK, MAX_PRODUCT, dot
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
@@ -125,8 +126,10 @@ def compute_grams(band: Band, slab: Matrix) -> Stack:
     """Return the inner products of all lines of each tile. Those of a band are the sum of those of its slabs."""
     if band.width == 1:
         return np.full((1, 1, 1), dot(slab, slab), np.float32)
-    products = (np.matmul(chunks.swapaxes(2, 3), chunks) for chunks in _view_chunks(band, slab))
-    grams: Stack = reduce(np.add, (each[0] if len(each) == 1 else each.sum(axis=0) for each in products))
+    grams: Stack = np.empty((band.tiles, band.width, band.width), np.float32)
+    if not compiled_loops.compute_grams(slab, band.is_tall, grams):
+        products = (np.matmul(chunks.swapaxes(2, 3), chunks) for chunks in _view_chunks(band, slab))
+        grams = reduce(np.add, (each[0] if len(each) == 1 else each.sum(axis=0) for each in products))
     return grams
 
 
@@ -136,13 +139,8 @@ def find_whiteners(bands: Sequence[Band], grams_of_bands: Sequence[Stack]) -> li
     if bands[0].width == 1:
         return [Whitener(band, None, gram.item(), 1.0) for band, gram in zip(bands, grams, strict=True)]
     squares = np.einsum("ijj->i", grams)
-    grams *= _invert(squares)[:, None, None]
-    roots = _compute_inverse_roots(grams)
-    # The small matrices tell how long the result would be, which saves two passes over the large ones.
-    products = roots @ grams
-    scales = np.sqrt(_invert(np.einsum("ijk,ijk->i", products, roots)))
-    roots *= scales[:, None, None]
-    kept = np.einsum("ijj->i", products) * scales * squares
+    roots, cosines = _find_roots(grams, squares)
+    kept = cosines * squares
     whiteners, start = [], 0
     for band in bands:
         own = slice(start, start + band.tiles)
@@ -150,6 +148,20 @@ def find_whiteners(bands: Sequence[Band], grams_of_bands: Sequence[Stack]) -> li
         whiteners.append(Whitener(band, roots[own], total, sum(kept[own].tolist()) / total if total else 1.0))
         start = own.stop
     return whiteners
+
+
+def _find_roots(grams: Stack, squares: FlatArray) -> tuple[Stack, FlatArray]:
+    """Return what whitens each tile, and its cosine with the result. ``grams`` may be overwritten."""
+    roots, cosines = np.empty_like(grams), np.empty_like(squares)
+    if compiled_loops.find_roots(grams, _STRETCHES, FLOOR, MIN_SQUARES, roots, cosines):
+        return roots, cosines
+    grams *= _invert(squares)[:, None, None]
+    roots = _compute_inverse_roots(grams)
+    # The small matrices tell how long the result would be, which saves two passes over the large ones.
+    products = roots @ grams
+    scales = np.sqrt(_invert(np.einsum("ijk,ijk->i", products, roots)))
+    roots *= scales[:, None, None]
+    return roots, np.einsum("ijj->i", products) * scales
 
 
 def _invert(squares: FlatArray) -> FlatArray:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.codec_base import Uint8Array
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.codec_groups import (
@@ -101,6 +102,10 @@ class FourLevelCoder:
 
     def encode(self, rows: Rows, scales: Uint8Array, packed: Uint8Array) -> None:
         """Find the levels of each group, and encode each value by its sign and its side of the border."""
+        levels = np.empty((len(rows), 2), np.float32)
+        if compiled_loops.encode_int2(rows, levels, packed, float(BORDER_SHARE), SAFE_SUMS):
+            round_to_bf16(levels.reshape(-1), scales.view(np.uint16))
+            return
         is_high = scratch("flags", rows.size, np.bool_)
         with np.errstate(all="ignore"):
             levels = _find_levels(rows, is_high.reshape(rows.shape))
@@ -113,6 +118,8 @@ class FourLevelCoder:
 
     def decode(self, packed: Uint8Array, scales: Uint8Array, rows: Rows) -> None:
         """Look up the sign and level of each value."""
+        if compiled_loops.decode_int2(packed, scales, rows):
+            return
         levels = _read_scales(scales).reshape(-1, 2)
         patterns, bits = levels.view(np.uint32), rows.view(np.uint32)
         if patterns.max() >= INFINITE:  # a level is negative or not finite

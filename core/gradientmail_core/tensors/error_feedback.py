@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core import large_arrays
+from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.codec_base import Codec, Uint8Array
 from gradientmail_core.tensors.codec_buffers import encode_span
 from gradientmail_core.tensors.codec_float import widen_bf16
@@ -107,7 +108,11 @@ class FeedbackEncoder:
     def encode_span(self, start: int, values: FlatArray, parts: Sequence[Uint8Array]) -> FlatArray:
         """Encode ``values``, which are overwritten, into the fragment's ``parts``; return them as they are decoded."""
         stop, spare = start + values.size, scratch("decoded", values.size, np.float32)
-        if self.earlier.values is not None:
+        earlier = self.earlier.values
+        if earlier is not None and not (
+            earlier.dtype == np.uint16
+            and compiled_loops.add_bf16(values, earlier[start:stop].view(np.uint16), self.decay)
+        ):
             _read_residual(self.earlier, start, stop, spare)
             values += spare if self.decay == 1.0 else np.multiply(spare, np.float32(self.decay), out=spare)
         encode_span(self.codec, start, values, parts)
@@ -116,7 +121,7 @@ class FeedbackEncoder:
         if kept is not None and kept.dtype == np.float32:
             with np.errstate(invalid="ignore"):
                 np.subtract(values, spare, out=kept[start:stop])
-        elif kept is not None:
+        elif kept is not None and not compiled_loops.subtract_to_bf16(values, spare, kept[start:stop].view(np.uint16)):
             # Ties and NaN need no care here, which saves most of the time that rounding to bfloat16 takes.
             with np.errstate(invalid="ignore"):
                 bits = np.subtract(values, spare, out=values).view(np.uint32)

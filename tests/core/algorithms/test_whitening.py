@@ -140,6 +140,7 @@ def test_products_are_too_small_for_blas_to_start_threads(monkeypatch):
         return matmul(a, b, out=out)
 
     monkeypatch.setattr(np, "matmul", record)
+    monkeypatch.setattr("gradientmail_core.tensors.compiled_loops.LIBRARY", None)
     step_all_shapes()
     assert max(map(math.prod, sizes)) == 64**3
     assert max(inner for rows, inner, columns in sizes if rows == columns == 1) <= 10_000

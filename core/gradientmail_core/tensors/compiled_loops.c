@@ -1,0 +1,317 @@
+/* The loops that take most of a merge's time. compiled_loops.py checks their arguments, and says what they compute.
+ *
+ * They are written with the vector types of GCC and Clang, and compiled once for each instruction set. Inputs may
+ * lie at any address. Little-endian processors only.
+ */
+
+#include <stddef.h>
+#include <stdint.h>
+#include <string.h>
+
+#if defined(__AVX512F__)
+enum { LANES = 16, VECTORS = 4 }; /* a product keeps ROWS * VECTORS sums in registers */
+#elif defined(__AVX2__)
+enum { LANES = 8, VECTORS = 2 };
+#else
+enum { LANES = 4, VECTORS = 4 };
+#endif
+enum { ROWS = 4, SIDE = 64, GROUP = 256 };
+
+#define INLINE static inline __attribute__((always_inline))
+#define SIGN 0x80000000u
+#define INFINITE 0x7F800000u
+
+typedef ptrdiff_t count;
+typedef float floats __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
+typedef uint32_t words __attribute__((vector_size(4 * LANES)));
+typedef uint16_t halves __attribute__((vector_size(2 * LANES), aligned(1), may_alias));
+typedef float block[SIDE * SIDE] __attribute__((aligned(64)));
+
+int is_supported(void) {
+#if defined(__AVX512F__)
+    return __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
+           __builtin_cpu_supports("avx512vl");
+#elif defined(__AVX2__)
+    return __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma");
+#else
+    return 1;
+#endif
+}
+
+INLINE count least(count a, count b) { return a < b ? a : b; }
+INLINE count round_up(count value, count unit) { return (value + unit - 1) / unit * unit; }
+INLINE words choose(words mask, words yes, words no) { return (yes & mask) | (no & ~mask); }
+
+/* Reads up to LANES values, and zeros for the others. */
+INLINE floats load(const float *source, count size) {
+    if (size >= LANES) return *(const floats *)source;
+    floats some = {0};
+    if (size > 0) memcpy(&some, source, 4 * size);
+    return some;
+}
+
+INLINE void store(float *target, floats values, count size) {
+    if (size >= LANES) *(floats *)target = values;
+    else memcpy(target, &values, 4 * size);
+}
+
+INLINE float add_lanes(floats values) {
+    typedef float four __attribute__((vector_size(16)));
+    union {
+        floats whole;
+        four parts[LANES / 4];
+    } view = {values};
+    four sums = view.parts[0];
+    for (int part = 1; part < LANES / 4; part++) sums += view.parts[part];
+    return (sums[0] + sums[2]) + (sums[1] + sums[3]);
+}
+
+/* -- error feedback. Sizes are multiples of GROUP. ------------------------------------------------------------- */
+
+void add_bf16(float *values, const uint16_t *patterns, count size, float factor) {
+    for (count at = 0; at < size; at += LANES) {
+        words wide = __builtin_convertvector(*(const halves *)(patterns + at), words) << 16;
+        *(floats *)(values + at) += (floats)wide * factor;
+    }
+}
+
+void subtract_to_bf16(const float *a, const float *b, uint16_t *patterns, count size) {
+    for (count at = 0; at < size; at += LANES) {
+        words bits = (words)(*(const floats *)(a + at) - *(const floats *)(b + at));
+        *(halves *)(patterns + at) = __builtin_convertvector((bits + 0x8000) >> 16, halves);
+    }
+}
+
+/* -- two bits for each value ----------------------------------------------------------------------------------- */
+
+int encode_int2(const float *values, count groups, float *levels, uint8_t *packed, float share, float low, float high) {
+    for (; groups--; values += GROUP, levels += 2, packed += GROUP / 4) {
+        floats sums = {0}, squares = {0}, sums_above = {0}, counts = {0}, ones = sums + 1.0f;
+        for (int at = 0; at < GROUP; at += LANES) {
+            floats magnitudes = (floats)((words)load(values + at, LANES) & ~SIGN);
+            sums += magnitudes;
+            squares += magnitudes * magnitudes;
+        }
+        float total = add_lanes(sums);
+        if (!(total == 0 || (total >= low && total <= high))) return 0;
+        float border = total == 0 ? 0 : share * add_lanes(squares) / total;
+        border = border > total / GROUP ? border : total / GROUP;
+        uint32_t codes[GROUP], fours[GROUP / 4];
+        for (int at = 0; at < GROUP; at += LANES) {
+            floats some = load(values + at, LANES), magnitudes = (floats)((words)some & ~SIGN);
+            words is_high = (words)(magnitudes > border), code = (is_high & 1) | ((words)(some < 0.0f) & 2);
+            sums_above += (floats)((words)magnitudes & is_high);
+            counts += (floats)((words)ones & is_high);
+            memcpy(codes + at, &code, sizeof code);
+        }
+        for (int at = 0; at < GROUP; at++) ((uint8_t *)fours)[at] = (uint8_t)codes[at];
+        for (int at = 0; at < GROUP / 4; at++) packed[at] = (uint8_t)(fours[at] * 0x01041040u >> 24);
+        float above = add_lanes(sums_above), highs = add_lanes(counts);
+        levels[0] = total > above && highs < GROUP ? (total - above) / (GROUP - highs) : 0;
+        levels[1] = highs > 0 ? above / highs : 0;
+    }
+    return 1;
+}
+
+int decode_int2(const uint8_t *packed, const uint8_t *scales, count groups, float *values) {
+    words zeros = {0}, high_bits = {0};
+    for (int lane = 0; lane < LANES; lane++) high_bits[lane] = 1u << 2 * lane;
+    for (; groups--; scales += 4) {
+        uint32_t both;
+        memcpy(&both, scales, 4);
+        uint32_t low = both << 16, high = both & 0xFFFF0000u;
+        if (low >= INFINITE || high >= INFINITE) return 0;
+        for (int at = 0; at < GROUP; at += LANES, packed += LANES / 4, values += LANES) {
+            uint32_t codes = 0;
+            memcpy(&codes, packed, LANES / 4);
+            words level = choose((words)((high_bits & codes) != 0), zeros + high, zeros + low);
+            words is_negative = (words)((high_bits << 1 & codes) != 0) & (words)(level != 0);
+            *(floats *)values = (floats)(level | (is_negative & SIGN));
+        }
+    }
+    return 1;
+}
+
+/* -- products of blocks, which stay in the first-level cache ---------------------------------------------------- */
+
+/* Copies a matrix into a block, and fills its rows and columns up to whole vectors with zeros. */
+static void read_block(const float *source, count stride, count rows, count columns, float *target) {
+    for (count row = 0; row < round_up(rows, LANES); row++)
+        for (count at = 0; at < columns; at += LANES)
+            *(floats *)(target + row * SIDE + at) =
+                row < rows ? load(source + row * stride + at, columns - at) : (floats){0};
+}
+
+static void write_block(const float *source, count rows, count columns, float *target, count stride) {
+    for (count row = 0; row < rows; row++)
+        for (count at = 0; at < columns; at += LANES)
+            store(target + row * stride + at, load(source + row * SIDE + at, LANES), columns - at);
+}
+
+static void interleave(const float *restrict source, float *restrict target) {
+    for (int at = 0; at < SIDE * SIDE / 2; at++)
+        target[2 * at] = source[at], target[2 * at + 1] = source[SIDE * SIDE / 2 + at];
+}
+
+/* Interleaving the halves of a block rotates the bits of each index by one, and six of them name the column. */
+static void transpose(float *values, float *spare) {
+    for (int pair = 0; pair < 3; pair++) interleave(values, spare), interleave(spare, values);
+}
+
+/* ROWS rows and some vectors of a product. An element of `a` is at row * down + index * along. */
+INLINE void multiply_part(const float *a, int down, int along, const float *b, float *c, count depth, int vectors,
+                          int adds) {
+    floats sums[ROWS][VECTORS];
+    for (int row = 0; row < ROWS; row++)
+        for (int at = 0; at < vectors; at++)
+            sums[row][at] = adds ? load(c + row * SIDE + at * LANES, LANES) : (floats){0};
+    for (; depth--; a += along, b += SIDE)
+        for (int row = 0; row < ROWS; row++)
+            for (int at = 0; at < vectors; at++) sums[row][at] += a[row * down] * load(b + at * LANES, LANES);
+    for (int row = 0; row < ROWS; row++)
+        for (int at = 0; at < vectors; at++) store(c + row * SIDE + at * LANES, sums[row][at], LANES);
+}
+
+INLINE void multiply_rows(const float *a, int down, int along, const float *b, float *c, count depth, count columns,
+                          int adds) {
+    count at = 0, end = round_up(columns, LANES);
+    for (; at + VECTORS * LANES <= end; at += VECTORS * LANES)
+        multiply_part(a, down, along, b + at, c + at, depth, VECTORS, adds);
+    if (VECTORS > 3 && end - at == 3 * LANES) multiply_part(a, down, along, b + at, c + at, depth, VECTORS - 1, adds);
+    else if (end - at == 2 * LANES) multiply_part(a, down, along, b + at, c + at, depth, 2, adds);
+    else if (end - at == LANES) multiply_part(a, down, along, b + at, c + at, depth, 1, adds);
+}
+
+static void multiply(const float *a, const float *b, float *c, count rows, count depth, count columns) {
+    for (count row = 0; row < rows; row += ROWS)
+        multiply_rows(a + row * SIDE, SIDE, 1, b, c + row * SIDE, depth, columns, 0);
+}
+
+/* Adds the lower half of the inner products of a block's columns. */
+static void add_gram(const float *lines, count length, count width, float *gram) {
+    for (count row = 0; row < width; row += ROWS)
+        multiply_rows(lines + row, 1, SIDE, lines, gram + row * SIDE, length, row + ROWS, 1);
+}
+
+/* -- whitening. The tiles of a tall slab lie side by side, and those of another one below each other. ----------- */
+
+void compute_grams(const float *slab, count stride, count length, count width, count tiles, int is_tall, float *grams) {
+    block lines = {0}, spare, gram;
+    for (count tile = 0; tile < tiles; tile++, grams += width * width) {
+        memset(gram, 0, 4 * SIDE * round_up(width, ROWS));
+        for (count at = 0; at < length; at += SIDE) {
+            count some = least(length - at, SIDE);
+            const float *source = is_tall ? slab + at * stride + tile * width : slab + tile * width * stride + at;
+            read_block(source, stride, is_tall ? some : width, is_tall ? width : some, lines);
+            if (!is_tall) transpose(lines, spare);
+            add_gram(lines, some, width, gram);
+        }
+        for (count row = 0; row < width; row++)
+            for (count column = 0; column <= row; column++)
+                grams[row * width + column] = grams[column * width + row] = gram[row * SIDE + column];
+    }
+}
+
+/* Writes `matrix * factor + diagonal * identity`. */
+static void scale(const float *matrix, count width, float factor, float diagonal, float *result) {
+    for (count row = 0; row < round_up(width, ROWS); row++) {
+        for (count at = row * SIDE; at < row * SIDE + width; at += LANES)
+            store(result + at, load(matrix + at, LANES) * factor, LANES);
+        result[row * SIDE + row] += row < width ? diagonal : 0;
+    }
+}
+
+/* Returns the sum of the products of all elements. Outside of the matrices, the blocks have zeros. */
+static float dot(const float *a, const float *b, count width) {
+    floats sums = {0};
+    for (count row = 0; row < width; row++) {
+        floats of_row = {0};
+        for (count at = row * SIDE; at < row * SIDE + width; at += LANES)
+            of_row += load(a + at, LANES) * load(b + at, LANES);
+        sums += of_row;
+    }
+    return add_lanes(sums);
+}
+
+void find_roots(const float *grams, count width, count tiles, const float *stretches, count steps, float floor,
+                float min_squares, float *roots, float *cosines) {
+    block gram, rest, factor, product, one, other;
+    for (; tiles--; grams += width * width, roots += width * width) {
+        float *root = one, *spare = other, squares = 0;
+        for (count line = 0; line < width; line++) squares += grams[line * width + line];
+        read_block(grams, width, width, width, gram);
+        scale(gram, width, squares >= min_squares ? 1 / squares : 0, 0, gram);
+        scale(gram, width, 1 / (1 + floor), floor / width / (1 + floor), rest);
+        for (count step = 0; step < steps; step++) {
+            float stretch = __builtin_sqrtf(stretches[step]), *into = step ? factor : root;
+            scale(rest, width, -0.5f * stretch * stretches[step], 1.5f * stretch, into);
+            if (step) {
+                multiply(factor, root, spare, width, width, width);
+                float *unused = root;
+                root = spare, spare = unused;
+            }
+            if (step < steps - 1) {
+                multiply(into, rest, product, width, width, width);
+                multiply(product, into, rest, width, width, width);
+            }
+        }
+        multiply(root, gram, product, width, width, width);
+        float white_squares = dot(product, root, width);
+        scale(root, width, white_squares >= min_squares ? 1 / __builtin_sqrtf(white_squares) : 0, 0, root);
+        *cosines++ = dot(root, gram, width);
+        write_block(root, width, width, roots, width);
+    }
+}
+
+/* -- the outer step. Its arrays have one shape and stride, and results may take the place of inputs. ------------ */
+
+typedef struct {
+    float *delta, *earlier, *parameters, *new_earlier, *new_parameters;
+} arrays;
+typedef struct {
+    float white, delta, earlier, momentum;
+} shares;
+
+INLINE void step_row(arrays all, count start, count size, const float *white, shares of) {
+    for (count column = 0; column < size; column += LANES) {
+        count at = start + column, left = size - column;
+        floats delta = load(all.delta + at, left), earlier = load(all.earlier + at, left);
+        floats old = load(all.parameters + at, left), even = load(white + column, left);
+        floats change = earlier * of.earlier + delta * of.delta + even * of.white;
+        words may_change = (words)(old != 0.0f) | (words)(delta != 0.0f);
+        store(all.new_earlier + at, earlier * of.momentum + even, left);
+        store(all.new_parameters + at, old - (floats)((words)change & may_change), left);
+    }
+}
+
+/* Memory that is asked for before a product arrives during it. */
+INLINE void prefetch_row(arrays all, count start, count size) {
+    for (count at = start; at < start + size; at += 16) {
+        __builtin_prefetch(all.parameters + at);
+        __builtin_prefetch(all.new_earlier + at);
+        __builtin_prefetch(all.new_parameters + at);
+    }
+}
+
+void step_vector(const arrays *all, const shares *of, count size) { step_row(*all, 0, size, all->delta, *of); }
+
+void step_tiles(const arrays *all, const shares *of, count stride, count length, count width, count tiles, int is_tall,
+                const float *roots) {
+    block root, lines, white;
+    for (count tile = 0; tile < tiles; tile++, roots += width * width) {
+        read_block(roots, width, width, width, root);
+        for (count at = 0; at < length; at += SIDE) {
+            count some = least(length - at, SIDE), rows = is_tall ? some : width, columns = is_tall ? width : some;
+            count start = is_tall ? at * stride + tile * width : tile * width * stride + at;
+            const float *left = is_tall ? lines : root, *right = is_tall ? root : lines;
+            read_block(all->delta + start, stride, rows, columns, lines);
+            for (count row = 0; row < rows; row += ROWS) {
+                for (count next = row; next < least(row + ROWS, rows); next++)
+                    prefetch_row(*all, start + next * stride, columns);
+                multiply(left + row * SIDE, right, white + row * SIDE, ROWS, width, columns);
+            }
+            for (count row = 0; row < rows; row++)
+                step_row(*all, start + row * stride, columns, white + row * SIDE, *of);
+        }
+    }
+}

@@ -1,0 +1,165 @@
+"""Calls the loops of ``compiled_loops.c``, which make a merge about twice as fast.
+
+They are compiled at installation, if there is a C compiler. Each function here returns False if they weren't, or if its
+arrays don't suit them. The caller then computes the same with numpy. Values decode to the same bits either way; sums
+and products may differ in their last bits, as they do between processors.
+"""
+
+import ctypes
+import hashlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+Floats: TypeAlias = NDArray[np.float32]
+
+SOURCE: Final = Path(__file__).with_suffix(".c")
+INSTRUCTION_SETS: Final = ("avx512", "avx2", "arm64")
+"""From fast to slow."""
+GROUP, MAX_WIDTH = 256, 64  # as in the source
+
+_TYPES: Final = {"*": ctypes.c_void_p, "n": ctypes.c_ssize_t, "i": ctypes.c_int, "f": ctypes.c_float}
+_ARGUMENTS: Final = {
+    "add_bf16": "**nf",
+    "subtract_to_bf16": "***n",
+    "encode_int2": "*n**fff",
+    "decode_int2": "**n*",
+    "compute_grams": "*nnnni*",
+    "find_roots": "*nn*nff**",
+    "step_vector": "**n",
+    "step_tiles": "**nnnni*",
+}
+
+
+def load(instructions: str) -> ctypes.CDLL | None:
+    """Return the library for a set of instructions, if it was compiled from this source and this processor has them."""
+    try:
+        version = hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:8]
+        library = ctypes.CDLL(str(SOURCE.with_name(f"{SOURCE.stem}-{version}-{instructions}.so")))
+    except OSError:
+        return None
+    for name, letters in _ARGUMENTS.items():
+        getattr(library, name).argtypes = [_TYPES[letter] for letter in letters]
+    return library if library.is_supported() else None
+
+
+LIBRARY = next(filter(None, map(load, INSTRUCTION_SETS)), None)
+
+
+def add_bf16(values: Floats, patterns: NDArray[np.uint16], factor: float) -> bool:
+    """Add a multiple of bfloat16 numbers to the values."""
+    size = values.size
+    if not (LIBRARY and size % GROUP == 0 and _is_out(values, 4 * size) and _is_in(patterns, 2 * size)):
+        return False
+    LIBRARY.add_bf16(_find(values), _find(patterns), size, factor)
+    return True
+
+
+def subtract_to_bf16(a: Floats, b: Floats, patterns: NDArray[np.uint16]) -> bool:
+    """Write ``a - b`` as bfloat16. Ties round away from zero, and NaN may become another value."""
+    size = a.size
+    if not (LIBRARY and size % GROUP == 0 and _is_in(a, 4 * size) and _is_in(b, 4 * size)):
+        return False
+    if not _is_out(patterns, 2 * size):
+        return False
+    LIBRARY.subtract_to_bf16(_find(a), _find(b), _find(patterns), size)
+    return True
+
+
+def encode_int2(
+    rows: Floats, levels: Floats, packed: NDArray[np.uint8], border_share: float, safe_sums: tuple[float, float]
+) -> bool:
+    """Write two levels for each row, and two bits for each value. The magnitudes of all rows must have safe sums."""
+    size = len(rows) * GROUP
+    if not (LIBRARY and _is_in(rows, 4 * size) and _is_out(levels, 8 * len(rows)) and _is_out(packed, size // 4)):
+        return False
+    return bool(LIBRARY.encode_int2(_find(rows), len(rows), _find(levels), _find(packed), border_share, *safe_sums))
+
+
+def decode_int2(packed: NDArray[np.uint8], scales: NDArray[np.uint8], rows: Floats) -> bool:
+    """Write the level of each value, with its sign. All levels must be finite, and none negative."""
+    size = len(rows) * GROUP
+    if not (LIBRARY and _is_in(packed, size // 4) and _is_in(scales, 4 * len(rows)) and _is_out(rows, 4 * size)):
+        return False
+    return bool(LIBRARY.decode_int2(_find(packed), _find(scales), len(rows), _find(rows)))
+
+
+def compute_grams(slab: Floats, is_tall: bool, grams: Floats) -> bool:
+    """Write the inner products of the lines of each tile. ``grams`` has the shape (tiles, width, width)."""
+    tiling = _describe_tiles(slab, is_tall, grams)
+    if not (LIBRARY and tiling and grams.flags.writeable):
+        return False
+    LIBRARY.compute_grams(_find(slab), *tiling, _find(grams))
+    return True
+
+
+def find_roots(
+    grams: Floats, stretches: Sequence[float], floor: float, min_squares: float, roots: Floats, cosines: Floats
+) -> bool:
+    """Write the matrix that whitens each tile and keeps its norm, and the cosine of the tile with its whitened form."""
+    if not (LIBRARY and stretches and _is_stack(grams)):
+        return False
+    if not (_is_out(roots, grams.nbytes) and _is_out(cosines, 4 * len(grams))):
+        return False
+    steps = (ctypes.c_float * len(stretches))(*stretches), len(stretches)
+    results = _find(roots), _find(cosines)
+    LIBRARY.find_roots(_find(grams), grams.shape[1], len(grams), *steps, floor, min_squares, *results)
+    return True
+
+
+def step_outer(
+    slabs: tuple[Floats, Floats, Floats, Floats, Floats],
+    is_tall: bool,
+    roots: Floats | None,
+    factors: tuple[float, float, float, float],
+) -> bool:
+    """Read the first three ``slabs``, which are delta, earlier deltas and parameters, and write the last two anew.
+
+    The delta's tiles are whitened with their symmetric ``roots``. The step has the first three ``factors`` of the
+    whitened delta, the delta and the earlier ones, which fade by the fourth. A parameter that is zero stays so if its
+    delta is zero. Results may take the place of any input.
+    """
+    first = slabs[0]
+    is_alike = all(slab.shape == first.shape and slab.strides == first.strides and _is_matrix(slab) for slab in slabs)
+    if not (LIBRARY and is_alike and slabs[3].flags.writeable and slabs[4].flags.writeable):
+        return False
+    common = (ctypes.c_void_p * 5)(*map(_find, slabs)), (ctypes.c_float * 4)(*factors)
+    if roots is None and first.flags.c_contiguous:
+        LIBRARY.step_vector(*common, first.size)
+    elif roots is not None and (tiling := _describe_tiles(first, is_tall, roots)):
+        LIBRARY.step_tiles(*common, *tiling, _find(roots))
+    else:
+        return False
+    return True
+
+
+def _describe_tiles(slab: Floats, is_tall: bool, stack: Floats) -> tuple[int, int, int, int, bool] | None:
+    """Return stride, length, width, number and direction of the tiles, if the stack has a matrix for each."""
+    if not (_is_matrix(slab) and _is_stack(stack)):
+        return None
+    (length, side), (tiles, width, _) = slab.shape if is_tall else slab.shape[::-1], stack.shape
+    return (slab.strides[0] // 4, length, width, tiles, is_tall) if side == tiles * width else None
+
+
+def _is_stack(array: Floats) -> bool:
+    is_square = array.ndim == 3 and array.shape[1] == array.shape[2] <= MAX_WIDTH
+    return is_square and array.dtype == np.float32 and array.flags.c_contiguous and array.flags.aligned
+
+
+def _is_matrix(array: Floats) -> bool:
+    return array.ndim == 2 and array.dtype == np.float32 and array.strides[1] == 4 and array.flags.aligned
+
+
+def _is_in(array: NDArray[Any], size_in_bytes: int) -> bool:
+    return array.nbytes == size_in_bytes and array.flags.c_contiguous
+
+
+def _is_out(array: NDArray[Any], size_in_bytes: int) -> bool:
+    return _is_in(array, size_in_bytes) and array.flags.writeable
+
+
+def _find(array: NDArray[Any]) -> int:
+    return array.ctypes.data

@@ -1,0 +1,62 @@
+"""Compiles ``tensors/compiled_loops.c``. pip runs this when it builds the package; in a clone, you can run it too.
+
+Without a C compiler, the package is built without the loops, and numpy does their work.
+"""
+
+import hashlib
+import os
+import platform
+import shlex
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+PACKAGE = "gradientmail_core/tensors"
+SOURCE = Path(__file__).resolve().parents[1] / "core" / PACKAGE / "compiled_loops.c"
+FLAGS = ["-O3", "-std=gnu11", "-ffp-contract=fast", "-fno-math-errno", "-fPIC", "-shared"]
+X86 = {"avx512": ["-mavx512f", "-mavx512bw", "-mavx512vl", "-mfma"], "avx2": ["-mavx2", "-mfma"]}
+INSTRUCTION_SETS: dict[str, dict[str, list[str]]] = {"x86_64": X86, "aarch64": {"arm64": []}, "arm64": {"arm64": []}}
+"""A library is compiled for each, because the package may run on another machine than the one that built it."""
+
+
+def compile_loops(folder: Path) -> list[Path]:
+    """Return the libraries that could be compiled into the folder."""
+    version, libraries = hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:8], []
+    for name, flags in INSTRUCTION_SETS.get(platform.machine(), {}).items():
+        library = folder / f"{SOURCE.stem}-{version}-{name}.so"
+        command = [*shlex.split(os.environ.get("CC") or "cc"), *FLAGS, *flags, str(SOURCE), "-o", str(library)]
+        try:
+            subprocess.run(command, check=True)
+        except (OSError, subprocess.CalledProcessError) as error:
+            print(f"The loops for {name} weren't compiled, so merges may be slower: {error}", file=sys.stderr)
+        else:
+            libraries.append(library)
+    return libraries
+
+
+def compile_in_place() -> None:
+    """Replace the libraries beside the source."""
+    for old in SOURCE.parent.glob(f"{SOURCE.stem}-*.so"):
+        old.unlink()
+    compile_loops(SOURCE.parent)
+
+
+class CompileLoops(BuildHookInterface[Any]):
+    """Adds the libraries to a wheel."""
+
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        if version == "editable":
+            compile_in_place()
+            return
+        self._folder = tempfile.TemporaryDirectory()
+        for library in compile_loops(Path(self._folder.name)):
+            build_data["force_include"][str(library)] = f"{PACKAGE}/{library.name}"
+            build_data.update(pure_python=False, infer_tag=True)
+
+
+if __name__ == "__main__":
+    compile_in_place()

@@ -1,0 +1,157 @@
+"""Each library of compiled loops that this processor can run, against numpy."""
+
+import platform
+import shutil
+
+import numpy as np
+import pytest
+
+from gradientmail_core.algorithms.outer_optimizers import CommittedState, Isotropic, MeasuredMerge
+from gradientmail_core.tensors import compiled_loops
+from gradientmail_core.tensors.codec_integer import INT2
+from gradientmail_core.tensors.encoded_fragment import encode_fragment
+from gradientmail_core.tensors.error_feedback import FeedbackEncoder, Residual, allocate_residual
+from gradientmail_core.tensors.schema import FragmentLayout, Piece
+
+GUARD = 64
+
+
+@pytest.fixture(params=compiled_loops.INSTRUCTION_SETS)
+def both(request, monkeypatch):
+    """Returns what a function gives with the library, and what it gives with numpy alone."""
+    library = compiled_loops.load(request.param)
+    if library is None:
+        pytest.skip("not compiled, or not for this processor")
+
+    def run(function):
+        results = []
+        for chosen in (library, None):
+            monkeypatch.setattr(compiled_loops, "LIBRARY", chosen)
+            results.append(function())
+        return results
+
+    return run
+
+
+def normal(size, seed=0):
+    return np.random.default_rng(seed).standard_normal(size, np.float32)
+
+
+def decode(parts, size):
+    values = np.empty(size, np.float32)
+    INT2.decode(parts, 0, size, values)
+    return values
+
+
+def distance(a, b):
+    return np.linalg.norm(a.astype(float) - b) / max(np.linalg.norm(b.astype(float)), 1e-300)
+
+
+@pytest.mark.skipif(not shutil.which("cc"), reason="no compiler")
+@pytest.mark.skipif(platform.machine() not in ("x86_64", "aarch64", "arm64"), reason="numpy does the work here")
+def test_the_installation_has_compiled_them():
+    assert compiled_loops.LIBRARY is not None, "run python scripts/compile_loops.py"
+
+
+def test_a_library_of_another_source_is_not_loaded(tmp_path, monkeypatch):
+    for path in compiled_loops.SOURCE.parent.glob("compiled_loops*.so"):
+        shutil.copy(path, tmp_path)
+    (tmp_path / "compiled_loops.c").write_bytes(compiled_loops.SOURCE.read_bytes() + b"\n")
+    monkeypatch.setattr(compiled_loops, "SOURCE", tmp_path / "compiled_loops.c")
+    assert not any(map(compiled_loops.load, compiled_loops.INSTRUCTION_SETS))
+
+
+@pytest.mark.parametrize("levels", [(0, 3), (0x0001, 0x0100), (0x3000, 0x7F80), (0, 0x10000)], ids=str)
+def test_any_payload_decodes_to_the_same_bits(both, levels):
+    """Nodes with and without the loops must end on equal bytes: also with zeros, subnormal levels and garbage."""
+    rng, size = np.random.default_rng(0), 256 * 200 + 77
+    scales = rng.integers(*levels, 2 * 201).astype(np.uint16).view(np.uint8)
+    packed = rng.integers(0, 256, -(-size // 4) + 1, np.uint8)[1:]
+    compiled, plain = both(lambda: decode([scales, packed], size))
+    assert compiled.tobytes() == plain.tobytes()
+
+
+@pytest.mark.parametrize("scale", [0.0, 1e-30, 1e-12, 1e-4, 1.0, 1e15, 1e30])
+def test_values_are_encoded_alike(both, scale):
+    values = normal(256 * 40 + 5) ** 3 * np.float32(scale)
+    values[:256], values[256:512], values[512:700] = 0.0, scale, 0.0
+    compiled, plain = both(lambda: decode(encode_fragment(INT2, values).parts, values.size))
+    assert distance(compiled, plain) < 1e-3
+
+
+@pytest.mark.parametrize("fault", [np.nan, np.inf, -np.inf])
+def test_a_value_that_is_not_finite_shows_in_its_group(both, fault):
+    values = normal(1024)
+    values[300] = fault
+    for decoded in both(lambda: decode(encode_fragment(INT2, values).parts, values.size)):
+        assert np.isfinite(decoded.reshape(4, 256)).all(axis=1).tolist() == [True, False, True, True]
+
+
+@pytest.mark.parametrize("decay", [1.0, 0.5])
+def test_error_feedback_keeps_the_same_residual(both, decay):
+    def encode_twice():
+        residual = Residual()
+        for seed in range(2):
+            encoder, values = (
+                FeedbackEncoder(INT2, residual, allocate_residual(2048, "BF16"), decay),
+                normal(2048, seed),
+            )
+            encoder.encode(2048, lambda _, out, values=values: np.copyto(out, values))
+            residual = encoder.residual
+        return (residual.values.astype(np.uint32) << 16).view(np.float32)
+
+    assert distance(*both(encode_twice)) < 1e-3
+
+
+SHAPES = [
+    (7,),
+    (1000,),
+    (2, 3),
+    (16, 576),
+    (576, 16),
+    (65, 65),
+    (47, 130),
+    (130, 47),
+    (3000, 70),
+    (70, 9000),
+    (33, 5, 3),
+]
+
+
+@pytest.mark.parametrize("shape", SHAPES + [(side, 100) for side in range(3, 64, 6)], ids=str)
+@pytest.mark.parametrize("in_place", [False, True])
+def test_the_outer_step_is_the_same_and_stays_inside_of_its_arrays(both, shape, in_place):
+    size = int(np.prod(shape))
+    layout = FragmentLayout(0, (Piece("odd", (3,), 0), Piece("weight", shape, 3)))
+    outer = Isotropic().for_round(5, 95, 100, MeasuredMerge(layout, 1.7))
+
+    def step():
+        padded = [normal(size + 3 + 2 * GUARD, seed) for seed in range(5)]
+        parameters, delta, earlier, stepped, momentum = (array[GUARD:-GUARD] for array in padded)
+        earlier += delta
+        parameters[::5] = delta[::10] = 0.0
+        out = CommittedState(delta, (earlier,)) if in_place else CommittedState(stepped, (momentum,))
+        outer.step(parameters, delta, (earlier,), 2, 2, out)
+        assert not out.parameters[::10].any()
+        return np.stack(padded)
+
+    compiled, plain = both(step)
+    assert np.array_equal(compiled[:, :GUARD], plain[:, :GUARD]) and np.array_equal(
+        compiled[:, -GUARD:], plain[:, -GUARD:]
+    )
+    assert distance(compiled, plain) < 1e-5
+
+
+def test_arrays_that_do_not_fit_are_left_to_numpy(both):
+    rows, packed, scales = np.zeros((2, 256), np.float32), np.zeros(128, np.uint8), np.zeros(8, np.uint8)
+    frozen = rows.copy()
+    frozen.flags.writeable = False
+    arguments = [
+        (packed, scales, rows),
+        (packed[:-1], scales, rows),
+        (packed, scales[:4], rows),
+        (packed, scales, rows[:, ::-1]),
+        (packed, scales, frozen),
+    ]
+    compiled, plain = both(lambda: [compiled_loops.decode_int2(*each) for each in arguments])
+    assert compiled == [True, False, False, False, False] and not any(plain)
