@@ -9,7 +9,7 @@ from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop
 
 T = TypeVar("T")
 
-MERGE_SECONDS, ENCODE_SECONDS, PASS_SECONDS = 7e-9, 2.5e-9, 0.5e-9
+MERGE_SECONDS, ENCODE_SECONDS, PASS_SECONDS = 4.5e-9, 1.2e-9, 0.5e-9
 """For each parameter on one core: to merge, step and encode the change; to encode a delta; and for any other pass, such
 as a digest. See ``benchmarks/round_arithmetic.py``."""
 _SECONDS_BY_RESULT: Final = {AggregationResult: MERGE_SECONDS, EncodedSnapshot: ENCODE_SECONDS}
