@@ -26,20 +26,27 @@ import numpy as np
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip
 from gradientmail_core.diloco.latest_commit import make_initial_commit
-from gradientmail_core.diloco.resuming import parse_checkpoint, resume_from
+from gradientmail_core.diloco.saved_counters import parse_checkpoint, resume_from
 from gradientmail_core.diloco.snapshots import check_snapshot
 from gradientmail_core.engine.run import Run
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.keyring import Invitation, parse_invitation
-from gradientmail_core.mailbox.sealing import expand_key, seal, unseal
+from gradientmail_core.mailbox.signing_and_encryption import expand_key, seal, unseal
 from gradientmail_core.protocol.committed_payloads import parse_section
 from gradientmail_core.protocol.forged_numbers import Schedule, limit_record
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
-from gradientmail_core.protocol.gossip import MeanKey, ShareKey, parse_gossip_key, parse_mean, parse_roster, parse_share
+from gradientmail_core.protocol.gossip_records import (
+    MeanKey,
+    ShareKey,
+    parse_gossip_key,
+    parse_mean,
+    parse_roster,
+    parse_share,
+)
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts, parse_framework
 from gradientmail_core.protocol.keys import parse_blob_round, parse_live_key, parse_syncer_key
-from gradientmail_core.protocol.liveness import Timeouts, parse_framework
-from gradientmail_core.protocol.patterns import UnitRecord, parse_rank_key, parse_unit_key, parse_unit_record
+from gradientmail_core.protocol.pattern_records import UnitRecord, parse_rank_key, parse_unit_key, parse_unit_record
 from gradientmail_core.protocol.records import (
     Estimates,
     Manifest,

@@ -28,12 +28,12 @@ import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
+from gradientmail_core.algorithms.gossip_partners import Pair
 from gradientmail_core.algorithms.merge import WeightedMean
-from gradientmail_core.algorithms.mixing import Pair
 from gradientmail_core.events import Event, GossipRoundFinished
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry
 from gradientmail_core.mailbox.memory import MemoryMailbox
-from gradientmail_core.protocol.liveness import Timeouts
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.sim.gossip_node import SimulatedGossipNode
 from gradientmail_core.sim.node import SimulatedNode, ToyModel
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually

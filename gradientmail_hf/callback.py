@@ -23,31 +23,31 @@ from torch.utils.hooks import RemovableHandle
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.utils import logging as transformers_logging
 
-from gradientmail_core.adapters.optimizer_steps import is_skipped, reports_steps
-from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_distributed import TorchProcesses
-from gradientmail_core.adapters.torch_loaders import (
+from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     CommonOrder,
     ElasticBatchSampler,
     count_samples,
     describe_fixed_order,
 )
+from gradientmail_core.adapters.optimizer_step_hooks import is_skipped, reports_steps
+from gradientmail_core.adapters.torch import TorchModel
+from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_reinitialized import sample_weights
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.protocol.liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
+from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
+from gradientmail_core.session.plugin_options import TrainerOptions, check_data_options, describe_unmerged_buffers
 from gradientmail_core.session.reused_mailbox import check_steps_left
-from gradientmail_core.session.stages import Stage, describe_next_stage, describe_overtaken
-from gradientmail_core.session.trainer_options import TrainerOptions, check_data_options, describe_unmerged_buffers
+from gradientmail_core.session.unfreezing import Stage, describe_next_stage, describe_overtaken
 from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_core.tensors.model import Model
-from gradientmail_hf.checkpoint import Progress, read_progress, write_progress
+from gradientmail_hf.compared_on_join import describe_recipe, describe_trainer
 from gradientmail_hf.data import (
     batches_done_in_epoch,
     can_share_order,
@@ -57,8 +57,7 @@ from gradientmail_hf.data import (
     why_batches_fixed,
     why_order_fixed,
 )
-from gradientmail_hf.description import describe_recipe, describe_trainer
-from gradientmail_hf.fast_forward import (
+from gradientmail_hf.late_join import (
     FastForward,
     fast_forward_trainer,
     resume_trainer,
@@ -66,6 +65,7 @@ from gradientmail_hf.fast_forward import (
     shift_old_loop,
     skip_to_end,
 )
+from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
 from gradientmail_hf.split_work import TrainerJob, check_splittable
 from gradientmail_hf.trainer_access import Method, check_trainer, find_caller, insert_callback, wrap_method

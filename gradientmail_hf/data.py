@@ -2,7 +2,7 @@
 
 When training begins, the Trainer has created its loader and computed the number of steps from its length. So the loader
 stays, and parts of it are replaced: the seed of its sampler, and with a global batch size its batch sampler. The number
-of batches stays as it was while their size changes (see :mod:`gradientmail_core.adapters.torch_loaders`). The new batch
+of batches stays as it was while their size changes (see :class:`ElasticBatchSampler`). The new batch
 sampler also divides the samples among the processes of a node, because Accelerate's own division needs batches of equal
 size. If it can, it takes the node's part of an order that all nodes read.
 """
@@ -25,7 +25,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from gradientmail_core.adapters.torch_loaders import (
+from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     CommonOrder,
     ElasticBatchSampler,
     ShiftedSampler,

@@ -17,7 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import DefaultFlowCallback
 
-from gradientmail_core.adapters.torch_names import is_a
+from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.errors import ConfigurationError
 
 Method: TypeAlias = Callable[..., object]

@@ -14,7 +14,7 @@ package registers the names ``"gradientmail"``, ``"gradientmail_ddp"``, ``"gradi
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from gradientmail_core.adapters.torch_queue import SharedQueueDataset
+from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQueueDataset
 from gradientmail_core.algorithms.diloco import DiLoCo
 
 if TYPE_CHECKING or find_spec("lightning") is not None:

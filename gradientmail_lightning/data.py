@@ -2,11 +2,11 @@
 
 Lightning plans an epoch before it begins: its number of batches decides when to validate, to step schedules, and to
 end. So the number of batches stays as it was while their size changes, and the next epoch continues where the data was
-left (see :mod:`gradientmail_core.adapters.torch_loaders`).
+left (see :mod:`gradientmail_core.adapters.data_loading.torch_elastic_batches`).
 
 Nodes with the same seed would read the same batches. So each node shuffles with a seed of its own, which it learns when
 it joins the run. That is after Lightning has prepared the loaders, so until then they shuffle as without a run.
-Nodes that divide a global batch then change to one order (:mod:`gradientmail_lightning.common_order`).
+Nodes that divide a global batch then change to one order (:mod:`gradientmail_lightning.global_batch_order`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -15,7 +15,7 @@ from typing import cast
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from gradientmail_core.adapters.torch_loaders import (
+from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     BatchSizeFn,
     ElasticBatchSampler,
     make_elastic,

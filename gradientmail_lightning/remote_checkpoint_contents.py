@@ -25,7 +25,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback, Event, RemoteCheckpointSkipped, combine_callbacks
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.saved_state import Array, SavedState
-from gradientmail_core.session.download import download_remote_checkpoint
+from gradientmail_core.session.download_without_joining import download_remote_checkpoint
 from gradientmail_lightning import checkpoint_keys
 
 if TYPE_CHECKING:

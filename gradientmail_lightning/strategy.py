@@ -23,40 +23,45 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
-from gradientmail_core.adapters.optimizer_steps import is_skipped, reports_steps
+from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQueueDataset
+from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
+    BatchSizeFn,
+    CommonOrder,
+    count_samples,
+    describe_fixed_order,
+)
+from gradientmail_core.adapters.optimizer_step_hooks import is_skipped, reports_steps
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
-from gradientmail_core.adapters.torch_loaders import BatchSizeFn, CommonOrder, count_samples, describe_fixed_order
-from gradientmail_core.adapters.torch_names import is_a
-from gradientmail_core.adapters.torch_queue import SharedQueueDataset
+from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.adapters.torch_reinitialized import sample_weights
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.protocol.liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
+from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session
 from gradientmail_core.session.deprecated import accept_old_arguments
-from gradientmail_core.session.environment import (
+from gradientmail_core.session.environment_variables import (
     SettingValue,
     algorithm_from_settings,
 )
 from gradientmail_core.session.node_names import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
+from gradientmail_core.session.plugin_options import TrainerOptions, check_data_options, describe_unmerged_buffers
 from gradientmail_core.session.reused_mailbox import check_steps_left
-from gradientmail_core.session.stages import Stage, describe_next_stage, describe_overtaken
-from gradientmail_core.session.trainer_options import TrainerOptions, check_data_options, describe_unmerged_buffers
+from gradientmail_core.session.unfreezing import Stage, describe_next_stage, describe_overtaken
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_core.tensors.model import Model
-from gradientmail_lightning.common_order import follow_common_order
+from gradientmail_lightning.compared_on_join import describe_trainer
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
-from gradientmail_lightning.description import describe_trainer
-from gradientmail_lightning.fast_forward import count_steps, fast_forward_trainer, skip_batches
+from gradientmail_lightning.global_batch_order import follow_common_order
 from gradientmail_lightning.hooks import SessionHooks
-from gradientmail_lightning.interrupts import interruptible_waits
+from gradientmail_lightning.late_join import count_steps, fast_forward_trainer, skip_batches
 from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, TrainerCheckpoint
 from gradientmail_lightning.shared_datasets import SharedDatasets
+from gradientmail_lightning.sigterm import interruptible_waits
 from gradientmail_lightning.split_work import JobLoader, TrainerJob
 
 if TYPE_CHECKING:

@@ -24,8 +24,8 @@ from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession, SingleProcess
-from gradientmail_core.session.stages import describe_overtaken
-from gradientmail_core.session.trainer_options import check_data_options
+from gradientmail_core.session.plugin_options import check_data_options
+from gradientmail_core.session.unfreezing import describe_overtaken
 from gradientmail_mlx.data import (
     Batch,
     IterateBatches,

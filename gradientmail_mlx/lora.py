@@ -17,7 +17,7 @@ from mlx_lm import lora as stock
 
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.session.deprecated import rename_flags
-from gradientmail_core.session.environment import (
+from gradientmail_core.session.environment_variables import (
     ENV_PREFIX,
     algorithm_from_env,
     mailbox_from_env,

@@ -26,13 +26,13 @@ from gradientmail_core.events import (
     Callback,
 )
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.protocol.liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
+from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
+from gradientmail_core.session.plugin_options import TrainerOptions
+from gradientmail_core.session.plugin_stages import TrainerStages
 from gradientmail_core.session.reused_mailbox import check_steps_left
-from gradientmail_core.session.trainer_options import TrainerOptions
-from gradientmail_core.session.trainer_stages import TrainerStages
 from gradientmail_core.tensors.batchnorm_buffers import BufferMode
 from gradientmail_mlx.callback import DataOptions, EvaluationMode, NodeCallback, expect_iterations, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens

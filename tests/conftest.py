@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-from gradientmail_core.session import earlier_trainings
+from gradientmail_core.session import several_models_in_one_process
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, virtual_loop
 from tests.core.engine import parts
 from tests.core.gossip import parts as gossip_parts
@@ -127,7 +127,7 @@ def azure_server() -> Iterator[AzureServer]:
 def _process_state() -> Iterator[None]:
     """Forget the trainings of a test, and restore the level of the logger that the demo silences."""
     yield
-    earlier_trainings._TRAININGS.clear()
+    several_models_in_one_process._TRAININGS.clear()
     if "transformers" in sys.modules:
         logging.getLogger("transformers").setLevel(logging.WARNING)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from gradientmail_core import ConfigurationError, Session
-from gradientmail_core.session.download import download_model
+from gradientmail_core.session.download_without_joining import download_model
 from tests.split_work.test_plugins import AVAILABLE, read_lines, run_nodes, select
 from tests.split_work.trainings import Training, train
 

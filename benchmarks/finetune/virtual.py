@@ -16,7 +16,7 @@ from benchmarks.finetune.rows import Result, Trial
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_momentum import set_stride
+from gradientmail_core.adapters.torch_adam_momentum import set_stride
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.job_records import Job as SharedSteps

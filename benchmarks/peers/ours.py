@@ -14,8 +14,8 @@ import numpy as np
 from benchmarks.peers.measurement import private_bytes, time_rounds
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.merge import Contribution, Rda, piece_squares
+from gradientmail_core.algorithms.merge_memory import Spool
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, Nesterov
-from gradientmail_core.algorithms.spool import Spool
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
 from gradientmail_core.tensors.schema import FragmentLayout, Piece

@@ -23,7 +23,7 @@ from demo.corpus import sample_windows
 from demo.model import ByteGPT, held_out_loss
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip, select_pieces, select_tensors
-from gradientmail_core.algorithms.mixing import (
+from gradientmail_core.algorithms.gossip_partners import (
     All,
     Decode,
     Mix,

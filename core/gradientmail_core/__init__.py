@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager, Overwrite
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
+from gradientmail_core.algorithms.gossip_partners import All, Nothing, Pair, Peers
 from gradientmail_core.algorithms.merge import Median, Rda, TrimmedMean, WeightedMean
-from gradientmail_core.algorithms.mixing import All, Nothing, Pair, Peers
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Isotropic, Nesterov
 from gradientmail_core.algorithms.partition import ByBytes, Strided
 from gradientmail_core.engine.token_accounting import TokenAccounting

@@ -10,7 +10,7 @@ from benchmarks.quality.gossip import SEEDS, jensen_shannon_distance, run, trial
 from benchmarks.quality.node import Trial
 from benchmarks.quality.rows import DILOCO, SYNC_DP, format_table
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.algorithms.mixing import All, Nothing, Peers
+from gradientmail_core.algorithms.gossip_partners import All, Nothing, Peers
 from gradientmail_core.algorithms.outer_optimizers import SGD, Nesterov
 
 

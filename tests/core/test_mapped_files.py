@@ -18,7 +18,7 @@ from gradientmail_core import Carry, DiLoCo, DirectoryMailbox, MemoryMailbox, Se
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.aligner import Aligner, AlignmentPolicy
 from gradientmail_core.errors import DiskFailed
-from gradientmail_core.mailbox.retrying import RetryingMailbox
+from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualClock

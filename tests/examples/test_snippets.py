@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from docs.update_figures import list_documents
 from gradientmail_core import DiLoCo, Session
 from gradientmail_core.mailbox import Mailbox, open_mailbox
-from gradientmail_core.session import download
+from gradientmail_core.session import download_without_joining
 from tests.hf.nodes import arguments, llama, rows
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -133,7 +133,7 @@ def test_example_runs(example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     def open_local(url: str | Path, **options: Any) -> Mailbox:
         return open_mailbox(str(url).replace(SHARED, tmp_path.as_uri()), **options)
 
-    monkeypatch.setattr(download, "open_mailbox", open_local)
+    monkeypatch.setattr(download_without_joining, "open_mailbox", open_local)
     monkeypatch.chdir(tmp_path)
     names = choose_names(example)(tmp_path)
     if "gradientmail_lightning" not in example and "GradientMailStrategy" in example:

@@ -14,7 +14,7 @@ from torch import nn
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.cli.export import write_safetensors
-from gradientmail_core.session.download import download_model
+from gradientmail_core.session.download_without_joining import download_model
 from tests.forked_python import ForkedPython
 from tests.lightning.nodes import QUIET, batches
 

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader, RandomSampler, TensorDataset, WeightedR
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.patterns import UnitKey
+from gradientmail_core.protocol.pattern_records import UnitKey
 from gradientmail_core.protocol.records import Claim
 from gradientmail_lightning import SharedQueueDataset
 from tests.lightning.nodes import QUIET, batches

@@ -6,7 +6,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.session.job_requests import SessionJob
+from gradientmail_core.session.split_work.waiting_for_steps import SessionJob
 from tests.lightning.nodes import batches, namespace, two_optimizers
 
 

@@ -18,7 +18,7 @@ from mlx_lm.utils import load
 
 from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.clock import SystemClock
-from gradientmail_core.diloco.versions import VersionSource, load_parameters
+from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.sim.stored_run import read_commit_log, read_manifest

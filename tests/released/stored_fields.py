@@ -18,7 +18,7 @@ import torch
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.algorithms import default_codec
-from gradientmail_core.protocol import gossip, job_records, keys, patterns, records
+from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
@@ -53,7 +53,7 @@ def list_fields(name, value):
 
 def list_records():
     """Records with every list filled, and the words that may stand in them."""
-    payload = gossip.PayloadReference(keys.blob_key(2, "a", SHA), SHA, "F32")
+    payload = gossip_records.PayloadReference(keys.blob_key(2, "a", SHA), SHA, "F32")
     full = replace(ROUND, shares=(records.BatchShare("a", 1, 1.0),))
     examples = {
         "manifest": MANIFEST.encode(),
@@ -61,10 +61,12 @@ def list_records():
         "participants": records.encode_participants(full),
         "snapshot": SNAPSHOT.encode(),
         "claim": CLAIM.encode(),
-        "roster": gossip.RosterRecord(RUN, 1, "a", "0", "0", (gossip.Member("a", "0"),), ("a",), True).encode(),
-        "mean": gossip.MeanRecord(RUN, 1, 0, "a", "0", ("a",), SHA, payload, None, 0.0, 0).encode(),
-        "share": gossip.ShareRecord(RUN, 1, "start", 0, "a", "0", "", 0, SHA, "F32", 1, 1).encode(),
-        "unit": patterns.UnitRecord(RUN, "a", "0", 1).encode(),
+        "roster": gossip_records.RosterRecord(
+            RUN, 1, "a", "0", "0", (gossip_records.Member("a", "0"),), ("a",), True
+        ).encode(),
+        "mean": gossip_records.MeanRecord(RUN, 1, 0, "a", "0", ("a",), SHA, payload, None, 0.0, 0).encode(),
+        "share": gossip_records.ShareRecord(RUN, 1, "start", 0, "a", "0", "", 0, SHA, "F32", 1, 1).encode(),
+        "unit": pattern_records.UnitRecord(RUN, "a", "0", 1).encode(),
     }
     for name, body in examples.items():
         yield from list_fields(name, json.loads(body))
@@ -89,11 +91,11 @@ def list_keys():
         keys.ClaimKey(3, 1),
         keys.SnapshotKey(3, "a"),
         keys.MissingPayloadKey(3),
-        gossip.RosterKey(3),
-        gossip.MeanKey(3, 1, True),
-        gossip.MeanKey(3, 1, False),
-        *(gossip.ShareKey(3, kind, 1, "a") for kind in get_args(gossip.ShareKind)),
-        *(patterns.UnitKey("data", 3, action, 1) for action in get_args(patterns.UnitAction)),
+        gossip_records.RosterKey(3),
+        gossip_records.MeanKey(3, 1, True),
+        gossip_records.MeanKey(3, 1, False),
+        *(gossip_records.ShareKey(3, kind, 1, "a") for kind in get_args(gossip_records.ShareKind)),
+        *(pattern_records.UnitKey("data", 3, action, 1) for action in get_args(pattern_records.UnitAction)),
     )
     texts = (
         keys.MANIFEST,
@@ -215,4 +217,4 @@ if __name__ == "__main__":
         if not list_path(number).exists():
             list_path(number).write_text(text, encoding="utf-8")
         elif list_path(number).read_text(encoding="utf-8") != text:
-            sys.exit(f"Format {number} has changed. Store the change under a new number: protocol/formats.py.")
+            sys.exit(f"Format {number} has changed. Store the change under a new number: protocol/format_versions.py.")

@@ -14,7 +14,7 @@ import gradientmail_core as gm
 from gradientmail_core import events
 from gradientmail_core.algorithms import diloco
 from gradientmail_core.cli.main import run_command
-from gradientmail_core.protocol.formats import FORMATS
+from gradientmail_core.protocol.format_versions import FORMATS
 from tests.released import program, stored_fields
 from tests.released.stored_runs import EXPORTS, RUNS, TAPE, export, migrate, read_objects, unpack
 

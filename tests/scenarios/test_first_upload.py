@@ -11,7 +11,7 @@ import gradientmail_core as gm
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.events import CommitSkipped
 from gradientmail_core.mailbox import open_mailbox
-from gradientmail_core.mailbox.throttled import ThrottledMailbox
+from gradientmail_core.mailbox.simulated_bandwidth import ThrottledMailbox
 
 STEPS = 120
 

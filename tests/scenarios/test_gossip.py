@@ -13,8 +13,8 @@ import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
+from gradientmail_core.algorithms.gossip_partners import All, Nothing, Pair, Peers
 from gradientmail_core.algorithms.merge import WeightedMean
-from gradientmail_core.algorithms.mixing import All, Nothing, Pair, Peers
 from gradientmail_core.algorithms.outer_optimizers import SGD, HeavyBall, Nesterov
 from gradientmail_core.gossip.learner import GossipLearner, MixedGradients, MixedStart, Rejoin
 from gradientmail_core.mailbox import MemoryMailbox

@@ -21,10 +21,10 @@ from gradientmail_core.events import Event, SessionSummary
 from gradientmail_core.mailbox import CreateOutcome, DirectoryMailbox, MemoryMailbox
 from gradientmail_core.mailbox.keyring import Invitation, parse_invitation
 from gradientmail_core.mailbox.protected import COPIES, ProtectedMailbox
-from gradientmail_core.mailbox.sealing import seal, tag_name
+from gradientmail_core.mailbox.signing_and_encryption import seal, tag_name
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, parse_live_key
-from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.session.command_connection import run_connected
+from gradientmail_core.session.command_timeouts import run_connected
 from gradientmail_core.session.members import invite
 from gradientmail_core.session.node_names import name_node
 from gradientmail_core.session.secret import RUN_CONTENTS

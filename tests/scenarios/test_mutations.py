@@ -13,17 +13,17 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.due_steps import first_due_after
-from gradientmail_core.diloco import aggregator, follower, merging, snapshots
+from gradientmail_core.diloco import aggregator, commit_builder, follower, snapshots
 from gradientmail_core.diloco.aggregator import Aggregator
-from gradientmail_core.diloco.garbage_collection import GarbageCollector
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.old_version_cleanup import GarbageCollector
 from gradientmail_core.engine.membership import Membership
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.mailbox import Body, CreateOutcome, MemoryMailbox
 from gradientmail_core.protocol import commit_log
 from gradientmail_core.protocol.create_once import AlreadyExists, Created, CreateResult, create_once
+from gradientmail_core.protocol.heartbeat_liveness import KnownNodes
 from gradientmail_core.protocol.keys import HeartbeatKey, commit_key, parse_blob_round
-from gradientmail_core.protocol.liveness import KnownNodes
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.sim.random_runs import RunResult, run_scenario
 from gradientmail_core.sim.scenario import draw_scenario
@@ -110,7 +110,7 @@ def wait_instead_of_void_round(patch: pytest.MonkeyPatch) -> None:
 
 def catch_up_missed_cycles(patch: pytest.MonkeyPatch) -> None:
     """The next round is due one cycle after this one was, even if this one was late."""
-    record = merging.make_round_record
+    record = commit_builder.make_round_record
 
     def one_by_one(host: Any, run: Any, latest: Any, **rest: Any) -> Any:
         made = record(host, run, latest, **rest)
@@ -172,7 +172,7 @@ def keep_closed_rounds(patch: pytest.MonkeyPatch) -> None:
 
 def keep_unrounded_results(patch: pytest.MonkeyPatch) -> None:
     """An aggregator continues from its exact results, and not from the rounded ones that it stores."""
-    patch.setattr(merging, "round_trip", lambda values, codec: None)
+    patch.setattr(commit_builder, "round_trip", lambda values, codec: None)
 
 
 MUTATIONS: Mapping[Mutation, int] = {

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from gradientmail_core.clock import SystemClock
-from gradientmail_core.diloco.versions import VersionSource, load_parameters
+from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.records import RoundRecord

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from gradientmail_core.mailbox.retrying import RetryPolicy
+from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.sim.node import wait_until_done
 from gradientmail_core.sim.virtual_time import run_virtually

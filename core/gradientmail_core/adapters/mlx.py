@@ -24,10 +24,10 @@ from mlx.optimizers import MultiOptimizer, Optimizer
 from mlx.utils import tree_flatten
 from numpy.typing import NDArray
 
-from gradientmail_core.adapters.configuration import select_fields
-from gradientmail_core.adapters.fingerprint import Chunks, HashedTensor, combined_digest, describe_tensors
+from gradientmail_core.adapters.compared_configuration import select_fields
+from gradientmail_core.adapters.frozen_fingerprint import Chunks, HashedTensor, combined_digest, describe_tensors
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.description import Description
+from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, RUNNING_STATISTICS, BufferMode
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.kernels import for_blocks

@@ -29,14 +29,15 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
-from gradientmail_core.adapters import torch_deepspeed, torch_optimizer, torch_shards
-from gradientmail_core.adapters.fingerprint import combined_digest
+from gradientmail_core.adapters import torch_deepspeed, torch_optimizer_state, torch_shards
+from gradientmail_core.adapters.frozen_fingerprint import combined_digest
 from gradientmail_core.adapters.torch_compared_training import describe_learning_rates
-from gradientmail_core.adapters.torch_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
 from gradientmail_core.adapters.torch_description import describe_module
+from gradientmail_core.adapters.torch_device_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
 from gradientmail_core.adapters.torch_fingerprint import describe_tensors, fingerprint, wraps_tensors
 from gradientmail_core.adapters.torch_moving_averages import LateAverages, find_copies, find_lookalikes
-from gradientmail_core.adapters.torch_names import (
+from gradientmail_core.adapters.torch_outside_parameters import find_current_optimizers, find_optimizers, find_outside
+from gradientmail_core.adapters.torch_parameter_names import (
     TensorLocation,
     common_attribute,
     find_buffers,
@@ -45,12 +46,11 @@ from gradientmail_core.adapters.torch_names import (
     strip_attribute_prefix,
     unwrap,
 )
-from gradientmail_core.adapters.torch_outside_parameters import find_current_optimizers, find_optimizers, find_outside
 from gradientmail_core.adapters.torch_schedule_free import Views
 from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of, without_repetition
 from gradientmail_core.adapters.torch_undone_merges import WriteWatch
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.description import Description
+from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, RUNNING_STATISTICS, BufferMode
 from gradientmail_core.tensors.kernels import SPAN
@@ -383,14 +383,16 @@ class TorchModel:
         if not self._is_thread_safe:
             states = self._optimizer_copy.items()
             return {name: sum(array.nbytes for array in state.arrays.values()) for name, state in states}
-        return torch_optimizer.count_bytes(self._own_optimizers(), self._names_by_parameter())
+        return torch_optimizer_state.count_bytes(self._own_optimizers(), self._names_by_parameter())
 
     def prepare_handover(self) -> None:
         """Copy the optimizer's state to host memory if only this thread, the training thread, may use its device."""
         if not self._is_thread_safe:
             optimizers, names = self._own_optimizers(), self._names_by_parameter()
-            trained = torch_optimizer.count_bytes(optimizers, names)
-            self._optimizer_copy = {name: torch_optimizer.read_states(optimizers, names, [name]) for name in trained}
+            trained = torch_optimizer_state.count_bytes(optimizers, names)
+            self._optimizer_copy = {
+                name: torch_optimizer_state.read_states(optimizers, names, [name]) for name in trained
+            }
 
     def read_optimizer(self, names: Collection[str]) -> SavedState:
         """Return a copy of the optimizer's state for these parameters, in host memory. Any thread may call this."""
@@ -398,7 +400,7 @@ class TorchModel:
             states = [state for name, state in self._optimizer_copy.items() if name in names]
             arrays = {key: array for state in states for key, array in state.arrays.items()}
             return SavedState(arrays, {key: value for state in states for key, value in state.plain.items()})
-        return torch_optimizer.read_states(self._own_optimizers(), self._names_by_parameter(), names)
+        return torch_optimizer_state.read_states(self._own_optimizers(), self._names_by_parameter(), names)
 
     @property
     def _is_thread_safe(self) -> bool:
@@ -412,7 +414,7 @@ class TorchModel:
         if self.uses_deepspeed:
             raise ConfigurationError("DeepSpeed keeps its optimizer's state in another form.")
         optimizers = self._own_optimizers()
-        torch_optimizer.write_states(optimizers, self._names_by_parameter(), state)
+        torch_optimizer_state.write_states(optimizers, self._names_by_parameter(), state)
         return bool(optimizers)
 
     def _own_optimizers(self) -> list[torch.optim.Optimizer]:

@@ -6,8 +6,8 @@ from typing import Final
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler, TensorDataset
 
-from gradientmail_core.adapters.job_batches import fingerprint
-from gradientmail_core.adapters.torch_names import is_a
+from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import fingerprint
+from gradientmail_core.adapters.torch_parameter_names import is_a
 
 _SAMPLES_READ: Final = 16
 """Two random splits almost never agree on so many samples."""

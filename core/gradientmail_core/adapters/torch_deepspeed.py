@@ -15,8 +15,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from gradientmail_core.adapters.instances import find_instances
-from gradientmail_core.adapters.torch_copies import overwrite, to_host
-from gradientmail_core.adapters.torch_names import is_a
+from gradientmail_core.adapters.torch_device_copies import overwrite, to_host
+from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.errors import ConfigurationError
 
 Untyped: TypeAlias = Any

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 from torch import nn
 
-from gradientmail_core.adapters.configuration import describe_parts, find_inactive_adapters
-from gradientmail_core.adapters.torch_names import find_modules, strip_attribute_prefix
-from gradientmail_core.protocol.description import Description, FrozenKind, FrozenTensor
+from gradientmail_core.adapters.compared_configuration import describe_parts, find_inactive_adapters
+from gradientmail_core.adapters.torch_parameter_names import find_modules, strip_attribute_prefix
+from gradientmail_core.protocol.description_record import Description, FrozenKind, FrozenTensor
 
 
 def describe_module(

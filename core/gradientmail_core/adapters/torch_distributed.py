@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_copies import HOST, overwrite, to_device, to_host
+from gradientmail_core.adapters.torch_device_copies import HOST, overwrite, to_device, to_host
 from gradientmail_core.adapters.torch_shards import is_divided
 from gradientmail_core.errors import SessionFailed
 from gradientmail_core.tensors.model import FlatArray, RestorableModel

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from gradientmail_core.adapters.fingerprint import Chunks, HashedTensor, combined_digest
-from gradientmail_core.adapters.torch_copies import to_host
+from gradientmail_core.adapters.frozen_fingerprint import Chunks, HashedTensor, combined_digest
+from gradientmail_core.adapters.torch_device_copies import to_host
 from gradientmail_core.adapters.torch_shards import gather
-from gradientmail_core.protocol.description import FrozenTensor
+from gradientmail_core.protocol.description_record import FrozenTensor
 
 _CHUNK_ELEMENTS: Final = 1 << 22
 _SCALE_PARTS: Final = 16

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from gradientmail_core.adapters.torch_copies import overwrite, to_host
+from gradientmail_core.adapters.torch_device_copies import overwrite, to_host
 from gradientmail_core.adapters.torch_fingerprint import wraps_tensors
 from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of
 

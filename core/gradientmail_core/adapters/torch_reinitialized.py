@@ -6,7 +6,7 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import nn
 
-from gradientmail_core.adapters.torch_copies import to_host
+from gradientmail_core.adapters.torch_device_copies import to_host
 from gradientmail_core.adapters.torch_shards import is_divided
 
 SAMPLES: Final = 64

@@ -6,7 +6,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor, distribute_tensor
 
 from gradientmail_core.adapters import torch_deepspeed
-from gradientmail_core.adapters.torch_copies import overwrite, to_host
+from gradientmail_core.adapters.torch_device_copies import overwrite, to_host
 
 
 def is_divided(parameter: Tensor) -> bool:

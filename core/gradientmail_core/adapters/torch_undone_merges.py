@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from gradientmail_core.adapters.torch_copies import to_host
 from gradientmail_core.adapters.torch_deepspeed import is_partitioned
+from gradientmail_core.adapters.torch_device_copies import to_host
 from gradientmail_core.adapters.torch_shards import local_shard
 
 Values = NDArray[np.float64]

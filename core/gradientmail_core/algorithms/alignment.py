@@ -27,7 +27,7 @@ from typing import TypeAlias, assert_never
 import numpy as np
 
 from gradientmail_core.algorithms.outer_optimizers import OuterOptimizer
-from gradientmail_core.algorithms.stored_settings import NamedAlgorithm, check_range
+from gradientmail_core.algorithms.settings_json import NamedAlgorithm, check_range
 from gradientmail_core.tensors.kernels import for_blocks
 from gradientmail_core.tensors.model import FlatArray
 

@@ -6,9 +6,9 @@ from dataclasses import InitVar, dataclass, field, fields, replace
 from typing import Final, Literal, Self, TypeAlias, get_args
 
 from gradientmail_core.algorithms.alignment import Alignment, Blend, Carry, Eager, Overwrite
-from gradientmail_core.algorithms.budget import LONGEST_AFFORDABLE_INTERVAL, choose_budget
 from gradientmail_core.algorithms.due_steps import choose_due_step, first_due_after
 from gradientmail_core.algorithms.fragment_count import choose_fragment_count, choose_in_flight
+from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL, choose_budget
 from gradientmail_core.algorithms.merge import Merge, Rda, WeightedMean, parse_merge
 from gradientmail_core.algorithms.merge_interval import SHORTEST_INTERVAL, choose_interval
 from gradientmail_core.algorithms.outer_optimizers import (
@@ -20,10 +20,10 @@ from gradientmail_core.algorithms.outer_optimizers import (
 )
 from gradientmail_core.algorithms.partition import ByBytes, Partition, Strided, parse_partition
 from gradientmail_core.algorithms.setting_conflicts import MAX_SHOWN_CHARACTERS, adopt_settings, describe_conflicts
-from gradientmail_core.algorithms.stored_settings import RemembersArguments, change_setting
+from gradientmail_core.algorithms.settings_json import RemembersArguments, change_setting
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.payload_uploader import Compression
 from gradientmail_core.protocol.records import Estimates
+from gradientmail_core.protocol.upload_compression import Compression
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import Schema
 from gradientmail_core.units import parse_budget

@@ -20,8 +20,8 @@ How far nodes drift apart
 -------------------------
 For a convex problem and outer SGD with a rate of 1, the mean squared distance between nodes stays below
 ``2 eta^2 sigma^2 H (1 + rho2/(1-rho1))``, with the inner rate eta, the gradient noise sigma, H steps in a round, and
-the contractions rho of :mod:`gradientmail_core.algorithms.mixing`. So Mix1 keeps the distance from growing, and Mix2
-makes it smaller.
+the contractions rho of :mod:`gradientmail_core.algorithms.gossip_partners`. So Mix1 keeps the distance from growing,
+and Mix2 makes it smaller.
 
 Momentum changes this, because a node's own momentum also reacts to its own noise. Take ``mix1=All()`` without Mix2, and
 a direction in which one round covers the share ``kappa`` of the distance to the optimum (close to 1 where the loss is
@@ -46,7 +46,7 @@ from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from typing import ClassVar, Literal, Self, TypeAlias, cast
 
-from gradientmail_core.algorithms.mixing import All, Mix, Nothing, Pair, Peers, parse_mix
+from gradientmail_core.algorithms.gossip_partners import All, Mix, Nothing, Pair, Peers, parse_mix
 from gradientmail_core.algorithms.outer_optimizers import (
     HeavyBall,
     Nesterov,
@@ -55,7 +55,7 @@ from gradientmail_core.algorithms.outer_optimizers import (
 )
 from gradientmail_core.algorithms.partition import ByBytes, Partition, block_number
 from gradientmail_core.algorithms.setting_conflicts import adopt_settings, describe_conflicts
-from gradientmail_core.algorithms.stored_settings import RemembersArguments, Settings
+from gradientmail_core.algorithms.settings_json import RemembersArguments, Settings
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Schema, TensorSpec

@@ -32,7 +32,7 @@ from gradientmail_core.algorithms.reduction import (
     sum_rows,
     weighted_sum,
 )
-from gradientmail_core.algorithms.stored_settings import NamedAlgorithm, Settings, check_range, parse_algorithm
+from gradientmail_core.algorithms.settings_json import NamedAlgorithm, Settings, check_range, parse_algorithm
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import ROLES, FragmentLayout, Role

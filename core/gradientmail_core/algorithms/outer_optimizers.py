@@ -20,7 +20,7 @@ from typing import NamedTuple, Protocol, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
-from gradientmail_core.algorithms.stored_settings import NamedAlgorithm, Settings, check_range, parse_algorithm
+from gradientmail_core.algorithms.settings_json import NamedAlgorithm, Settings, check_range, parse_algorithm
 from gradientmail_core.algorithms.whitening import (
     MIN_SQUARES,
     Band,

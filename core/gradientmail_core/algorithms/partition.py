@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Protocol
 
-from gradientmail_core.algorithms.stored_settings import NamedAlgorithm, Settings, parse_algorithm
+from gradientmail_core.algorithms.settings_json import NamedAlgorithm, Settings, parse_algorithm
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Schema, TensorSpec
 

@@ -7,7 +7,7 @@ the run's values count, so that a new default never locks a script out of its ru
 import dataclasses
 from collections.abc import Callable, Mapping
 
-from gradientmail_core.algorithms.stored_settings import (
+from gradientmail_core.algorithms.settings_json import (
     NamedAlgorithm,
     Settings,
     from_json,

@@ -19,9 +19,9 @@ from numpy.typing import DTypeLike, NDArray
 from safetensors.numpy import save
 
 from gradientmail_core.cli.console import console
-from gradientmail_core.cli.parameters import Url
+from gradientmail_core.cli.shared_options import Url
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.session.download import CommittedModel, download_model
+from gradientmail_core.session.download_without_joining import CommittedModel, download_model
 
 WriteFolder: TypeAlias = Callable[[CommittedModel, Path, Path], None]
 

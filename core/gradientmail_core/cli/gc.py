@@ -8,17 +8,17 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from gradientmail_core.cli.console import console, write_json
-from gradientmail_core.cli.parameters import DEFAULT_LEASE, Duration, JsonFile, LeaseTimeout, Url
-from gradientmail_core.cli.quantities import format_bytes
+from gradientmail_core.cli.number_formatting import format_bytes
+from gradientmail_core.cli.shared_options import DEFAULT_LEASE, Duration, JsonFile, LeaseTimeout, Url
 from gradientmail_core.errors import MailboxError, RunMismatch
-from gradientmail_core.inspect.crash_leftovers import (
+from gradientmail_core.inspect.gc_rules import (
     CHECKPOINT_RETENTION_SECONDS,
     delete_garbage,
     find_garbage,
     read_mailbox,
 )
 from gradientmail_core.mailbox.store_info import SupportsUnfinishedWrites, UnfinishedWrites
-from gradientmail_core.session.command_connection import Connection, run_connected
+from gradientmail_core.session.command_timeouts import Connection, run_connected
 
 DEFAULT_MIN_AGE_SECONDS = 3600.0
 MIN_UPLOAD_AGE_SECONDS = 86_400.0  # while a node is alive, which may still be uploading

@@ -10,7 +10,7 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from gradientmail_core.cli.quantities import format_bytes, format_count
+from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.state_labels import STATE_LABELS
 from gradientmail_core.inspect.report import MergeReport, NodeReport, RunReport
 from gradientmail_core.inspect.status import format_age

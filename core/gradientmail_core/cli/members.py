@@ -6,8 +6,8 @@ from typing import Annotated, TypeAlias
 from cyclopts import Parameter
 
 from gradientmail_core.cli.console import console
-from gradientmail_core.cli.parameters import DEFAULT_LEASE, Url
-from gradientmail_core.session.command_connection import run_connected
+from gradientmail_core.cli.shared_options import DEFAULT_LEASE, Url
+from gradientmail_core.session.command_timeouts import run_connected
 from gradientmail_core.session.members import expel, invite
 
 Member: TypeAlias = Annotated[str, Parameter(help="A name for the member, such as alice.")]

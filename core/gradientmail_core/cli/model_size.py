@@ -13,7 +13,7 @@ from typing import Final
 from urllib.parse import quote
 from urllib.request import urlopen
 
-from gradientmail_core.cli.quantities import format_count
+from gradientmail_core.cli.number_formatting import format_count
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.units import parse_count
 from gradientmail_core.user_text import clean_text, read_saved_text

@@ -11,13 +11,13 @@ from typing import Annotated, Final, Literal
 from cyclopts import Parameter
 from rich.table import Table
 
-from gradientmail_core.algorithms.budget import DEFAULT_BUDGET
+from gradientmail_core.algorithms.max_cost import DEFAULT_BUDGET
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, LONG_JOB_STEPS
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.model_size import find_model_size
-from gradientmail_core.cli.parameters import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
-from gradientmail_core.cli.quantities import format_bytes, format_count
+from gradientmail_core.cli.number_formatting import format_bytes, format_count
+from gradientmail_core.cli.shared_options import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import open_mailbox

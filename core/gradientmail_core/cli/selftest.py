@@ -19,7 +19,7 @@ from cyclopts import Parameter
 from gradientmail_core import large_arrays
 from gradientmail_core.cli import selftest_checks
 from gradientmail_core.cli.console import console, write_json
-from gradientmail_core.cli.parameters import JsonFile, convert_with
+from gradientmail_core.cli.shared_options import JsonFile, convert_with
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.units import parse_count
 
@@ -79,9 +79,9 @@ def find_devices() -> list[str]:
     """Return the devices to test. Raises :class:`ConfigurationError` without a training framework."""
     devices = ["mlx"] if find_spec("mlx") is not None else []
     if find_spec("torch") is not None:
-        from gradientmail_core.adapters import torch_trials
+        from gradientmail_core.adapters import torch_selftest_models
 
-        devices.insert(0, torch_trials.find_devices()[0])
+        devices.insert(0, torch_selftest_models.find_devices()[0])
     if not devices:
         raise ConfigurationError("Neither PyTorch nor MLX is installed.", "Install the framework that you train with.")
     return devices

@@ -21,8 +21,8 @@ from typing import Final
 import numpy as np
 
 from gradientmail_core.adapters import adapt_model
-from gradientmail_core.adapters.fingerprint import HashedTensor, combined_digest, describe_tensors
-from gradientmail_core.adapters.trials import Training, Trials, make_batch
+from gradientmail_core.adapters.frozen_fingerprint import HashedTensor, combined_digest, describe_tensors
+from gradientmail_core.adapters.selftest_models import Training, Trials, make_batch
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.events import Event, FragmentAligned
 from gradientmail_core.session import Session
@@ -61,10 +61,10 @@ class CheckSkipped(Exception):
 def open_trials(device: str) -> Trials:
     """Return the framework for ``"cpu"``, ``"cuda"``, ``"mps"`` or ``"mlx"``."""
     if device == "mlx":
-        from gradientmail_core.adapters.mlx_trials import MlxTrials
+        from gradientmail_core.adapters.mlx_selftest_models import MlxTrials
 
         return MlxTrials()
-    from gradientmail_core.adapters.torch_trials import TorchTrials
+    from gradientmail_core.adapters.torch_selftest_models import TorchTrials
 
     return TorchTrials(device)
 

@@ -14,7 +14,8 @@ from cyclopts import Group, Parameter
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.cli.console import console, write_json
-from gradientmail_core.cli.parameters import (
+from gradientmail_core.cli.number_formatting import format_bytes, format_count
+from gradientmail_core.cli.shared_options import (
     DEFAULT_LEASE,
     Bandwidth,
     Count,
@@ -23,7 +24,6 @@ from gradientmail_core.cli.parameters import (
     LeaseTimeout,
     Positive,
 )
-from gradientmail_core.cli.quantities import format_bytes, format_count
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.prices import S3
 from gradientmail_core.sim.fleet import Fleet, FleetResult, draw_crashes, run_fleet

@@ -12,17 +12,17 @@ from rich.live import Live
 
 from gradientmail_core.cli.console import console, write_json, write_text
 from gradientmail_core.cli.live_view import render_report
-from gradientmail_core.cli.parameters import DEFAULT_LEASE, JsonFile, LeaseTimeout, Url
-from gradientmail_core.cli.quantities import format_bytes, format_count
+from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.report_page import render_page
 from gradientmail_core.cli.report_server import ReportServer
+from gradientmail_core.cli.shared_options import DEFAULT_LEASE, JsonFile, LeaseTimeout, Url
 from gradientmail_core.cli.state_labels import STATE_LABELS
 from gradientmail_core.errors import DirectoryNotFound, RunNotFound
 from gradientmail_core.events import count_of
 from gradientmail_core.inspect.history import HistoryReader
 from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.inspect.status import NodeStatus, RoundStatus, RunStatus, format_age, read_status
-from gradientmail_core.session.command_connection import Connection, run_connected
+from gradientmail_core.session.command_timeouts import Connection, run_connected
 from gradientmail_core.session.migration.tape_view import read_any_layout, view_tape_run
 
 REFRESH_SECONDS = 5.0

@@ -14,12 +14,10 @@ from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.algorithms.merge_interval import count_busy_seconds, lone_interval
 from gradientmail_core.clock import smooth
+from gradientmail_core.diloco.background_uploads import FullCopies
+from gradientmail_core.diloco.collected_snapshots import CollectedSnapshots
 from gradientmail_core.diloco.collector import SnapshotCollector
-from gradientmail_core.diloco.estimates import estimate_newest_step, median_step_seconds, update_estimates
-from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
-from gradientmail_core.diloco.full_copies import FullCopies
-from gradientmail_core.diloco.merge_cost import Pace
-from gradientmail_core.diloco.merging import (
+from gradientmail_core.diloco.commit_builder import (
     AggregationResult,
     OuterState,
     make_outer_layout,
@@ -27,8 +25,10 @@ from gradientmail_core.diloco.merging import (
     merge_snapshots,
     write_sections,
 )
-from gradientmail_core.diloco.outliers import refuse_all, without_outliers
-from gradientmail_core.diloco.quorum import CollectedSnapshots
+from gradientmail_core.diloco.estimates import estimate_newest_step, median_step_seconds, update_estimates
+from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
+from gradientmail_core.diloco.merge_cost import Pace
+from gradientmail_core.diloco.outlier_updates import refuse_all, without_outliers
 from gradientmail_core.diloco.round_polling import Lookout
 from gradientmail_core.diloco.straggler_grace import compute_grace
 from gradientmail_core.engine.aggregator_election import choose_next_aggregator, choose_single_aggregator

@@ -5,27 +5,27 @@ import math
 from collections.abc import Collection, Coroutine
 from dataclasses import replace
 
-from gradientmail_core.algorithms.spool import Spool
-from gradientmail_core.diloco.estimates import median_step_seconds
-from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
-from gradientmail_core.diloco.learner import WARMUP_STEPS
-from gradientmail_core.diloco.merging import (
-    collect_job_steps,
-)
-from gradientmail_core.diloco.outliers import WARMUP_VERSIONS, select_for_quorum
-from gradientmail_core.diloco.overdue_rounds import overdue_after
-from gradientmail_core.diloco.quorum import (
+from gradientmail_core.algorithms.merge_memory import Spool
+from gradientmail_core.diloco.collected_snapshots import (
     AcceptedSnapshot,
     with_accepted,
     with_quorum,
     with_refused,
 )
+from gradientmail_core.diloco.commit_builder import (
+    collect_job_steps,
+)
+from gradientmail_core.diloco.estimates import median_step_seconds
+from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
+from gradientmail_core.diloco.learner import WARMUP_STEPS
+from gradientmail_core.diloco.outlier_updates import WARMUP_VERSIONS, select_for_quorum
 from gradientmail_core.diloco.round_polling import Lookout, snapshots_due_at
 from gradientmail_core.diloco.snapshots import UNVERIFIABLE_REASONS, check_snapshot, max_snapshot_bytes
 from gradientmail_core.diloco.straggler_grace import MIN_GRACE_SECONDS, compute_merge_time
+from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.events import REFUSAL_EXPLANATIONS
 from gradientmail_core.mailbox.base import Body, list_all
-from gradientmail_core.mailbox.metered import DOLLARS_PER_GET, DOLLARS_PER_WRITE
+from gradientmail_core.mailbox.request_counter import DOLLARS_PER_GET, DOLLARS_PER_WRITE
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.create_once import get_payload

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.clock import smooth
-from gradientmail_core.diloco.quorum import (
+from gradientmail_core.diloco.collected_snapshots import (
     AcceptedSnapshot,
     CollectedSnapshots,
 )

@@ -11,8 +11,8 @@ from dataclasses import replace
 
 from gradientmail_core.diloco.aggregator import Aggregator, RoundOutcome
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
-from gradientmail_core.diloco.overdue_rounds import MAX_TRANSFER_SECONDS, allow_for_transfers, overdue_after
 from gradientmail_core.diloco.round_polling import Lookout, estimate_commit_time, snapshots_due_at
+from gradientmail_core.diloco.takeover_timeout import MAX_TRANSFER_SECONDS, allow_for_transfers, overdue_after
 from gradientmail_core.events import RoundTakenOver
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round

@@ -17,19 +17,19 @@ from gradientmail_core.algorithms.outer_optimizers import CommittedState
 from gradientmail_core.clock import DeadlineExceeded, smooth
 from gradientmail_core.diloco.aggregator import Aggregator, RoundOutcome
 from gradientmail_core.diloco.aligner import AlignmentPolicy, MergeOutcome
+from gradientmail_core.diloco.commit_builder import OuterState
+from gradientmail_core.diloco.commit_reader import HeldVersion, load_commit, needs_initial_parameters
 from gradientmail_core.diloco.counters import is_poison
 from gradientmail_core.diloco.follower import Follower
 from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter, RoundState
-from gradientmail_core.diloco.garbage_collection import GarbageCollector
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.lost_payload_repair import PayloadRepairer
 from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.merge_queue import MergeQueue
-from gradientmail_core.diloco.merging import OuterState
 from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, RestoredBase, Snapshot
-from gradientmail_core.diloco.overdue_rounds import own_upload_delay
-from gradientmail_core.diloco.repair import PayloadRepairer
+from gradientmail_core.diloco.old_version_cleanup import GarbageCollector
 from gradientmail_core.diloco.snapshots import EncodedSnapshot, FragmentFeedback, encode_snapshot
-from gradientmail_core.diloco.versions import HeldVersion, load_commit, needs_initial_parameters
+from gradientmail_core.diloco.takeover_timeout import own_upload_delay
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from gradientmail_core import large_arrays
+from gradientmail_core.diloco.collected_snapshots import CollectedSnapshots
+from gradientmail_core.diloco.commit_builder import OuterState
+from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_queue import MergeQueue
-from gradientmail_core.diloco.merging import OuterState
 from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, PublishRequest, RoundOverdue
-from gradientmail_core.diloco.overdue_rounds import overdue_after
-from gradientmail_core.diloco.quorum import CollectedSnapshots
 from gradientmail_core.diloco.snapshots import EncodedSnapshot
-from gradientmail_core.diloco.versions import VersionSource, load_parameters
+from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView, Waker
 from gradientmail_core.errors import DiskFailed

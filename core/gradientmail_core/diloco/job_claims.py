@@ -15,7 +15,7 @@ from gradientmail_core.clock import smooth
 from gradientmail_core.diloco.job_ledger import intersect, read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.learner import STEP_TIMES_KEPT
-from gradientmail_core.engine.heartbeats import MAX_LATE_HEARTBEATS
+from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
@@ -23,6 +23,7 @@ from gradientmail_core.events import JobStepsFreed, suggest_url
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import find_latest_commit
 from gradientmail_core.protocol.create_once import Created, create_once
+from gradientmail_core.protocol.heartbeat_liveness import PAUSED_STATES
 from gradientmail_core.protocol.job_records import (
     Assignment,
     Holder,
@@ -31,7 +32,6 @@ from gradientmail_core.protocol.job_records import (
     find_newer_assignment,
     parse_assignment,
 )
-from gradientmail_core.protocol.liveness import PAUSED_STATES
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 LATE_COMMIT_SECONDS = 15.0

@@ -18,7 +18,6 @@ from gradientmail_core.diloco.aligner import (
     AlignmentPolicy,
     AlignmentState,
 )
-from gradientmail_core.diloco.brief_waits import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.diloco.counters import (
     NEVER,
     LearnerState,
@@ -46,6 +45,7 @@ from gradientmail_core.diloco.messages import (
     RoundOverdue,
     Snapshot,
 )
+from gradientmail_core.diloco.training_waits_for_merge import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
 from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import (

@@ -4,12 +4,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from gradientmail_core.algorithms import default_codec
-from gradientmail_core.algorithms.budget import RESERVE, space_merges
 from gradientmail_core.algorithms.default_codec import EXACT, FORMATS, count_bytes, find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
+from gradientmail_core.algorithms.max_cost import RESERVE, space_merges
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.mailbox.prices import Prices
-from gradientmail_core.protocol.liveness import Timeouts
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.records import Section
 from gradientmail_core.units import SECONDS_PER_DAY
 

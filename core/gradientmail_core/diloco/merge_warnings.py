@@ -2,12 +2,12 @@
 
 import math
 
-from gradientmail_core.algorithms.budget import LONGEST_AFFORDABLE_INTERVAL, RESERVE
+from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL, RESERVE
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.merge_weights import count_per_step, find_mixed_units
-from gradientmail_core.diloco.outliers import WARMUP_VERSIONS
+from gradientmail_core.diloco.outlier_updates import WARMUP_VERSIONS
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import BudgetLimitsMerges, BudgetTooSmall, IdenticalData, MixedUnits, RareMerges
 from gradientmail_core.protocol.records import RoundRecord

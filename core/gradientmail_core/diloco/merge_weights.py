@@ -4,8 +4,8 @@ import math
 from collections.abc import Sequence
 from typing import Protocol, TypeVar
 
-from gradientmail_core.diloco.outliers import USUAL_FACTOR
-from gradientmail_core.diloco.quorum import AcceptedSnapshot
+from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot
+from gradientmail_core.diloco.outlier_updates import USUAL_FACTOR
 from gradientmail_core.protocol.forged_numbers import limit_training
 
 MIXED_UNITS_RATIO = 100.0  # a sample has hundreds of tokens, and batch sizes differ by less

@@ -16,8 +16,9 @@ from gradientmail_core.algorithms.batch_shares import current_shares
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.aligner import AlignmentPolicy
+from gradientmail_core.diloco.commit_reader import load_latest_commits
 from gradientmail_core.diloco.counters import count_merged_tokens
-from gradientmail_core.diloco.final_model import FinalModel
+from gradientmail_core.diloco.finishing_together import FinalModel
 from gradientmail_core.diloco.fragment import Fragment
 from gradientmail_core.diloco.job_claims import JobClaims
 from gradientmail_core.diloco.job_ledger import read_merged_steps
@@ -25,7 +26,7 @@ from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.merge_warnings import MergeWarnings
 from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, Message, Snapshot
-from gradientmail_core.diloco.resuming import (
+from gradientmail_core.diloco.saved_counters import (
     NodeCheckpoint,
     ResumedState,
     checkpoint_to_json,
@@ -33,14 +34,13 @@ from gradientmail_core.diloco.resuming import (
     read_merged_tokens,
     resume_from,
 )
-from gradientmail_core.diloco.versions import load_latest_commits
-from gradientmail_core.engine.base_model import BaseUploader, find_held_parts, list_held_parts
-from gradientmail_core.engine.join import FoundRun
+from gradientmail_core.engine.initial_model_transfer import BaseUploader, find_held_parts, list_held_parts
 from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_creation import create_run
+from gradientmail_core.engine.run_lookup import FoundRun
 from gradientmail_core.engine.run_opening import accept_model, check_split_work, open_run, report_adopted
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel

@@ -15,12 +15,12 @@ import numpy as np
 from gradientmail_core.algorithms.default_codec import EXACT, FORMATS
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.merge import fragment_norm
+from gradientmail_core.algorithms.merge_memory import Spool
 from gradientmail_core.algorithms.reduction import encoded_squares
-from gradientmail_core.algorithms.spool import Spool
 from gradientmail_core.diloco.aligner import subtract_part
+from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.messages import Snapshot
-from gradientmail_core.diloco.quorum import AcceptedSnapshot
 from gradientmail_core.engine.run import Host, Run, Signer
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.records import Refusal, RefusalReason, SnapshotRecord, digest, parse_snapshot

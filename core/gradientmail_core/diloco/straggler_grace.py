@@ -8,9 +8,9 @@ from collections.abc import Collection
 
 from gradientmail_core.algorithms.alignment import Overwrite
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.diloco.collected_snapshots import CollectedSnapshots
 from gradientmail_core.diloco.estimates import median_step_seconds
-from gradientmail_core.diloco.overdue_rounds import allow_for_transfers
-from gradientmail_core.diloco.quorum import CollectedSnapshots
+from gradientmail_core.diloco.takeover_timeout import allow_for_transfers
 from gradientmail_core.protocol.records import Estimates
 
 MIN_GRACE_SECONDS = 0.25

@@ -7,8 +7,7 @@ from gradientmail_core.engine.aggregator_election import rendezvous_order
 from gradientmail_core.engine.roles import NON_AGGREGATING_STATES
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import NodeAppeared, NodeGone
-from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
-from gradientmail_core.protocol.liveness import (
+from gradientmail_core.protocol.heartbeat_liveness import (
     AGGREGATING_STATES,
     LEARNING_STATES,
     PAUSED_STATES,
@@ -23,6 +22,7 @@ from gradientmail_core.protocol.liveness import (
     mark_progress,
     observe_heartbeats,
 )
+from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
 
 LEASE_RETENTION_TIMEOUTS = 10  # a node that restarts meanwhile finds its heartbeats, and knows of its crash
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection
 
-from gradientmail_core.engine.heartbeats import Heartbeats
+from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import NodeWaiting, count_of, join_names
 from gradientmail_core.polling import PAUSED, REPORTS

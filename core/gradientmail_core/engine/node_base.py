@@ -13,13 +13,13 @@ from typing import Generic, Protocol, TypeVar
 
 from gradientmail_core.algorithms.batch_parts import BatchPart, Division, advance_divisions
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.engine.heartbeats import Heartbeats
-from gradientmail_core.engine.join import FoundRun, check_run_exists, find_run, list_lease_keys
 from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.min_nodes import wait_for_nodes
+from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.run_lookup import FoundRun, check_run_exists, find_run, list_lease_keys
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.errors import RunMismatch

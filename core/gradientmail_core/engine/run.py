@@ -6,13 +6,13 @@ from typing import Protocol
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import Clock
-from gradientmail_core.engine.training_loss import TrainingLoss
+from gradientmail_core.engine.reported_loss import TrainingLoss
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
-from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.protocol.payload_uploader import PayloadUploader
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.records import Manifest
+from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.tensors.schema import FragmentLayout
 
 

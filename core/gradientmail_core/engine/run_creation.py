@@ -9,21 +9,21 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.stored_settings import AlgorithmSettings
-from gradientmail_core.engine.base_model import delete_unused_base, store_initial_parameters
-from gradientmail_core.engine.join import FoundRun, find_run, list_lease_keys, open_manifest, read_manifest
+from gradientmail_core.algorithms.settings_json import AlgorithmSettings
+from gradientmail_core.engine.initial_model_transfer import delete_unused_base, store_initial_parameters
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.run_lookup import FoundRun, find_run, list_lease_keys, open_manifest, read_manifest
 from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import StoreCapabilities, adapt_mailbox, probe_capabilities
 from gradientmail_core.errors import MailboxError, RunMismatch
 from gradientmail_core.events import NodeWaiting, RunCreated
 from gradientmail_core.polling import PAID, PAUSED
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
-from gradientmail_core.protocol.description import description_key
+from gradientmail_core.protocol.description_record import description_key
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema
+from gradientmail_core.protocol.heartbeat_liveness import KnownNodes, is_alive, observe_heartbeats
 from gradientmail_core.protocol.keys import MANIFEST, creation_key
-from gradientmail_core.protocol.liveness import KnownNodes, is_alive, observe_heartbeats
 from gradientmail_core.protocol.records import (
     DESCRIBED_FORMAT,
     LEAN_FORMAT,

@@ -3,10 +3,10 @@
 from typing import TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo, settings_difference
-from gradientmail_core.algorithms.stored_settings import AlgorithmSettings
-from gradientmail_core.engine.join import FoundRun
+from gradientmail_core.algorithms.settings_json import AlgorithmSettings
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.engine.run_lookup import FoundRun
 from gradientmail_core.engine.same_model import MAX_LINES, JoiningModel, check_same_model
 from gradientmail_core.errors import ConfigurationError, MailboxUnsupported, RunMismatch, SchemaMismatch
 from gradientmail_core.events import SettingsAdopted

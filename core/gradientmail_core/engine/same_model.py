@@ -12,7 +12,7 @@ from gradientmail_core.algorithms.setting_conflicts import MAX_SHOWN_CHARACTERS
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.create_once import bounded_get
-from gradientmail_core.protocol.description import (
+from gradientmail_core.protocol.description_record import (
     MAX_DESCRIPTION_BYTES,
     Description,
     FrozenTensor,

@@ -25,7 +25,7 @@ from gradientmail_core.mailbox import (
     probe_store,
 )
 from gradientmail_core.mailbox.base import CreateOutcome
-from gradientmail_core.mailbox.probe import PROBE_PREFIX, caches_missing_keys
+from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX, caches_missing_keys
 from gradientmail_core.protocol.records import Manifest
 
 REMEDY = (

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from gradientmail_core.algorithms.gossip import FactoredGossip, Selection, select_pieces, select_tensors
 from gradientmail_core.clock import smooth
-from gradientmail_core.engine.heartbeats import Heartbeats
+from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.polling import pay_for_rounds

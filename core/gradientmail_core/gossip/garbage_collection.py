@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from gradientmail_core.gossip.context import GossipContext
 from gradientmail_core.gossip.roster import GossipListing
 from gradientmail_core.gossip.shares import payload_number
-from gradientmail_core.protocol.gossip import GossipKey, MeanKey
+from gradientmail_core.protocol.gossip_records import GossipKey, MeanKey
 from gradientmail_core.protocol.keys import BLOBS, parse_blob_round
 
 ROUNDS_KEPT = 3

@@ -13,7 +13,7 @@ from typing import TypeAlias, assert_never
 import numpy as np
 
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.algorithms.mixing import Nothing
+from gradientmail_core.algorithms.gossip_partners import Nothing
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
 from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import (

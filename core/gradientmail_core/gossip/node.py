@@ -14,14 +14,14 @@ from functools import partial
 from gradientmail_core.algorithms.batch_shares import divide_batch
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME, FactoredGossip
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.engine.heartbeats import Heartbeats
-from gradientmail_core.engine.join import FoundRun
 from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
+from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_creation import create_run
+from gradientmail_core.engine.run_lookup import FoundRun
 from gradientmail_core.engine.run_opening import accept_model, check_same_run, report_adopted
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel
@@ -54,9 +54,9 @@ from gradientmail_core.gossip.round import GossipRound
 from gradientmail_core.gossip.shares import load_mean, make_initial_mean, read_mean
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.protocol.committed_payloads import get_section
-from gradientmail_core.protocol.gossip import MeanKey, MeanRecord
+from gradientmail_core.protocol.gossip_records import MeanKey, MeanRecord
+from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.strict_json import Rejected
-from gradientmail_core.protocol.transfers import transfer_each
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout, Schema
 

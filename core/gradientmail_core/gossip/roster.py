@@ -9,13 +9,13 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from gradientmail_core.algorithms.mixing import All
+from gradientmail_core.algorithms.gossip_partners import All
 from gradientmail_core.engine.aggregator_election import rendezvous_order
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.gossip.context import GossipContext
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.forged_numbers import MAX_ROUND_GAP
-from gradientmail_core.protocol.gossip import (
+from gradientmail_core.protocol.gossip_records import (
     GOSSIP,
     GossipKey,
     MeanKey,
@@ -26,7 +26,7 @@ from gradientmail_core.protocol.gossip import (
     parse_gossip_key,
     parse_roster,
 )
-from gradientmail_core.protocol.liveness import is_alive
+from gradientmail_core.protocol.heartbeat_liveness import is_alive
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.protocol.strict_json import Rejected
 

@@ -16,7 +16,14 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from gradientmail_core.algorithms.gossip import Selection
-from gradientmail_core.algorithms.mixing import All, Mix, Nothing, choose_partners, compute_mean, mean_squared_distance
+from gradientmail_core.algorithms.gossip_partners import (
+    All,
+    Mix,
+    Nothing,
+    choose_partners,
+    compute_mean,
+    mean_squared_distance,
+)
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.run_view import Waker
 from gradientmail_core.events import DisagreementMeasured
@@ -37,7 +44,14 @@ from gradientmail_core.gossip.shares import (
 )
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.protocol.create_once import Created, CreateResult, create_once
-from gradientmail_core.protocol.gossip import MeanKey, MeanRecord, PayloadReference, RosterRecord, ShareKey, ShareKind
+from gradientmail_core.protocol.gossip_records import (
+    MeanKey,
+    MeanRecord,
+    PayloadReference,
+    RosterRecord,
+    ShareKey,
+    ShareKind,
+)
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout

@@ -19,13 +19,13 @@ import numpy as np
 
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.algorithms.mixing import Decode
+from gradientmail_core.algorithms.gossip_partners import Decode
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.gossip.context import GossipContext, GossipRun, MeanValues
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.protocol.committed_payloads import content_digest, encode_section
 from gradientmail_core.protocol.create_once import bounded_get, get_payload
-from gradientmail_core.protocol.gossip import (
+from gradientmail_core.protocol.gossip_records import (
     METADATA,
     MeanKey,
     MeanRecord,

@@ -8,8 +8,8 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from gradientmail_core.engine.join import FoundRun, find_run
 from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.inspect.run_reader import list_objects
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round

@@ -18,9 +18,14 @@ from gradientmail_core.inspect.run_reader import (
 )
 from gradientmail_core.mailbox.prices import Prices, find_prices
 from gradientmail_core.protocol.create_once import bounded_get
+from gradientmail_core.protocol.heartbeat_liveness import (
+    LEARNING_STATES,
+    MAX_HEARTBEAT_BYTES,
+    TRAINING_STATES,
+    parse_framework,
+)
 from gradientmail_core.protocol.job_records import find_newer_assignment
 from gradientmail_core.protocol.keys import NodeState
-from gradientmail_core.protocol.liveness import LEARNING_STATES, MAX_HEARTBEAT_BYTES, TRAINING_STATES, parse_framework
 from gradientmail_core.protocol.records import Manifest, RoundRecord
 from gradientmail_core.protocol.step_sets import NO_STEPS
 

@@ -36,7 +36,7 @@ CreateGuarantee: TypeAlias = Literal["atomic", "racy", "none"]
 ``racy``    a later create fails, but several at the same moment may all succeed
 ``none``    a create may overwrite an existing object, or the store refuses conditional writes
 
-The node that creates a run measures this (:func:`~gradientmail_core.mailbox.probe.probe_store`) and writes it to the
+The node that creates a run measures this (:func:`~gradientmail_core.mailbox.probe_store`) and writes it to the
 manifest, so that all nodes use the store in the same way (:mod:`gradientmail_core.engine.store_capabilities`).
 """
 

@@ -13,7 +13,7 @@ from gradientmail_core.clock import Clock, DeadlineExceeded
 from gradientmail_core.errors import MailboxError
 from gradientmail_core.events import StoreStalled
 from gradientmail_core.mailbox.base import CreateGuarantee, Mailbox
-from gradientmail_core.mailbox.retrying import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.mailbox.store_info import SupportsStoreInfo
 
 Grade: TypeAlias = Literal["ok", "warning", "failed", "unknown"]

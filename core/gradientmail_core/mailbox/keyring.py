@@ -27,7 +27,7 @@ from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.base import Body
-from gradientmail_core.mailbox.sealing import SealingKeys, expand_key
+from gradientmail_core.mailbox.signing_and_encryption import SealingKeys, expand_key
 
 SIGNATURE_BYTES = 64
 MAX_MEMBER_LENGTH = 24

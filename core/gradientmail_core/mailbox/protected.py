@@ -2,7 +2,7 @@
 
 ``protection.json`` holds the run's salt, from which the keys are derived together with the secret. So objects of
 another run are not valid here, even if it has the same secret. :mod:`gradientmail_core.mailbox.keyring` says who has
-which keys, and :mod:`gradientmail_core.mailbox.sealing` describes the formats.
+which keys, and :mod:`gradientmail_core.mailbox.signing_and_encryption` describes the formats.
 
 An object that was altered doesn't exist for nodes, and they report it. Objects that are never deleted have a copy, from
 which they are restored. Payloads are not signed here unless they are encrypted: signed records name their digests.
@@ -32,7 +32,7 @@ from gradientmail_core.mailbox.keyring import (
     open_invitation,
     parse_invitation,
 )
-from gradientmail_core.mailbox.sealing import (
+from gradientmail_core.mailbox.signing_and_encryption import (
     NAME_TAG_DIGITS,
     SALT_BYTES,
     SealingKeys,

@@ -10,10 +10,10 @@ from urllib.parse import urlsplit
 
 from gradientmail_core.errors import MailboxDenied, MailboxError, MailboxUnsupported
 from gradientmail_core.mailbox.base import CreateOutcome, Mailbox
+from gradientmail_core.mailbox.conditional_write_probe import CONCURRENT_CREATES, ProbeResult, probe_store
 from gradientmail_core.mailbox.diagnosis import Check, CheckContext, Finding
-from gradientmail_core.mailbox.probe import CONCURRENT_CREATES, ProbeResult, probe_store
 from gradientmail_core.mailbox.store_info import StoreInfo
-from gradientmail_core.mailbox.weak_stores import SingleWriterMailbox
+from gradientmail_core.mailbox.store_workarounds import SingleWriterMailbox
 
 REPEATS = 10
 MAX_LISTING_DELAY_SECONDS = 10.0

@@ -16,7 +16,7 @@ from gradientmail_core.events import NodeWaiting
 from gradientmail_core.patterns.node_context import NodeContext
 from gradientmail_core.polling import REPORTS
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
-from gradientmail_core.protocol.patterns import RankKey, RankKind, parse_rank_key
+from gradientmail_core.protocol.pattern_records import RankKey, RankKind, parse_rank_key
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES, Claim, parse_claim
 
 MAX_RANKS = 9999

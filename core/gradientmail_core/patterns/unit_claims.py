@@ -13,7 +13,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.patterns.node_context import NodeContext
 from gradientmail_core.polling import LISTING, Polling
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
-from gradientmail_core.protocol.patterns import (
+from gradientmail_core.protocol.pattern_records import (
     MAX_UNITS,
     UnitKey,
     UnitRecord,

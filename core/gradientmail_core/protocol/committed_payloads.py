@@ -6,7 +6,6 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.base import Body, Mailbox
 from gradientmail_core.protocol.create_once import bounded_get, get_payload
 from gradientmail_core.protocol.keys import blob_key, participants_key
-from gradientmail_core.protocol.payload_uploader import Compression, PayloadUploader
 from gradientmail_core.protocol.records import (
     MAX_PARTICIPANTS_BYTES,
     RoundRecord,
@@ -19,6 +18,7 @@ from gradientmail_core.protocol.records import (
     shorten_record,
 )
 from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.protocol.upload_compression import Compression, PayloadUploader
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import Codec, get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment, is_plain_fp32

@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Literal, TypeAlias, get_args
 
 from gradientmail_core.mailbox.base import CreateGuarantee
-from gradientmail_core.protocol.formats import FORMATS, READABLE_SINCE
+from gradientmail_core.protocol.format_versions import FORMATS, READABLE_SINCE
 from gradientmail_core.protocol.keys import MAX_ROUND, is_blob_key
 from gradientmail_core.protocol.step_sets import StepSet, parse_steps
 from gradientmail_core.protocol.strict_json import (

@@ -4,8 +4,8 @@ import os
 from dataclasses import replace
 
 from gradientmail_core.engine.same_model import JOIN_ANYWAY, JoiningModel
-from gradientmail_core.protocol.description import Description
-from gradientmail_core.session.environment import read_switch
+from gradientmail_core.protocol.description_record import Description
+from gradientmail_core.session.environment_variables import read_switch
 
 
 def describe_joining(model: object, node: str, *, is_resumed: bool) -> JoiningModel:

@@ -6,14 +6,14 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, NoReturn, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core import errors
-from gradientmail_core.adapters.own_order import OwnOrder
+from gradientmail_core.adapters.data_loading.order_per_node import OwnOrder
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, SessionFailed
-from gradientmail_core.session.arguments import parse_sample_count
-from gradientmail_core.session.earlier_sessions import replace_earlier_sessions
+from gradientmail_core.session.argument_checks import parse_sample_count
 from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core.session.notebook_reruns import replace_earlier_sessions
 from gradientmail_core.session.session import Session
-from gradientmail_core.session.split_data import SplitData
+from gradientmail_core.session.split_work.plain_loop import SplitData
 from gradientmail_core.tensors.model import Model
 
 T = TypeVar("T")

@@ -1,18 +1,18 @@
 """Hands a session's work to the node that replaces it, and continues for one that had to stop.
 
-See :mod:`gradientmail_core.engine.handover_objects` for what is stored.
+See :mod:`gradientmail_core.engine.optimizer_handover` for what is stored.
 """
 
 import contextlib
 
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.engine.handover_objects import Handover, HandoverWriter, OptimizerAccess, take_handover
+from gradientmail_core.engine.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import HandoverSkipped, HandoverTaken
-from gradientmail_core.session.background import BackgroundLoop
-from gradientmail_core.session.preemption import POLL_SECONDS, WATCHER
+from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.sigterm import TERMINATION
+from gradientmail_core.session.spot_notices import POLL_SECONDS, WATCHER
 from gradientmail_core.tensors.model import Model
 
 

@@ -12,11 +12,11 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import OldRunContinued
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.session.description import describe_joining
-from gradientmail_core.session.earlier_sessions import find_finished
-from gradientmail_core.session.patterns import SessionPatterns
+from gradientmail_core.session.notebook_reruns import find_finished
+from gradientmail_core.session.pattern_requests import SessionPatterns
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.reused_mailbox import find_earlier_nodes
-from gradientmail_core.session.waiting import Waiting
+from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout, leaves_out_outside

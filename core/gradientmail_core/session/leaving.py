@@ -9,8 +9,8 @@ from dataclasses import replace
 from gradientmail_core.engine.leaving_mode import ABORTED, FINISHED, Leaving
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, LEAVE_MARGIN_SECONDS
 from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting, join_names
-from gradientmail_core.session.earlier_sessions import note_finished
 from gradientmail_core.session.joining import Joined
+from gradientmail_core.session.notebook_reruns import note_finished
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.sigterm import MAX_STEP_SHARE, TERMINATION
 from gradientmail_core.session.wiring import Parts

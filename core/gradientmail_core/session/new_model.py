@@ -11,9 +11,9 @@ from gradientmail_core.adapters import framework_of
 from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import suggest_url
-from gradientmail_core.session.earlier_sessions import find_module
-from gradientmail_core.session.earlier_trainings import Samples, is_reset
-from gradientmail_core.session.environment import read_switch
+from gradientmail_core.session.environment_variables import read_switch
+from gradientmail_core.session.notebook_reruns import find_module
+from gradientmail_core.session.several_models_in_one_process import Samples, is_reset
 from gradientmail_core.tensors.model import Model
 
 _TRAINED: dict[str, tuple[Samples, Samples]] = {}

@@ -12,7 +12,7 @@ import socket
 import tempfile
 from pathlib import Path
 
-from gradientmail_core.adapters.file_claims import Claim, claim_file
+from gradientmail_core.adapters.file_locks import Claim, claim_file
 from gradientmail_core.mailbox.keyring import member_of, parse_invitation
 from gradientmail_core.protocol.keys import MAX_NODE_LENGTH
 from gradientmail_core.session.secret import resolve_secret

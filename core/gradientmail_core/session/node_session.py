@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, Protocol, SupportsFloat, TypeVar
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.session.download import load_latest
+from gradientmail_core.session.download_without_joining import load_latest
 from gradientmail_core.tensors.model import Model, RestorableModel, backup_parameters
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from typing import Protocol, runtime_checkable
 
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.engine.checkpoint_objects import FALLBACK_FRESH, RemoteCheckpointStore
+from gradientmail_core.engine.remote_checkpoint_storage import FALLBACK_FRESH, RemoteCheckpointStore
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.events import (
@@ -16,8 +16,8 @@ from gradientmail_core.events import (
     RemoteCheckpointSkipped,
 )
 from gradientmail_core.protocol.saved_state import SavedState
-from gradientmail_core.session.background import BackgroundLoop
-from gradientmail_core.session.environment import ENV_PREFIX, parse_variable
+from gradientmail_core.session.background_thread import BackgroundLoop
+from gradientmail_core.session.environment_variables import ENV_PREFIX, parse_variable
 
 
 class Checkpointable(Protocol):

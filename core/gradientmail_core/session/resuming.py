@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from gradientmail_core.session.handover import SessionHandover
 from gradientmail_core.session.remote_checkpoint import RemoteCheckpointer
-from gradientmail_core.session.waiting import Waiting
+from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts
 
 

@@ -11,10 +11,10 @@ from gradientmail_core.clock import Clock
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.mailbox.probe import PROBE_PREFIX
+from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import Contents, ProtectedMailbox
 from gradientmail_core.protocol.keys import BASE, BLOBS, COMMITS, JOB, MANIFEST, MEMBERS, SNAPSHOTS
-from gradientmail_core.session.environment import ENV_PREFIX
+from gradientmail_core.session.environment_variables import ENV_PREFIX
 from gradientmail_core.user_text import clean_text, read_saved_text
 
 RUN_CONTENTS: Final = Contents(

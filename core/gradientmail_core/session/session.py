@@ -16,8 +16,8 @@ from types import TracebackType
 from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
-from gradientmail_core.adapters.optimizer_steps import call_after_steps
-from gradientmail_core.adapters.own_order import OwnOrder
+from gradientmail_core.adapters.data_loading.order_per_node import OwnOrder
+from gradientmail_core.adapters.optimizer_step_hooks import call_after_steps
 from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
 from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
@@ -36,17 +36,17 @@ from gradientmail_core.events import (
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
+from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
 from gradientmail_core.protocol.keys import check_node_id
-from gradientmail_core.protocol.liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
-from gradientmail_core.session.algorithms import Algorithm, choose_algorithm, create_node, with_budget
-from gradientmail_core.session.arguments import check_numbers, length_of, parse_sample_count
-from gradientmail_core.session.background import BackgroundLoop, make_fork_error
+from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, create_node, with_budget
+from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
+from gradientmail_core.session.background_thread import BackgroundLoop, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
-from gradientmail_core.session.download import resolve_mailbox
-from gradientmail_core.session.earlier_sessions import note_optimizer, replace_earlier_sessions
-from gradientmail_core.session.environment import find_ignored_variables, resolve_split_work
-from gradientmail_core.session.global_model import hold_merged_model
-from gradientmail_core.session.job_requests import SessionJob, check_splitting, make_job
+from gradientmail_core.session.download_without_joining import resolve_mailbox
+from gradientmail_core.session.end_summary import collect_metrics, summarize
+from gradientmail_core.session.environment_variables import find_ignored_variables, resolve_split_work
+from gradientmail_core.session.evaluation_weights import hold_merged_model
+from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.joining import Joined, join_run
 from gradientmail_core.session.leaving import (
     choose_close_timeout,
@@ -58,20 +58,20 @@ from gradientmail_core.session.leaving import (
 )
 from gradientmail_core.session.new_model import NewModelGuard
 from gradientmail_core.session.node_names import default_node, name_node
-from gradientmail_core.session.patterns import load_unit_number
-from gradientmail_core.session.preemption import WATCHER
+from gradientmail_core.session.notebook_reruns import note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.pattern_requests import load_unit_number
 from gradientmail_core.session.program_end import call_after_fork, call_at_exit, can_close_at_exit, ends_by_control_c
 from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
 from gradientmail_core.session.resuming import Resuming
-from gradientmail_core.session.same_batches import SameBatches
-from gradientmail_core.session.shared_job import set_stride
+from gradientmail_core.session.same_batches_warning import SameBatches
 from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
-from gradientmail_core.session.split_data import SplitData
-from gradientmail_core.session.statistics import SessionStatistics
-from gradientmail_core.session.summary import collect_metrics, summarize
-from gradientmail_core.session.waiting import Waiting
+from gradientmail_core.session.split_work.plain_loop import SplitData
+from gradientmail_core.session.split_work.trainer_interface import set_stride
+from gradientmail_core.session.split_work.waiting_for_steps import SessionJob, check_splitting, make_job
+from gradientmail_core.session.spot_notices import WATCHER
+from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts, make_host
-from gradientmail_core.sinks.reporter import Reporter
+from gradientmail_core.sinks.console_messages import Reporter
 from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.units import parse_seconds

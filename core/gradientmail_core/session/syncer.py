@@ -9,14 +9,14 @@ from collections.abc import Coroutine, Sequence
 
 from gradientmail_core.clock import Clock, SystemClock
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.engine.join import FoundRun, find_run
 from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.events import Callback, NodeWaiting, log_event
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.fragment_plan import manifest_schema
-from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.session.waiting import next_report
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.session.training_thread import next_report
 from gradientmail_core.session.wiring import make_host
 
 

@@ -15,13 +15,13 @@ from gradientmail_core.events import Callback, Event, combine_callbacks
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, find_prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
-from gradientmail_core.mailbox.retrying import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
-from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.protocol.payload_uploader import OWN_STORE_SPEED, PayloadUploader
-from gradientmail_core.session.algorithms import Algorithm
+from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader
+from gradientmail_core.session.algorithm_dispatch import Algorithm
+from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.secret import protect_mailbox
-from gradientmail_core.session.statistics import SessionStatistics
 from gradientmail_core.tensors.model import Model
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Final, TypeVar
 
-from gradientmail_core.diloco.merging import AggregationResult
+from gradientmail_core.diloco.commit_builder import AggregationResult
 from gradientmail_core.diloco.snapshots import EncodedSnapshot
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop
 

@@ -7,10 +7,10 @@ would continue from different bytes.
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 
 from gradientmail_core.algorithms.diloco import AUTOMATIC
+from gradientmail_core.diloco.commit_builder import OuterState, make_outer_layout
+from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
 from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.merging import OuterState, make_outer_layout
-from gradientmail_core.diloco.versions import VersionSource, load_parameters
 from gradientmail_core.protocol.committed_payloads import get_section
 from gradientmail_core.protocol.records import RoundRecord, Section, digest
 from gradientmail_core.protocol.strict_json import Rejected

@@ -21,12 +21,12 @@ import numpy as np
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
-from gradientmail_core.mailbox.retrying import RetryPolicy
+from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.keys import BASE, MANIFEST, parse_blob_round, parse_commit_round
-from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.protocol.payload_uploader import PayloadUploader
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.saved_state import SavedState
+from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.cluster import SimulatedCluster
 from gradientmail_core.sim.node import SimulatedNode, ToyModel
 from gradientmail_core.sim.scenario import Fault, Kill

@@ -28,9 +28,9 @@ from dataclasses import dataclass
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
 from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
-from gradientmail_core.diloco.versions import VersionSource, load_parameters
-from gradientmail_core.engine.base_model import BaseReader, list_held_parts
+from gradientmail_core.engine.initial_model_transfer import BaseReader, list_held_parts
 from gradientmail_core.events import Event, NodeGone, RoundTakenOver, SnapshotRefused
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts

@@ -11,24 +11,24 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.job_position import choose_position
+from gradientmail_core.algorithms.job_step_counter import choose_position
 from gradientmail_core.diloco.aligner import AlignmentPolicy
-from gradientmail_core.diloco.job_share import JobShare
+from gradientmail_core.diloco.job_driver import JobShare
 from gradientmail_core.diloco.learner import STEP_TIMES_KEPT, Learner
 from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.engine.handover_objects import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.engine.leaving_mode import Leaving
+from gradientmail_core.engine.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import Event
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
-from gradientmail_core.mailbox.retrying import RetryingMailbox, RetryPolicy
+from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.protocol.payload_uploader import PayloadUploader
+from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Schema, TensorSpec

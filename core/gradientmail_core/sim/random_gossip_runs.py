@@ -20,15 +20,15 @@ from typing import Literal, TypeAlias, assert_never
 import numpy as np
 
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.algorithms.mixing import All, Mix, Nothing, Pair, Peers
+from gradientmail_core.algorithms.gossip_partners import All, Mix, Nothing, Pair, Peers
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.events import Event, GossipRoundFinished
 from gradientmail_core.gossip.garbage_collection import find_kept_means
 from gradientmail_core.gossip.roster import ROUNDS_PER_GLOBAL_MEAN, GossipListing
 from gradientmail_core.mailbox.memory import MemoryMailbox
-from gradientmail_core.protocol.gossip import GOSSIP, MeanKey, RosterKey, ShareKey, parse_gossip_key, parse_mean
+from gradientmail_core.protocol.gossip_records import GOSSIP, MeanKey, RosterKey, ShareKey, parse_gossip_key, parse_mean
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
-from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.records import Manifest, parse_manifest
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.sim.gossip_node import NoisyQuadratic, SimulatedGossipNode

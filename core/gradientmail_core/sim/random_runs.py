@@ -11,9 +11,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from gradientmail_core.events import Event
-from gradientmail_core.mailbox.retrying import RetryPolicy
-from gradientmail_core.protocol.liveness import Timeouts
-from gradientmail_core.protocol.payload_uploader import PayloadUploader
+from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.cluster import SimulatedCluster
 from gradientmail_core.sim.computing import ComputingClock
 from gradientmail_core.sim.invariants import InvariantChecker

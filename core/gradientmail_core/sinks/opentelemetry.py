@@ -7,7 +7,7 @@ from typing import Protocol, cast
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Event
 from gradientmail_core.sinks.base import Sink
-from gradientmail_core.sinks.metrics import METRICS, Metric, measure_event
+from gradientmail_core.sinks.exported_metrics import METRICS, Metric, measure_event
 
 
 class Counter(Protocol):
@@ -45,7 +45,7 @@ class Meter(Protocol):
 
 
 class OpenTelemetry(Sink):
-    """Record the metrics listed in :mod:`gradientmail_core.sinks.metrics`, each under ``gradientmail.NAME``.
+    """Record the metrics listed in :mod:`gradientmail_core.sinks.exported_metrics`, each under ``gradientmail.NAME``.
 
     ``meter`` defaults to the global meter provider's meter ``gradientmail``. ``attributes``, such as ``node="a"``, are
     added to every value.

@@ -8,7 +8,7 @@ from typing import Protocol, cast
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Event, SessionEnded
 from gradientmail_core.sinks.base import Sink
-from gradientmail_core.sinks.metrics import Measurement, measure_event
+from gradientmail_core.sinks.exported_metrics import Measurement, measure_event
 
 
 class Writer(Protocol):
@@ -29,7 +29,7 @@ class ClosingWriter(Writer, Protocol):
 
 
 class TensorBoard(Sink):
-    """Plot the metrics listed in :mod:`gradientmail_core.sinks.metrics`, each as ``gradientmail/NAME``.
+    """Plot the metrics listed in :mod:`gradientmail_core.sinks.exported_metrics`, each as ``gradientmail/NAME``.
 
     ``target`` is a directory, which requires tensorboardX, or your own ``SummaryWriter`` from torch or tensorboardX.
     The horizontal axis is the run's step. Counters are plotted as running totals, histograms sample by sample. Labels

@@ -6,7 +6,7 @@ from typing import assert_never
 import numpy as np
 from numpy.typing import NDArray
 
-from gradientmail_core.algorithms.mixing import All, Mix, Nothing, Pair, Peers, choose_partners
+from gradientmail_core.algorithms.gossip_partners import All, Mix, Nothing, Pair, Peers, choose_partners
 
 
 def mixing_matrix(mix: Mix, nodes: Sequence[str], seed: str, stage: int = 0) -> NDArray[np.float64]:
@@ -20,7 +20,7 @@ def mixing_matrix(mix: Mix, nodes: Sequence[str], seed: str, stage: int = 0) -> 
 
 
 def contraction_factor(mix: Mix, nodes: int, rounds: int = 1) -> float:
-    """Return ``rho`` of ``algorithms/mixing.py`` for that many nodes and ``rounds`` mixes in a row."""
+    """Return ``rho`` of ``algorithms/gossip_partners.py`` for that many nodes and ``rounds`` mixes in a row."""
     match mix:
         case All():
             return 0.0

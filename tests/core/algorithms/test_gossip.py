@@ -10,7 +10,7 @@ from gradientmail_core.algorithms.gossip import (
     select_pieces,
     select_tensors,
 )
-from gradientmail_core.algorithms.mixing import All, Nothing, Peers
+from gradientmail_core.algorithms.gossip_partners import All, Nothing, Peers
 from gradientmail_core.algorithms.outer_optimizers import SGD, HeavyBall, Nesterov
 from gradientmail_core.algorithms.partition import ByBytes
 from gradientmail_core.errors import ConfigurationError

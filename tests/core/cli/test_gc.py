@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core.cli.main import run_command
-from gradientmail_core.diloco import overdue_rounds
+from gradientmail_core.diloco import takeover_timeout
 from gradientmail_core.errors import ConfigurationError, MailboxDenied, RunMismatch
 from gradientmail_core.protocol.keys import SnapshotKey, blob_key
 from tests.core.cli.runs import GOSSIP, train
@@ -22,7 +22,7 @@ BODY = b"x" * 1000
 @pytest.fixture(autouse=True)
 def short_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     """New nodes don't know that the last aggregator has left if its heartbeats are deleted. So they wait for it."""
-    monkeypatch.setattr(overdue_rounds, "MIN_OVERDUE_SECONDS", 0.2)
+    monkeypatch.setattr(takeover_timeout, "MIN_OVERDUE_SECONDS", 0.2)
 
 
 def make_older(place: Path, seconds: float = 7200.0) -> None:

@@ -8,9 +8,9 @@ import pytest
 import torch
 
 from gradientmail_core import Session
-from gradientmail_core.adapters import optimizer_steps, torch_copies, torch_fingerprint
+from gradientmail_core.adapters import optimizer_step_hooks, torch_device_copies, torch_fingerprint
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_trials import TorchTrials
+from gradientmail_core.adapters.torch_selftest_models import TorchTrials
 from gradientmail_core.cli import selftest_checks
 from gradientmail_core.cli.selftest_checks import run_check
 
@@ -44,7 +44,7 @@ def test_copy_that_ignores_the_offset_of_a_slice_fails(monkeypatch):
     def to_host(tensor):
         return tensor.as_strided(tensor.shape, tensor.stride(), 0) if tensor.dtype == torch.bfloat16 else tensor
 
-    monkeypatch.setattr(torch_copies, "to_host", to_host)
+    monkeypatch.setattr(torch_device_copies, "to_host", to_host)
     assert_fails("copies", "Reading bfloat16 gave")
 
 
@@ -60,7 +60,7 @@ def test_wrong_fingerprint_fails(monkeypatch):
 
 
 def test_counted_overflow_fails(monkeypatch):
-    monkeypatch.setattr(optimizer_steps, "is_skipped", lambda optimizer: False)
+    monkeypatch.setattr(optimizer_step_hooks, "is_skipped", lambda optimizer: False)
     assert_fails("overflow", "8 were counted (scaled fused)")
 
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.protocol.payload_uploader import PayloadUploader
+from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.node import SimulatedNode, ToyModel
 from gradientmail_core.sim.store import NetworkConditions, SharedStore, SimulatedStore
 from gradientmail_core.sim.virtual_time import VirtualClock

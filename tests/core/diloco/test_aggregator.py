@@ -16,8 +16,8 @@ from gradientmail_core.diloco.collector import (
     SnapshotRequests,
     choose_requests,
 )
-from gradientmail_core.diloco.merging import make_outer_layout
-from gradientmail_core.diloco.overdue_rounds import MIN_OVERDUE_SECONDS
+from gradientmail_core.diloco.commit_builder import make_outer_layout
+from gradientmail_core.diloco.takeover_timeout import MIN_OVERDUE_SECONDS
 from gradientmail_core.events import CommitRaceLost, RoundCommitted
 from gradientmail_core.mailbox import MeteredMailbox
 from gradientmail_core.mailbox.base import Body

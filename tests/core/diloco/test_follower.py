@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.overdue_rounds import overdue_after
 from gradientmail_core.diloco.round_polling import snapshots_due_at
 from gradientmail_core.diloco.straggler_grace import FIRST_GRACE_SECONDS
+from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.engine.aggregator_election import rendezvous_order
 from gradientmail_core.engine.leaving_mode import FINISHED
 from gradientmail_core.events import RoundTakenOver

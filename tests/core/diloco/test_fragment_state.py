@@ -13,7 +13,7 @@ from gradientmail_core import large_arrays, mapped_files
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.fragment_state import PublishPrompter
 from gradientmail_core.diloco.messages import LearnerLink, PublishRequest, RestoredBase, RoundOverdue
-from gradientmail_core.diloco.overdue_rounds import overdue_after
+from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.protocol.keys import SnapshotKey
 from gradientmail_core.protocol.records import Estimates
 from gradientmail_core.sim.virtual_time import VirtualLoop

@@ -4,7 +4,7 @@ import pytest
 
 from gradientmail_core.events import BudgetLimitsMerges
 from gradientmail_core.mailbox.prices import OWN_STORE, S3, Prices
-from gradientmail_core.protocol.payload_uploader import PayloadUploader
+from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.node import wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import run_virtually

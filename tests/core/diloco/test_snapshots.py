@@ -13,9 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradientmail_core.algorithms.merge import fragment_norm, piece_squares
-from gradientmail_core.algorithms.spool import Spool
+from gradientmail_core.algorithms.merge_memory import Spool
+from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot
 from gradientmail_core.diloco.messages import Snapshot
-from gradientmail_core.diloco.quorum import AcceptedSnapshot
 from gradientmail_core.diloco.snapshots import (
     SNAPSHOT_METADATA,
     EncodedSnapshot,

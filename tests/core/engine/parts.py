@@ -10,15 +10,15 @@ import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.diloco.commit_reader import load_latest_commits
 from gradientmail_core.diloco.fragment import Fragment
 from gradientmail_core.diloco.latest_commit import LatestCommit, make_initial_commit
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, Message, Snapshot
 from gradientmail_core.diloco.snapshots import encode_snapshot
-from gradientmail_core.diloco.versions import load_latest_commits
-from gradientmail_core.engine.join import FoundRun
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_creation import create_run
+from gradientmail_core.engine.run_lookup import FoundRun
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import Event
 from gradientmail_core.mailbox import MemoryMailbox
@@ -26,8 +26,8 @@ from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.commit_log import CommittedRound, commit_round, read_round
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState, SnapshotKey, blob_key
-from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.protocol.records import Estimates, Manifest, Participant, RoundRecord, Section
 from gradientmail_core.sim.node import SimulatedNode, ToyModel
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore

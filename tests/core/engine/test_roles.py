@@ -2,14 +2,14 @@ import pytest
 
 from gradientmail_core.engine.roles import NON_AGGREGATING_STATES, check_role, check_training_role, lease_state_for
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.keys import HeartbeatKey, parse_live_key
-from gradientmail_core.protocol.liveness import (
+from gradientmail_core.protocol.heartbeat_liveness import (
     KnownNodes,
     Timeouts,
     live_aggregators,
     live_learners,
     observe_heartbeats,
 )
+from gradientmail_core.protocol.keys import HeartbeatKey, parse_live_key
 
 
 def test_heartbeats_show_the_role() -> None:

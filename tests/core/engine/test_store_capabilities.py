@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.engine.join import find_run
+from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.engine.store_capabilities import (
     StoreCapabilities,
     adapt_mailbox,
@@ -15,7 +15,7 @@ from gradientmail_core.engine.store_capabilities import (
 from gradientmail_core.errors import MailboxUnavailable, MailboxUnsupported, RunMismatch
 from gradientmail_core.events import NodeWaiting, RoundTakenOver
 from gradientmail_core.mailbox import MemoryMailbox
-from gradientmail_core.mailbox.weak_stores import SETTLE_SECONDS
+from gradientmail_core.mailbox.store_workarounds import SETTLE_SECONDS
 from gradientmail_core.protocol.keys import commit_key
 from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.sim.node import SimulatedNode, ToyModel

@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.algorithms.mixing import All
-from gradientmail_core.engine.heartbeats import Heartbeats
+from gradientmail_core.algorithms.gossip_partners import All
+from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_creation import create_run
 from gradientmail_core.engine.run_view import RunView
@@ -18,9 +18,9 @@ from gradientmail_core.events import Event
 from gradientmail_core.gossip.context import GossipContext, GossipRun
 from gradientmail_core.gossip.shares import make_initial_mean
 from gradientmail_core.mailbox import MemoryMailbox
-from gradientmail_core.protocol.gossip import Member, RosterRecord
+from gradientmail_core.protocol.gossip_records import Member, RosterRecord
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
-from gradientmail_core.protocol.liveness import Timeouts
 from gradientmail_core.sim.gossip_node import NoisyQuadratic, SimulatedGossipNode
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore

@@ -6,7 +6,7 @@ import pytest
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.gossip.collecting import ShareRequest, collect_shares
 from gradientmail_core.gossip.shares import encode_share
-from gradientmail_core.protocol.gossip import ShareKey
+from gradientmail_core.protocol.gossip_records import ShareKey
 from tests.core.gossip.parts import TIMEOUTS, see
 
 

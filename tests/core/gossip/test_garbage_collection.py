@@ -1,7 +1,7 @@
 from gradientmail_core.gossip.garbage_collection import collect_garbage, find_kept_means, find_old_keys
 from gradientmail_core.gossip.roster import GossipListing, list_gossip
 from gradientmail_core.gossip.shares import payload_number
-from gradientmail_core.protocol.gossip import MeanKey, RosterKey, ShareKey
+from gradientmail_core.protocol.gossip_records import MeanKey, RosterKey, ShareKey
 from gradientmail_core.protocol.keys import blob_key
 
 DIGEST = "7" * 64

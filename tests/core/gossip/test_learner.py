@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.algorithms.mixing import All, Nothing, Pair
+from gradientmail_core.algorithms.gossip_partners import All, Nothing, Pair
 from gradientmail_core.algorithms.outer_optimizers import SGD, HeavyBall, Nesterov
 from gradientmail_core.gossip.learner import (
     GlobalMean,

@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.algorithms.mixing import Nothing, Pair, Peers
+from gradientmail_core.algorithms.gossip_partners import Nothing, Pair, Peers
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import DisagreementMeasured, GossipRejoined, GossipRoundFinished
 from gradientmail_core.gossip.node import GossipNode
-from gradientmail_core.protocol.gossip import RosterKey
+from gradientmail_core.protocol.gossip_records import RosterKey
 from tests.core.gossip.parts import EXACT, TIMEOUTS
 
 QUICK = FactoredGossip(sync_every=10, fragments=2, mix2=Pair(), timeout=3.0)

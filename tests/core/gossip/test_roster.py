@@ -3,7 +3,7 @@ from dataclasses import replace
 
 import pytest
 
-from gradientmail_core.algorithms.mixing import Peers
+from gradientmail_core.algorithms.gossip_partners import Peers
 from gradientmail_core.engine.leaving_mode import FINISHED
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.gossip.roster import (
@@ -18,7 +18,7 @@ from gradientmail_core.gossip.roster import (
     find_or_create_roster,
     list_gossip,
 )
-from gradientmail_core.protocol.gossip import MeanKey, RosterKey, ShareKey
+from gradientmail_core.protocol.gossip_records import MeanKey, RosterKey, ShareKey
 from tests.core.gossip.parts import EXACT, make_roster, see
 
 

@@ -6,14 +6,14 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from gradientmail_core.algorithms.mixing import Pair, Peers
+from gradientmail_core.algorithms.gossip_partners import Pair, Peers
 from gradientmail_core.engine.leaving_mode import FINISHED
 from gradientmail_core.events import DisagreementMeasured, ObjectIgnored
 from gradientmail_core.gossip.context import MeanCache
 from gradientmail_core.gossip.learner import GlobalMean, MixedStart, RoundEnd, RoundStart
 from gradientmail_core.gossip.round import GossipRound
 from gradientmail_core.gossip.shares import decode_share, encode_mean, encode_share, load_mean, read_mean
-from gradientmail_core.protocol.gossip import MeanKey, MeanRecord, RosterKey, ShareKey
+from gradientmail_core.protocol.gossip_records import MeanKey, MeanRecord, RosterKey, ShareKey
 from tests.core.gossip.parts import EXACT, make_roster, see
 
 PAIRS = replace(EXACT, mix1=Peers(2), mix2=Pair())

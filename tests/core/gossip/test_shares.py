@@ -14,7 +14,7 @@ from gradientmail_core.gossip.shares import (
     load_mean,
     read_share,
 )
-from gradientmail_core.protocol.gossip import MeanKey, MeanRecord, ShareKey
+from gradientmail_core.protocol.gossip_records import MeanKey, MeanRecord, ShareKey
 from gradientmail_core.protocol.strict_json import Rejected
 from tests.core.gossip.parts import EXACT
 

@@ -3,7 +3,7 @@ import pytest
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.addresses import clean_address
-from gradientmail_core.session.environment import mailbox_from_env
+from gradientmail_core.session.environment_variables import mailbox_from_env
 
 
 @pytest.fixture(autouse=True)

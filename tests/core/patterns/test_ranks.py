@@ -4,7 +4,7 @@ import pytest
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.patterns.ranks import Ranks
-from gradientmail_core.protocol.patterns import RankKey
+from gradientmail_core.protocol.pattern_records import RankKey
 from tests.core.patterns.node_group import NodeGroup
 
 

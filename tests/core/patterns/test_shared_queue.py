@@ -11,7 +11,7 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.patterns.node_context import NodeContext
 from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.patterns.unit_claims import UnitClaims
-from gradientmail_core.session.background import BackgroundLoop
+from gradientmail_core.session.background_thread import BackgroundLoop
 
 PERIOD = 0.02
 

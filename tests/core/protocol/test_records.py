@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from gradientmail_core.mailbox.base import is_valid_key
-from gradientmail_core.protocol.formats import FORMATS
+from gradientmail_core.protocol.format_versions import FORMATS
 from gradientmail_core.protocol.records import (
     MAX_MANIFEST_BYTES,
     MAX_RECORD_BYTES,

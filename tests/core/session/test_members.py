@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core.errors import ConfigurationError, RunMismatch
+from gradientmail_core.protocol.heartbeat_liveness import encode_heartbeat
 from gradientmail_core.protocol.keys import HeartbeatKey
-from gradientmail_core.protocol.liveness import encode_heartbeat
-from gradientmail_core.session.command_connection import Connection, run_connected
+from gradientmail_core.session.command_timeouts import Connection, run_connected
 from gradientmail_core.session.members import expel, invite
 from tests.core.cli.runs import GOSSIP, train
 

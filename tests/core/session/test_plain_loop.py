@@ -12,7 +12,7 @@ import torch
 from gradientmail_core import DiLoCo, Session
 from gradientmail_core.events import IdenticalData, SessionSummary
 from gradientmail_core.mailbox import MemoryMailbox
-from gradientmail_core.session.download import download_model
+from gradientmail_core.session.download_without_joining import download_model
 from tests.forked_python import ForkedPython
 
 ALGORITHM = DiLoCo(sync_every=4, fragments=1, overlap_steps=0, follow=False)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 import gradientmail_core as gm
-from gradientmail_core.engine.checkpoint_objects import RemoteCheckpointStore
+from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
 from gradientmail_core.events import (
     RemoteCheckpointFailed,
     RemoteCheckpointIncomplete,

@@ -8,9 +8,9 @@ from gradientmail_core.clock import SystemClock
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.protected import ProtectedMailbox
-from gradientmail_core.session.download import download_model, load_latest
+from gradientmail_core.session.download_without_joining import download_model, load_latest
 from gradientmail_core.session.secret import protect_mailbox, resolve_secret
-from gradientmail_core.session.stages import Stage
+from gradientmail_core.session.unfreezing import Stage
 from gradientmail_core.sim.node import ToyModel
 
 SECRET = "correct horse battery"

@@ -20,10 +20,10 @@ from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.engine import node_base
 from gradientmail_core.events import NodeWaiting, RemoteCheckpointSaved, RoundCommitted, SessionEnded, SyncerRoleChanged
-from gradientmail_core.mailbox import directory, retrying
+from gradientmail_core.mailbox import directory, retries_and_timeouts
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.protocol.keys import HeartbeatKey
-from gradientmail_core.session import waiting, wiring
+from gradientmail_core.session import training_thread, wiring
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
@@ -162,7 +162,7 @@ class SlowMailbox(gm.MemoryMailbox):
         self._connection = asyncio.Lock()
 
     async def put(self, key: str, body: Any) -> None:
-        if memoryview(body).nbytes >= waiting.MIN_PROGRESS_BYTES:
+        if memoryview(body).nbytes >= training_thread.MIN_PROGRESS_BYTES:
             async with self._connection:
                 await asyncio.sleep(0.25)
         await super().put(key, body)
@@ -817,7 +817,7 @@ class SilentMailbox(gm.MemoryMailbox):
 def test_close_ends_on_a_silent_store(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_base, "LEAVE_MARGIN_SECONDS", 0.2)
     monkeypatch.setattr(node_base, "LEASE_RELEASE_SECONDS", 0.2)
-    monkeypatch.setattr(retrying, "CLOSE_SECONDS", 0.2)
+    monkeypatch.setattr(retries_and_timeouts, "CLOSE_SECONDS", 0.2)
     mailbox, module = SilentMailbox(), torch.nn.Linear(4, 4)
     session = gm.Session(
         module, mailbox=mailbox, algorithm=gm.DiLoCo(sync_every=50), node="a", ranks=2, close_timeout=0.3, callbacks=()
@@ -870,7 +870,7 @@ def test_all_waits_of_close_share_one_time_limit(monkeypatch: pytest.MonkeyPatch
     """With a rank, claimed units and a round in progress, each wait used to take the whole limit for itself."""
     monkeypatch.setattr(node_base, "LEAVE_MARGIN_SECONDS", 0.2)
     monkeypatch.setattr(node_base, "LEASE_RELEASE_SECONDS", 0.2)
-    monkeypatch.setattr(retrying, "CLOSE_SECONDS", 0.2)
+    monkeypatch.setattr(retries_and_timeouts, "CLOSE_SECONDS", 0.2)
     mailbox, algorithm = SilentMailbox(), gm.DiLoCo(sync_every=2, fragments=1)
     session = gm.Session(
         torch.nn.Linear(4, 4), mailbox=mailbox, algorithm=algorithm, node="a", ranks=2, close_timeout=3, callbacks=()

@@ -1,6 +1,6 @@
 """Reads a run's newest parameters from its store."""
 
-from gradientmail_core.diloco.versions import VersionSource, load_parameters
+from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.protocol.records import Section

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco import merging
-from gradientmail_core.diloco.versions import VersionSource
+from gradientmail_core.diloco import commit_builder
+from gradientmail_core.diloco.commit_reader import VersionSource
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
 from gradientmail_core.sim.consistency_checks import (
@@ -66,7 +66,9 @@ async def test_unrounded_outer_state_is_found(clock: VirtualClock, monkeypatch: 
             return out
 
     monkeypatch.setattr(
-        merging, "encode_fragment", lambda codec, values: NeverDecoded(codec, encode_fragment(codec, values).parts)
+        commit_builder,
+        "encode_fragment",
+        lambda codec, values: NeverDecoded(codec, encode_fragment(codec, values).parts),
     )
     store, node = await start_node(clock, NARROW)
     SimulatedNode("b", store, NARROW, clock, seed=2, steps=10**6).launch()  # a node alone takes no outer steps

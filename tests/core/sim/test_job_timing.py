@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.diloco.merging import AggregationResult
+from gradientmail_core.diloco.commit_builder import AggregationResult
 from gradientmail_core.sim import computing
 from gradientmail_core.sim.computing import PASS_SECONDS, ComputingClock
 from gradientmail_core.sim.job_timing import time_job

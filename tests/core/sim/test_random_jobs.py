@@ -1,7 +1,7 @@
 import pytest
 
 from gradientmail_core.diloco import job_ledger
-from gradientmail_core.diloco.job_share import JobShare
+from gradientmail_core.diloco.job_driver import JobShare
 from gradientmail_core.sim.search import run_seed
 
 

@@ -8,7 +8,7 @@ import pytest
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import FragmentAligned, RoundCommitted, SnapshotRefused
 from gradientmail_core.sinks import OpenTelemetry
-from gradientmail_core.sinks.metrics import METRICS
+from gradientmail_core.sinks.exported_metrics import METRICS
 
 
 def collect(reader: Any) -> dict[str, Any]:

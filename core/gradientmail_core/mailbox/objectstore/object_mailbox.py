@@ -12,13 +12,13 @@ from typing import Protocol, TypeVar
 
 from gradientmail_core.errors import MailboxDenied, MailboxError
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, check_key, check_prefix, is_valid_key
-from gradientmail_core.mailbox.objectstore.credentials import CredentialSource
 from gradientmail_core.mailbox.objectstore.retryable_errors import (
     ErrorKind,
     ErrorResponse,
     classify_error,
     to_mailbox_error,
 )
+from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
 
 T = TypeVar("T")

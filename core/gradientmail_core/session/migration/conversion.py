@@ -13,9 +13,13 @@ from gradientmail_core.algorithms.diloco import parse_diloco
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP_NAME
 from gradientmail_core.algorithms.gossip import parse_gossip
 from gradientmail_core.diloco.latest_commit import make_initial_commit
-from gradientmail_core.engine.checkpoint_objects import REMOTE_CHECKPOINTS, RemoteCheckpointStore, parse_checkpoint_key
-from gradientmail_core.engine.join import FoundRun, find_run
+from gradientmail_core.engine.remote_checkpoint_storage import (
+    REMOTE_CHECKPOINTS,
+    RemoteCheckpointStore,
+    parse_checkpoint_key,
+)
 from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.errors import RunMismatch, RunNotFound
 from gradientmail_core.events import NodeWaiting, join_names
 from gradientmail_core.inspect.history import PARALLEL_READS
@@ -24,7 +28,7 @@ from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import CommittedRound, find_latest_commit, read_round
 from gradientmail_core.protocol.create_once import bounded_get
-from gradientmail_core.protocol.gossip import GOSSIP, MeanKey, RosterKey, parse_gossip_key
+from gradientmail_core.protocol.gossip_records import GOSSIP, MeanKey, RosterKey, parse_gossip_key
 from gradientmail_core.protocol.keys import BLOBS, LIVE, MANIFEST, CommitHintKey, commit_key, is_blob_key
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, MAX_RECORD_BYTES, RoundRecord, digest
 from gradientmail_core.protocol.saved_state import SavedState

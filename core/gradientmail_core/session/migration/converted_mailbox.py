@@ -10,7 +10,7 @@ from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, 
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.protocol.create_once import bounded_get
-from gradientmail_core.protocol.formats import is_tape_manifest
+from gradientmail_core.protocol.format_versions import is_tape_manifest
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES
 

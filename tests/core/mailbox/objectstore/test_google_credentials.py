@@ -4,7 +4,7 @@ import pytest
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import open_mailbox
-from gradientmail_core.mailbox.objectstore import backends, fsspec
+from gradientmail_core.mailbox.objectstore import client_library_choice, fsspec
 from gradientmail_core.mailbox.objectstore.google_credentials import VARIABLE, read_credentials_kind
 
 
@@ -17,11 +17,11 @@ def file(tmp_path, monkeypatch):
 @pytest.mark.parametrize("kind", ["external_account", "impersonated_service_account"])
 def test_other_credentials_use_gcsfs(kind, file, monkeypatch):
     file.write_text(json.dumps({"type": kind}))
-    monkeypatch.setattr(backends, "_is_installed", lambda library: library == "obstore")
+    monkeypatch.setattr(client_library_choice, "_is_installed", lambda library: library == "obstore")
     with pytest.raises(ConfigurationError, match=f"'{kind}' work only with gcsfs. Run: pip install gcsfs"):
         open_mailbox("gs://bucket/run")
     opened = []
-    monkeypatch.setattr(backends, "_is_installed", lambda library: True)
+    monkeypatch.setattr(client_library_choice, "_is_installed", lambda library: True)
     monkeypatch.setattr(fsspec, "open_file_system", opened.append)
     open_mailbox("gs://bucket/run")
     assert opened == ["gs"]

@@ -7,9 +7,9 @@ from gradientmail_core.errors import MailboxDenied, MailboxUnavailable, PayloadT
 from gradientmail_core.mailbox import CreateOutcome, Entry
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.objectstore import Credentials
-from gradientmail_core.mailbox.objectstore.credentials import CredentialSource
 from gradientmail_core.mailbox.objectstore.object_mailbox import MAX_PARTS, ObjectMailbox, choose_part_size
 from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse
+from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
 
 

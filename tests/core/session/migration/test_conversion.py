@@ -8,11 +8,11 @@ import pytest
 
 from gradientmail_core import MailboxDenied, MemoryMailbox, RunMismatch
 from gradientmail_core.algorithms.diloco import parse_diloco
-from gradientmail_core.diloco.versions import load_latest_commits
-from gradientmail_core.engine.checkpoint_objects import RemoteCheckpointStore
-from gradientmail_core.engine.join import find_run
+from gradientmail_core.diloco.commit_reader import load_latest_commits
+from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
 from gradientmail_core.engine.run import Host, Run
-from gradientmail_core.protocol.liveness import Timeouts
+from gradientmail_core.engine.run_lookup import find_run
+from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.session.migration.conversion import convert_run
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion

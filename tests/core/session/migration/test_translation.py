@@ -52,7 +52,7 @@ def test_only_the_states_of_plugins_are_renamed(old, new):
 
 
 def test_old_file_in_a_checkpoint_of_the_trainer_is_read(tmp_path):
-    from gradientmail_hf.checkpoint import Progress, read_progress
+    from gradientmail_hf.local_checkpoint_file import Progress, read_progress
 
     old = {"node": "a", "global_step": 4, "rounds": 2, "session": {"tracks": []}, "stream": {"pass": 1}}
     (tmp_path / "gradientmail.json").write_text(json.dumps(old))

@@ -1,0 +1,1 @@
+"""Which samples a node reads, in which order, and in batches of which size."""

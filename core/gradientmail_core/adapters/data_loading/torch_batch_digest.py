@@ -1,0 +1,56 @@
+"""A digest of what a model gets in a training step, which shows whether two nodes read the same batches."""
+
+import hashlib
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Final
+
+import torch
+from torch import Tensor, nn
+
+from gradientmail_core.adapters.torch_device_copies import to_host
+
+VALUES: Final = 4096
+"""Values that are read of each input. Fewer might all be padding."""
+
+
+class InputDigest:
+    """Reads the tensors that ``module`` is called with, until it is closed."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._read: list[bytes] = []
+        is_script = isinstance(module, torch.jit.ScriptModule)  # it has no hooks
+        self._hook = None if is_script else module.register_forward_pre_hook(self, with_kwargs=True)
+
+    def __call__(self, module: nn.Module, args: object, kwargs: object) -> None:
+        if torch.compiler.is_compiling() or not torch.is_grad_enabled() or self._hook is None:
+            return
+        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]  # torch leaves it unannotated
+            return
+        for tensor in _find_tensors((args, kwargs)):
+            with suppress(RuntimeError, TypeError):  # sparse and nested ones, and those under vmap, can't be read
+                # An odd distance doesn't stay in one column.
+                values = tensor.detach().reshape(-1)[:: tensor.numel() // VALUES | 1]
+                self._read.append(hashlib.sha256(repr(to_host(values, copy=True).tolist()).encode()).digest())
+
+    def __getstate__(self) -> dict[str, object]:
+        """A copy of the module, such as a moving average, gets a hook that does nothing."""
+        return {"_read": [], "_hook": None}
+
+    def take(self) -> bytes:
+        """Return the digest of the inputs since the last call; nothing if there were none."""
+        read, self._read = self._read, []
+        return b"".join(read)
+
+    def close(self) -> None:
+        """Stop reading."""
+        if self._hook is not None:
+            self._hook.remove()
+
+
+def _find_tensors(value: object) -> Iterator[Tensor]:
+    if type(value) is Tensor:
+        yield value
+    elif isinstance(value, Mapping | list | tuple):
+        for part in value.values() if isinstance(value, Mapping) else value:
+            yield from _find_tensors(part)

@@ -1,0 +1,349 @@
+"""Reads the committed parameters of a fragment back from the store.
+
+A record names its ``parameters`` in full, as a ``change`` to the version before, or both. A node that
+holds a recent version downloads only the changes since; a node that joins downloads the newest full version and the
+changes after it. Both get the exact bytes that were committed: a change is added elementwise in fp32 and rounded to the
+run's master format, as the aggregator did, and the record holds the digest of the result.
+
+A record may also name a ``copy`` of an earlier version, which was uploaded in the background and counts as full.
+
+A round in which nothing was merged names the sections of the version before it, so two versions in a row may name the
+same change. It counts once.
+"""
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import get_args
+
+import numpy as np
+
+from gradientmail_core import large_arrays
+from gradientmail_core.algorithms.diloco import AUTOMATIC, Dtype
+from gradientmail_core.algorithms.outer_optimizers import round_trip
+from gradientmail_core.clock import Clock
+from gradientmail_core.diloco.latest_commit import LatestCommit, make_initial_commit
+from gradientmail_core.diloco.messages import LoadedCommit
+from gradientmail_core.engine.initial_model_transfer import BaseReader, HeldPart
+from gradientmail_core.engine.lost_objects import read_until_lost
+from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.events import CommitSkipped, ObjectIgnored
+from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.protocol.commit_log import CommittedRound, find_latest_commit, read_round
+from gradientmail_core.protocol.committed_payloads import get_encoded_section, get_section
+from gradientmail_core.protocol.keys import MissingPayloadKey, parse_blob_round
+from gradientmail_core.protocol.parallel_transfers import PARALLEL_TRANSFERS, transfer_each
+from gradientmail_core.protocol.records import LEAN_FORMAT, Manifest, Section
+from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.tensors.codecs import Codec, get_codec
+from gradientmail_core.tensors.encoded_fragment import EncodedFragment, is_plain_fp32
+from gradientmail_core.tensors.kernels import SPAN, checksum, for_spans, scratch
+from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.tensors.schema import FragmentLayout
+
+MAX_EXTRA_CHANGES = 3  # with 8 bits, one more would be as large as a full version
+
+
+@dataclass(frozen=True, slots=True)
+class VersionSource:
+    """Where the versions of one fragment are read from."""
+
+    mailbox: Mailbox
+    clock: Clock
+    manifest: Manifest
+    layout: FragmentLayout
+    base: BaseReader | None = None
+
+    async def read_full(self, section: Section) -> FlatArray | Rejected:
+        """Return the parameters that a section names in full."""
+        if self.manifest.base and section == self.manifest.parameters[self.layout.fragment]:
+            return await (self.base or BaseReader(self.mailbox, self.clock, self.manifest)).read(self.layout)
+        return await get_section(self.mailbox, self.clock, section, self.layout)
+
+    @property
+    def master_codec(self) -> Codec:
+        """The format of the committed parameters."""
+        return _find_master_codec(self.manifest)
+
+    async def read_sections(self, version: int) -> Sequence[Section] | None:
+        """Return the sections that the version's record names, or None if there is no such record."""
+        fragment, fragments = self.layout.fragment, len(self.manifest.plan)
+        if version == 0:
+            return (self.manifest.parameters[fragment],)
+        state = await read_round(self.mailbox, self.manifest.run, version * fragments + fragment)
+        return state.record.sections if isinstance(state, CommittedRound) else None
+
+
+@dataclass(frozen=True, slots=True)
+class HeldVersion:
+    """A version whose parameters are in memory."""
+
+    version: int
+    sections: tuple[Section, ...]
+    parameters: FlatArray
+
+
+async def load_latest_commits(
+    host: Host, run: Run, hints: Mapping[int, int], own: Sequence[FlatArray] = (), held: Sequence[HeldPart] = ()
+) -> list[LoadedCommit]:
+    """Load the newest commit of every fragment, as a node does that joins.
+
+    ``hints`` maps fragments to rounds that were probably committed, so that finding the newest takes few requests.
+    Of the initial parameters, the parts aren't downloaded that are ``held`` in the node's ``own`` model. If no node
+    supplies the others, the run continues from that model.
+    Raises :class:`RunMismatch` if the store has lost the parameters of a fragment.
+    """
+    base = BaseReader(host.mailbox, host.clock, run.manifest, held)
+    return await transfer_each(run.layouts, lambda layout: _load_latest_commit(host, run, layout, hints, own, base))
+
+
+async def _load_latest_commit(
+    host: Host, run: Run, layout: FragmentLayout, hints: Mapping[int, int], own: Sequence[FlatArray], base: BaseReader
+) -> LoadedCommit:
+    latest = make_initial_commit(run, layout.fragment, host.clock.now())
+    hint = hints.get(layout.fragment)
+    if hint is not None and hint % run.fragment_count == layout.fragment:
+        state = await read_round(host.mailbox, run.id, hint)
+        if isinstance(state, CommittedRound):
+            latest = latest.advance(state, host.clock.now())
+    latest = await _find_newer_commit(host, run, latest) or latest
+    latest = await _limit_by_previous_commit(host, run, latest)
+    source = VersionSource(host.mailbox, host.clock, run.manifest, layout, base)
+    is_from_base = run.manifest.base and await needs_initial_parameters(source, latest)
+    initial = await base.wait_for(host, layout, asks=bool(own)) if is_from_base else None
+    if isinstance(initial, Rejected):
+        return _continue_without_base(host, latest, own, initial)
+    latest, parameters = await load_commit(host, run, source, latest)
+    skipped_version = None
+    if isinstance(parameters, Rejected):
+        older = await _load_older_parameters(source, latest)
+        if older is None:
+            raise RunMismatch(
+                f"The newest commit of fragment {latest.fragment} at {host.mailbox.url} cannot be read: "
+                f"{latest.sections[0].key} is {parameters.reason}.",
+                "Restore that object, or start a new run in another mailbox.",
+            )
+        host.emit(CommitSkipped(latest.fragment, latest.round, parameters.reason))
+        parameters, skipped_version = older, latest.version
+    return LoadedCommit(
+        latest.restart_timing(host.clock.now()), parameters, merged=False, skipped_version=skipped_version
+    )
+
+
+async def needs_initial_parameters(source: VersionSource, latest: LatestCommit) -> bool:
+    """Return whether a commit can only be loaded with the parameters with which the run began."""
+    version, sections = latest.version, latest.sections
+    while (full := find_full_version(sections, latest.fragment_count)) is None:
+        if source.manifest.algorithm.get("commit_codec") == AUTOMATIC:  # each commit names the newest full version
+            return True
+        version -= 1
+        if version < 0 or not (sections := tuple(await source.read_sections(version) or ())):
+            return False
+    return full == 0
+
+
+def _continue_without_base(host: Host, latest: LatestCommit, own: Sequence[FlatArray], why: Rejected) -> LoadedCommit:
+    if not own:
+        raise RunMismatch(
+            f"The initial parameters of the run at {host.mailbox.url} are incomplete: a part is {why.reason}.",
+            "Its nodes were ended before they had uploaded them. Start the training script once more, on any machine.",
+        )
+    host.emit(CommitSkipped(latest.fragment, latest.round, "no node has the parameters with which the run began"))
+    latest = latest.restart_timing(host.clock.now())
+    return LoadedCommit(latest, own[latest.fragment], merged=False, skipped_version=latest.version)
+
+
+async def load_commit(
+    host: Host, run: Run, source: VersionSource, latest: LatestCommit, held: HeldVersion | None = None
+) -> tuple[LatestCommit, FlatArray | Rejected]:
+    """Load the parameters of ``latest``, or of a newer commit if the older parameters are already deleted.
+
+    Returns the commit that was loaded, and :class:`Rejected` for its parameters if the store has lost them.
+    """
+
+    async def read() -> FlatArray | LatestCommit | Rejected:
+        parameters = await load_parameters(source, latest.version, latest.sections, held)
+        if isinstance(parameters, Rejected):
+            return await _find_newer_commit(host, run, latest) or parameters
+        return parameters
+
+    async def report_missing(rejected: Rejected) -> None:
+        host.emit(ObjectIgnored(latest.sections[0].key, rejected.reason))
+        await request_repair(host, latest.round)
+
+    retry_seconds = min(1.0, host.timeouts.heartbeat_interval)
+    while True:
+        joining = held is None  # several nodes may join at once
+        found: FlatArray | LatestCommit | Rejected = await read_until_lost(
+            host, read, retry_seconds, jitter=joining, on_first_failure=report_missing
+        )
+        if not isinstance(found, LatestCommit):
+            return latest, found
+        latest = found
+
+
+async def _find_newer_commit(host: Host, run: Run, latest: LatestCommit) -> LatestCommit | None:
+    newest = await find_latest_commit(host.mailbox, run.id, latest.fragment, run.fragment_count, latest.version)
+    return None if newest is None else latest.advance(newest, host.clock.now())
+
+
+async def _limit_by_previous_commit(host: Host, run: Run, latest: LatestCommit) -> LatestCommit:
+    """Return the commit with its steps limited by the one before, because this node has not followed the run."""
+    if latest.version < 2 or latest.record is None:
+        return latest
+    previous = await read_round(host.mailbox, run.id, latest.round - run.fragment_count)
+    if not isinstance(previous, CommittedRound):
+        return latest
+    now = host.clock.now()
+    before = make_initial_commit(run, latest.fragment, now).advance(previous, now)
+    return before.advance(CommittedRound(latest.record, latest.digest), now)
+
+
+async def _load_older_parameters(source: VersionSource, latest: LatestCommit) -> FlatArray | None:
+    """Return the parameters of the newest version before ``latest`` that can be read, or None."""
+    for version in range(latest.version - 1, max(latest.version - MAX_EXTRA_CHANGES, -1) - 1, -1):
+        sections = await source.read_sections(version)
+        parameters = await load_parameters(source, version, sections) if sections else Rejected("no record")
+        if not isinstance(parameters, Rejected):
+            return parameters
+    return None
+
+
+async def request_repair(host: Host, round: int) -> None:
+    """Ask the other nodes to write a lost payload of ``round`` again."""
+    await host.mailbox.put(MissingPayloadKey(round).path, b"{}")
+
+
+async def load_parameters(
+    source: VersionSource, version: int, sections: Sequence[Section], held: HeldVersion | None = None
+) -> FlatArray | Rejected:
+    """Return the parameters of ``version``, whose record names ``sections``, or why they can't be read now."""
+    if held is not None and has_same_parameters(sections, held.sections):
+        return held.parameters
+    since_full = version - (find_full_version(sections, len(source.manifest.plan)) or 0)
+    is_lean = source.manifest.algorithm.get("commit_codec") == AUTOMATIC
+    if held is not None and version - held.version <= MAX_EXTRA_CHANGES + since_full * is_lean:
+        changes = await _find_changes_since(source, version, sections, held)
+        if changes:
+            parameters = await _apply_changes(source, held.parameters, changes)
+            if not isinstance(parameters, Rejected):
+                return parameters
+    return await _load_from_full_version(source, version, sections)
+
+
+async def _find_changes_since(
+    source: VersionSource, version: int, sections: Sequence[Section], held: HeldVersion
+) -> list[Section] | None:
+    """Return the changes from the held version to ``version``, oldest first, or None if a version has no change."""
+    changes: list[Section] = []
+    for number in range(version, held.version, -1):
+        change = find_section(sections if number == version else await source.read_sections(number) or (), "change")
+        if change is None:
+            return None
+        if change not in changes and change not in held.sections:
+            changes.insert(0, change)
+    return changes
+
+
+async def _load_from_full_version(
+    source: VersionSource, version: int, sections: Sequence[Section]
+) -> FlatArray | Rejected:
+    """Load the newest full version up to ``version``, and apply the changes after it."""
+    changes: list[Section] = []
+    copies: dict[int | None, Section] = {}
+    named: Sequence[Section] | None = sections
+    while named is not None:
+        full, change = find_section(named, "parameters"), find_section(named, "change")
+        if (copy := find_section(named, "copy")) is not None:
+            copies[find_full_version([copy], len(source.manifest.plan))] = copy
+        if (start := full or copies.get(version)) is not None:
+            parameters = await source.read_full(start)
+            if not isinstance(parameters, Rejected):
+                return await _apply_changes(source, parameters, [later for later in changes if later != change])
+            if full is not None:  # if only a copy is lost, an older one will do
+                return parameters
+        if change is None:
+            return Rejected("no parameters are named")
+        if change not in changes:
+            changes.insert(0, change)
+        version -= 1
+        named = await source.read_sections(version)
+    return Rejected("the record of an older version was not found")
+
+
+async def _apply_changes(
+    source: VersionSource, parameters: FlatArray, changes: Sequence[Section]
+) -> FlatArray | Rejected:
+    """Return ``parameters`` after the changes, oldest first, if the result has the digest that the last one names."""
+    download = partial(get_encoded_section, source.mailbox, source.clock, layout=source.layout)
+    for first in range(0, len(changes), PARALLEL_TRANSFERS):
+        for change in await transfer_each(changes[first : first + PARALLEL_TRANSFERS], download):
+            if isinstance(change, Rejected):
+                return change
+            parameters = await source.clock.compute(partial(apply_change, parameters, change, source.master_codec))
+    if changes:
+        result = await source.clock.compute(partial(digest_result, source.manifest, parameters))
+        if result != changes[-1].result_sha256:
+            return Rejected("the changes make other parameters than the record names")
+    return parameters
+
+
+def apply_change(
+    parameters: FlatArray, change: EncodedFragment, master: Codec, out: FlatArray | None = None
+) -> FlatArray:
+    """Return the parameters after a change, rounded to the ``master`` format, in ``out`` or in a new array."""
+    result = large_arrays.empty(parameters.size) if out is None else out
+
+    def apply(start: int, stop: int) -> None:
+        part = result[start:stop]
+        np.add(parameters[start:stop], change.read(start, stop, part), out=part)
+        round_trip(part, master)
+
+    for_spans(result.size, apply)
+    return result
+
+
+def digest_result(manifest: Manifest, parameters: FlatArray) -> str:
+    """Return what a record says of the parameters that result from its change."""
+    if manifest.format >= LEAN_FORMAT:
+        return checksum(parameters)
+    return digest_parameters(parameters, _find_master_codec(manifest))
+
+
+def _find_master_codec(manifest: Manifest) -> Codec:
+    name = manifest.algorithm.get("master_dtype")
+    return get_codec(name if isinstance(name, str) and name in get_args(Dtype) else "F32")
+
+
+def digest_parameters(parameters: FlatArray, codec: Codec) -> str:
+    """Return the digest that a payload of these parameters in ``codec`` would have."""
+    assert codec.elementwise, "other codecs don't store parameters"
+    if is_plain_fp32(codec):
+        return hashlib.sha256(parameters.data).hexdigest()
+    digest = hashlib.sha256()
+    for start in range(0, parameters.size, SPAN):
+        values = parameters[start : start + SPAN]
+        (part,) = codec.parts(values.size)
+        encoded = scratch("digest", part.nbytes, np.uint8)
+        codec.encode(values, [encoded])
+        digest.update(encoded.data)
+    return digest.hexdigest()
+
+
+def find_section(sections: Sequence[Section], name: str) -> Section | None:
+    """Return the section of that name, if there is one."""
+    return next((section for section in sections if section.name == name), None)
+
+
+def find_full_version(sections: Sequence[Section], fragments: int) -> int | None:
+    """Return the version whose parameters these sections name in full; None if they only name a change."""
+    full = find_section(sections, "parameters") or find_section(sections, "copy")
+    round = None if full is None else parse_blob_round(full.key)
+    return None if round is None else round // fragments
+
+
+def has_same_parameters(sections: Sequence[Section], others: Sequence[Section]) -> bool:
+    """Return whether two versions of a fragment name the same parameters."""
+    return all(find_section(sections, name) == find_section(others, name) for name in ("parameters", "change"))

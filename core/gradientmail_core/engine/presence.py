@@ -1,0 +1,166 @@
+"""Heartbeats: how a node shows that it is up, and how it sees the others.
+
+A heartbeat is an object whose key holds everything: the node, a growing number, its state and its step. Heartbeat n-1
+stays until n+1 exists. If the store lists new objects late, it stays longer, so a running node never seems to be gone.
+"""
+
+from collections.abc import Callable, Iterable
+
+from gradientmail_core.engine.roles import Role, lease_state_for
+from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.protocol.forged_numbers import MAX_HEARTBEAT_GAP
+from gradientmail_core.protocol.heartbeat_liveness import encode_heartbeat, without_impossible
+from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, LiveKey, NodeState, parse_live_key
+
+HEARTBEATS_KEPT = 2  # a listing that misses the newest one still shows the node
+MAX_HEARTBEATS_KEPT = 64  # twenty minutes: no store lists an object later
+MAX_LATE_HEARTBEATS = 3  # so many may land late, or be missed by listings, on a store that works
+
+
+class Heartbeats:
+    """Writes the heartbeats of one node and lists those of all nodes into its ``run_view``.
+
+    ``prefix`` is what a listing covers; the heartbeats must be below it. ``role`` decides how the node's state is
+    written and may be changed at any time.
+    """
+
+    def __init__(
+        self,
+        run_view: RunView,
+        get_local_step: Callable[[], int],
+        *,
+        prefix: str = HEARTBEATS,
+        role: Role = "both",
+    ) -> None:
+        self._run_view = run_view
+        self._get_local_step = get_local_step
+        self._prefix = prefix
+        self._number = 0
+        self._written: list[HeartbeatKey] = []
+        self._other_incarnations: set[str] = set()
+        self.first_listing = frozenset[HeartbeatKey]()
+        """The heartbeats that were there before this process."""
+        self._kept = HEARTBEATS_KEPT
+        self._missed_listings = 0
+        self.are_missing = False
+        """Whether the last listing lacked a heartbeat that this node has written a while ago."""
+        self.follows_crash = False
+        """Whether an earlier process of this node has ended without leaving."""
+        self.role = role
+        self.state: NodeState = "j"
+
+    @property
+    def newest(self) -> HeartbeatKey:
+        """The last heartbeat written."""
+        return self._written[-1]
+
+    def continue_from(self, keys: Iterable[HeartbeatKey]) -> None:
+        """Number the next heartbeat after those that an earlier process of this node left among ``keys``."""
+        self.first_listing = frozenset(keys)
+        own = without_impossible([key for key in self.first_listing if key.node == self._run_view.host.node], None)
+        self._written = sorted(own, key=lambda key: key.number)
+        self._number = self._written[-1].number + 1 if self._written else 0
+        self.follows_crash = bool(self._written) and self._written[-1].state != "x"
+
+    async def send(self, state: NodeState | None = None) -> None:
+        """Write a heartbeat, and delete the older ones. The node stays in ``state`` until another one is given."""
+        host = self._run_view.host
+        self.state = lease_state_for(self.role, state or self.state)
+        number, self._number = self._number, self._number + 1
+        key = HeartbeatKey(host.node, number, self.state, self._get_local_step(), host.incarnation)
+        await host.mailbox.put(key.path, encode_heartbeat(host.framework))
+        self._run_view.nodes.add_own_heartbeat(key)
+        await self._add_written([key])
+
+    async def keep_sending(self) -> None:
+        """Send a heartbeat once an interval, forever, unless a published snapshot has just served as one."""
+        host = self._run_view.host
+        while True:
+            await host.clock.sleep(host.add_jitter(host.timeouts.heartbeat_interval))
+            published_at = self._run_view.published_at
+            if published_at == 0 or host.clock.now() - published_at >= host.timeouts.heartbeat_interval:
+                await self.send()
+
+    async def list_nodes(self) -> None:
+        """List what is below ``prefix`` into the run view.
+
+        Raises :class:`RunMismatch` if another process runs under this node's name.
+        """
+        keys: list[LiveKey] = []
+        for entry in await list_all(self._run_view.host.mailbox, self._prefix):
+            key = parse_live_key(entry.key)
+            if key is None:
+                self._run_view.report_ignored(entry.key, "no key of this protocol")
+            else:
+                keys.append(key)
+        must_get_ahead = self._check_other_incarnations(keys)
+        self._keep_until_listed(keys)
+        self._run_view.update_from_listing(keys)
+        if must_get_ahead:
+            await self.send()
+
+    def _check_other_incarnations(self, keys: Iterable[LiveKey]) -> bool:
+        """Return True if this node must send a heartbeat to get ahead of others that were written under its name.
+
+        An earlier process may be gone: its last write can land late, and a listing that lags shows its heartbeats one
+        by one. So the numbers jump ahead; a process that overtakes them again is running, and :class:`RunMismatch` is
+        raised, in the older of the two as a rule.
+        """
+        host = self._run_view.host
+        ahead = [
+            key
+            for key in keys
+            if isinstance(key, HeartbeatKey)
+            and key.node == host.node
+            and self._number <= key.number <= self._number + MAX_HEARTBEAT_GAP
+        ]
+        running = {key.incarnation for key in ahead if key.state != "x"} - {host.incarnation}
+        if running & self._other_incarnations:
+            raise RunMismatch(
+                f"Another process runs as node {host.node!r} in this run.", "Give each process a name of its own."
+            )
+        self._other_incarnations |= running
+        for key in ahead:
+            self._run_view.report_ignored(key.path, "another process wrote it in the name of this node")
+            self._number = max(self._number, key.number + MAX_LATE_HEARTBEATS)
+        return bool(ahead)
+
+    def _keep_until_listed(self, keys: Iterable[LiveKey]) -> None:
+        """Decide how many heartbeats stay: each one until a newer one is listed, which takes long on some stores."""
+        listed = {*self._written}.intersection(keys)
+        self.are_missing = bool(self._written) and self._written[0] not in listed
+        if listed:
+            newest = max(key.number for key in listed)
+            self._missed_listings, kept = 0, self.newest.number - newest + HEARTBEATS_KEPT
+        else:
+            self._missed_listings += 1
+            is_late = self._missed_listings >= MAX_LATE_HEARTBEATS  # any single listing may miss some objects
+            kept = len(self._written) + 1 if is_late else self._kept
+        self._kept = min(max(kept, HEARTBEATS_KEPT), MAX_HEARTBEATS_KEPT)
+
+    async def delete_late_heartbeats(self) -> None:
+        """Delete this node's old heartbeats that reached the store after their successors.
+
+        A write that failed or was cancelled may still have landed. It counts as written once a listing shows it.
+        """
+        host, oldest_kept = self._run_view.host, self._written[0].number if self._written else 0
+        own = [key for key in self._run_view.nodes.listed_heartbeats if key.node == host.node]
+        await self._add_written(
+            key for key in own if key.incarnation == host.incarnation and oldest_kept <= key.number < self._number
+        )
+        for key in own:
+            # If a listing missed the last heartbeat of an earlier process, this one has used its number again.
+            if key.number < oldest_kept or (key.number == oldest_kept < self._number - 1 and key not in self._written):
+                await host.mailbox.delete(key.path)
+
+    async def delete_expired_leases(self) -> None:
+        """Delete the heartbeats of nodes that left or have been silent for long."""
+        for key in self._run_view.nodes.expired_leases():
+            await self._run_view.host.mailbox.delete(key.path)
+
+    async def _add_written(self, keys: Iterable[HeartbeatKey]) -> None:
+        self._written = sorted({*self._written, *keys}, key=lambda key: key.number)
+        while len(self._written) > self._kept:
+            await self._run_view.host.mailbox.delete(self._written.pop(0).path)

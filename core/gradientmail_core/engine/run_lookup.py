@@ -1,0 +1,129 @@
+"""Finds the run at a prefix, and notices if the prefix holds something else."""
+
+from dataclasses import dataclass, field
+
+from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
+from gradientmail_core.engine.optimizer_handover import HANDOVERS
+from gradientmail_core.engine.run import Host
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.mailbox import ListBeforeReadMailbox
+from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
+from gradientmail_core.mailbox.diagnosis import DOCTOR_PREFIX
+from gradientmail_core.mailbox.protected import MAX_PROTECTION_BYTES, PROTECTION
+from gradientmail_core.protocol.create_once import bounded_get
+from gradientmail_core.protocol.description_record import DESCRIPTIONS
+from gradientmail_core.protocol.format_versions import check_format
+from gradientmail_core.protocol.fragment_plan import manifest_layouts, manifest_schema
+from gradientmail_core.protocol.keys import BASE, HEARTBEATS, JOB, MANIFEST, HeartbeatKey, parse_live_key
+from gradientmail_core.protocol.records import (
+    MAX_MANIFEST_BYTES,
+    Manifest,
+    digest,
+    parse_manifest,
+)
+from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.tensors.schema import FragmentLayout, Schema
+
+RUN_PREFIXES = (
+    "creation/",
+    "commits/",
+    "live/",
+    "blobs/",
+    BASE,
+    "units/",
+    "ranks/",
+    "orders/",
+    "barriers/",
+    "syncer/",
+    "checkpoints/",
+    HANDOVERS,
+    DESCRIPTIONS,
+    JOB,
+    PROBE_PREFIX,
+    DOCTOR_PREFIX,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class FoundRun:
+    """A run's manifest, the digest of its bytes, and the fragments that it describes.
+
+    It ``is_own`` if this process has just created it.
+    """
+
+    manifest: Manifest
+    digest: str
+    layouts: tuple[FragmentLayout, ...]
+    is_own: bool = field(default=False, compare=False)
+
+    def choose_layouts_to_read(self, schema: Schema) -> tuple[FragmentLayout, ...]:
+        """Return the fragments that a node with this model reads before it joins, to download less."""
+        return self.layouts if self.manifest.base and manifest_schema(self.manifest).digest == schema.digest else ()
+
+
+async def find_run(host: Host) -> FoundRun | None:
+    """Return the run at this prefix, or None if there is none yet.
+
+    Raises :class:`RunMismatch` if the prefix holds other objects, or a manifest that can't be read.
+    """
+    body = await read_manifest(host)
+    if body is None:
+        await _check_prefix_is_unused(host)
+        return None
+    return open_manifest(host, body)
+
+
+def open_manifest(host: Host, body: bytes) -> FoundRun:
+    """Return the run of a manifest's bytes. Raises :class:`RunMismatch` if this version can't read them."""
+    check_format(body, host.mailbox.url)
+    manifest = parse_manifest(body)
+    layouts = manifest if isinstance(manifest, Rejected) else manifest_layouts(manifest)
+    if isinstance(layouts, Rejected):
+        raise RunMismatch(
+            f"{host.mailbox.url}/{MANIFEST} is not a manifest that this version can read ({layouts.reason}).",
+            "Use the version of gradientmail that created the run. For a new run, use another mailbox.",
+        )
+    assert isinstance(manifest, Manifest)
+    return FoundRun(manifest, digest(body), layouts)
+
+
+async def read_manifest(host: Host) -> bytes | None:
+    """Return the bytes of the manifest; None if there is none."""
+    # Some stores keep answering that an object is missing once they were asked for it too early.
+    return await bounded_get(ListBeforeReadMailbox(host.mailbox), MANIFEST, MAX_MANIFEST_BYTES)
+
+
+async def check_run_exists(host: Host, run: str) -> None:
+    """Raise :class:`RunMismatch` if the mailbox holds another run now, or none for a heartbeat interval."""
+    for _ in range(MIN_FAILED_READS):  # any single read may miss an object
+        body = await bounded_get(host.mailbox, MANIFEST, MAX_MANIFEST_BYTES)
+        if body is not None:
+            manifest = parse_manifest(body)
+            if isinstance(manifest, Rejected) or manifest.run == run:
+                return
+            break
+        await host.clock.sleep(host.timeouts.heartbeat_interval / MIN_FAILED_READS)
+    raise RunMismatch(
+        f"{host.mailbox.url} no longer holds this run, so other nodes wouldn't get what this one trains.",
+        "Check that nobody has deleted the run, and that the file system is still mounted. Then start again.",
+    )
+
+
+async def _check_prefix_is_unused(host: Host) -> None:
+    async for entry in host.mailbox.list(""):
+        if not entry.key.startswith(RUN_PREFIXES) and entry.key != MANIFEST:
+            if await bounded_get(host.mailbox, PROTECTION, MAX_PROTECTION_BYTES) is not None:
+                raise RunMismatch(
+                    f"The run at {host.mailbox.url} is protected by a secret.",
+                    "Pass secret=..., or set GRADIENTMAIL_SECRET.",
+                )
+            raise RunMismatch(
+                f"{host.mailbox.url} holds other objects, such as {entry.key[:80]!r}, and no run.",
+                "Give the run an empty prefix.",
+            )
+
+
+async def list_lease_keys(host: Host) -> list[HeartbeatKey]:
+    """Return the heartbeats of all nodes."""
+    keys = [parse_live_key(entry.key) async for entry in host.mailbox.list(HEARTBEATS)]
+    return [key for key in keys if isinstance(key, HeartbeatKey)]

@@ -1,0 +1,379 @@
+"""Finds and deletes the files that crashed machines left in a mailbox, for ``gradientmail gc``.
+
+Running nodes delete their own garbage as they commit. This module finds the rest: payloads that no commit refers to,
+snapshots and claims of committed rounds, old heartbeats, and objects of probes and half-created runs. Whether an object
+is still needed follows from the commit log, never from a listing alone. These objects stay:
+
+* The commit log, the manifest and all objects that aren't the run's.
+* Objects written less than ``min_age`` seconds ago by the store's clock, or at an unknown time. A node may still use a
+  record or a listing that is minutes old.
+* The initial payloads, and those of the versions since each fragment's second newest full one. If one of these records
+  can't be read, all payloads of the fragment.
+* Snapshots of open rounds. Payloads and claims of open rounds while a node is alive, because its next commit may refer
+  to them.
+* All payloads while a node is joining.
+* Each node's newest complete checkpoint for ``checkpoint_age`` seconds after the node has gone, and all its checkpoints
+  while it is alive. The same holds for handovers that no other node has taken.
+* In a gossip run, the objects that running nodes keep: the last rounds and the newest means of each fragment.
+
+A record is deleted before the payloads to which it refers. So garbage collection can be interrupted at any time, and
+leaves no record with missing payloads.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, TypeAlias
+
+from gradientmail_core.diloco.old_version_cleanup import read_referenced_payloads
+from gradientmail_core.engine.optimizer_handover import HANDOVERS, find_free_handovers, parse_handover_key
+from gradientmail_core.engine.remote_checkpoint_storage import REMOTE_CHECKPOINTS, parse_checkpoint_key
+from gradientmail_core.engine.run import Host
+from gradientmail_core.gossip.garbage_collection import MEANS_KEPT, ROUNDS_KEPT, find_kept_means, find_old_keys
+from gradientmail_core.gossip.roster import GossipListing
+from gradientmail_core.gossip.shares import payload_number
+from gradientmail_core.inspect.run_reader import NodeActivity, RunContents, find_node_activity, list_objects, read_run
+from gradientmail_core.mailbox.base import Entry
+from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
+from gradientmail_core.mailbox.diagnosis import DOCTOR_PREFIX
+from gradientmail_core.protocol.gossip_records import GOSSIP, GossipKey, MeanKey, parse_gossip_key
+from gradientmail_core.protocol.heartbeat_liveness import MAX_JOINING_LEASES
+from gradientmail_core.protocol.keys import (
+    BLOBS,
+    HEARTBEATS,
+    LIVE,
+    ClaimKey,
+    CommitHintKey,
+    HeartbeatKey,
+    SnapshotKey,
+    is_blob_key,
+    parse_blob_round,
+    parse_live_key,
+)
+from gradientmail_core.protocol.pattern_records import parse_unit_key
+
+GarbageKind: TypeAlias = Literal[
+    "payloads", "snapshots", "shares", "claims", "heartbeats", "hints", "unit claims", "test objects", "checkpoints"
+]
+GarbageItem: TypeAlias = tuple[GarbageKind, Entry]
+
+CREATION, UNITS = "creation/", "units/"
+HEARTBEATS_KEPT = 2
+MAX_PARALLEL_DELETES = 16
+CHECKPOINT_RETENTION_SECONDS = 30 * 86_400.0
+DELETION_ORDER: tuple[GarbageKind, ...] = (
+    "shares",
+    "claims",
+    "hints",
+    "heartbeats",
+    "unit claims",
+    "test objects",
+    "checkpoints",
+    "snapshots",
+    "payloads",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Garbage:
+    """The objects that can be deleted, and others that stay.
+
+    Attributes:
+        by_kind: Objects to delete, in this order.
+        only_when_idle: Keys among them that may be deleted only while no node is alive.
+        too_recent: Objects that nothing needs, but that may be too young, or have an unknown age.
+        unrecognized: Objects that aren't the run's.
+    """
+
+    by_kind: Mapping[GarbageKind, tuple[Entry, ...]]
+    only_when_idle: frozenset[str]
+    too_recent: tuple[Entry, ...]
+    unrecognized: tuple[Entry, ...]
+
+    def count_by_kind(self) -> dict[str, dict[str, int]]:
+        """Number of objects and bytes by kind, without empty kinds."""
+        return {
+            kind: {"objects": len(entries), "bytes": sum(entry.size for entry in entries)}
+            for kind, entries in self.by_kind.items()
+            if entries
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class MailboxContents:
+    """All objects of a mailbox except the commit log.
+
+    Attributes:
+        run: The run's state, or None if there is no manifest.
+        objects: The objects.
+        now: The store's clock, in seconds since 1970.
+        referenced: For each fragment, the payloads to which its newest versions refer; None if a record is missing.
+    """
+
+    run: RunContents | None
+    objects: tuple[Entry, ...]
+    now: float
+    referenced: tuple[frozenset[str] | None, ...] = ()
+
+    @property
+    def nodes(self) -> Mapping[str, NodeActivity]:
+        """All nodes that have written a heartbeat."""
+        return self.run.nodes if self.run is not None else find_node_activity(self.objects, self.now, ())
+
+
+async def read_mailbox(host: Host, now: float) -> MailboxContents:
+    """Read what :func:`find_garbage` needs. Raises :class:`RunMismatch` if the prefix contains other files."""
+    prefixes = (LIVE, BLOBS, CREATION, UNITS, PROBE_PREFIX, DOCTOR_PREFIX, REMOTE_CHECKPOINTS, HANDOVERS)
+    listings = await asyncio.gather(*(list_objects(host.mailbox, prefix) for prefix in prefixes))
+    objects = [entry for listing in listings for entry in listing]
+    run = await read_run(host, now)  # after the listings, so that it refers to all listed objects that are in use
+    if run is None:
+        return MailboxContents(None, tuple(objects), now)
+    by_key = {entry.key: entry for entry in (*run.objects, *objects)}
+    run_id, fragments = run.definition.manifest.run, run.fragment_count
+    referenced = await asyncio.gather(
+        *(
+            read_referenced_payloads(host.mailbox, run_id, chain.fragment, fragments, chain.version)
+            for chain in run.chains
+        )
+    )
+    payloads = tuple(None if keys is None else frozenset(keys) for keys in referenced)
+    return MailboxContents(run, tuple(by_key.values()), run.now, payloads)
+
+
+def find_garbage(
+    contents: MailboxContents,
+    min_age: float,
+    lease_timeout: float,
+    checkpoint_age: float = CHECKPOINT_RETENTION_SECONDS,
+) -> Garbage:
+    """Decide which objects can be deleted. All times are in seconds."""
+    newest_checkpoints = _find_newest_checkpoints(contents)
+    is_idle = not any(activity.is_alive(lease_timeout) for activity in contents.nodes.values())
+    unneeded, only_when_idle = _find_unneeded(contents, lease_timeout)
+    by_kind: defaultdict[GarbageKind, list[Entry]] = defaultdict(list)
+    too_recent: list[Entry] = []
+    for kind, entry in unneeded:
+        if entry.key in only_when_idle and not is_idle:
+            continue
+        required_age = max(min_age, checkpoint_age) if entry.key in newest_checkpoints else min_age
+        if entry.modified is None or contents.now - entry.modified < required_age:
+            too_recent.append(entry)
+        else:
+            by_kind[kind].append(entry)
+    for entries in by_kind.values():
+        entries.sort(key=lambda entry: entry.key)
+    unrecognized = tuple(entry for entry in contents.objects if not _is_recognized(entry.key))
+    ordered = {kind: tuple(by_kind[kind]) for kind in DELETION_ORDER}
+    return Garbage(ordered, frozenset(only_when_idle), tuple(too_recent), unrecognized)
+
+
+async def delete_garbage(
+    host: Host,
+    garbage: Garbage,
+    lease_timeout: float,
+    now: Callable[[], float],
+    report_progress: Callable[[int], None],
+) -> dict[str, dict[str, int]]:
+    """Delete ``garbage`` and return the number of objects and bytes by kind.
+
+    ``report_progress`` receives the number of deleted objects.
+    """
+    entries = [entry for kind in garbage.by_kind.values() for entry in kind]
+    idle_only = [entry for entry in entries if entry.key in garbage.only_when_idle]
+    if idle_only:  # a node may have started since the mailbox was read
+        heartbeats = find_node_activity(await list_objects(host.mailbox, HEARTBEATS), now(), ())
+        if any(activity.is_alive(lease_timeout) for activity in heartbeats.values()):
+            idle_only = []
+    others = [entry for entry in entries if entry.key not in garbage.only_when_idle]
+    deleted: set[str] = set()
+    for batch in (*_split_into_batches(idle_only), *_split_into_batches(others)):
+        await asyncio.gather(*(host.mailbox.delete(entry.key) for entry in batch))
+        deleted.update(entry.key for entry in batch)
+        report_progress(len(deleted))
+    by_kind = {
+        kind: tuple(entry for entry in entries if entry.key in deleted) for kind, entries in garbage.by_kind.items()
+    }
+    return Garbage(by_kind, frozenset(), (), ()).count_by_kind()
+
+
+def _split_into_batches(entries: Sequence[Entry]) -> Iterator[Sequence[Entry]]:
+    """Batches to delete in parallel. Records of means and checkpoints come before all payloads."""
+    records = [entry for entry in entries if _is_deleted_first(entry.key)]
+    others = [entry for entry in entries if not _is_deleted_first(entry.key)]
+    for group in (records, others):
+        for start in range(0, len(group), MAX_PARALLEL_DELETES):
+            yield group[start : start + MAX_PARALLEL_DELETES]
+
+
+def _is_deleted_first(key: str) -> bool:
+    checkpoint = parse_checkpoint_key(key)
+    return isinstance(parse_gossip_key(key), MeanKey) or (checkpoint is not None and checkpoint.is_record)
+
+
+def _is_recognized(key: str) -> bool:
+    """Whether an object is one of the run's, by its key."""
+    if key.startswith(BLOBS):
+        return is_blob_key(key)
+    if key.startswith(GOSSIP):
+        return parse_gossip_key(key) is not None
+    if key.startswith(LIVE):
+        return parse_live_key(key) is not None
+    if key.startswith(REMOTE_CHECKPOINTS):
+        return parse_checkpoint_key(key) is not None
+    if key.startswith(HANDOVERS):
+        return parse_handover_key(key) is not None
+    return not key.startswith(UNITS) or parse_unit_key(key) is not None
+
+
+def _find_unneeded(contents: MailboxContents, lease_timeout: float) -> tuple[list[GarbageItem], set[str]]:
+    """Objects of any age that nothing needs, and the keys of those that a running node might still need."""
+    unneeded: list[GarbageItem] = [
+        *_find_old_heartbeats(contents, lease_timeout),
+        *_find_old_unit_claims(contents),
+        *_find_checkpoints(contents, lease_timeout),
+    ]
+    test_prefixes = (PROBE_PREFIX, DOCTOR_PREFIX)
+    unneeded += [("test objects", entry) for entry in contents.objects if entry.key.startswith(test_prefixes)]
+    unneeded += [("claims", entry) for entry in contents.objects if entry.key.startswith(CREATION)]
+    only_when_idle: set[str] = set()
+    if contents.run is None:
+        unneeded += [("payloads", entry) for entry in contents.objects if is_blob_key(entry.key)]
+        only_when_idle = {entry.key for _, entry in unneeded}
+    elif contents.run.gossip is not None:
+        unneeded += _find_gossip_objects(contents, contents.run)
+    else:
+        unneeded += _find_old_hints(contents, contents.run)
+        for item in _find_round_objects(contents, contents.run):
+            unneeded.append(item)
+            if not _is_committed(contents.run, item[1].key):
+                only_when_idle.add(item[1].key)
+    if _is_node_joining(contents, lease_timeout):
+        unneeded = [(kind, entry) for kind, entry in unneeded if kind != "payloads"]
+    return unneeded, only_when_idle
+
+
+def _is_node_joining(contents: MailboxContents, lease_timeout: float) -> bool:
+    """Whether a node may be loading a version that was the newest when it started.
+
+    A node that has been joining for too long doesn't count: it hangs.
+    """
+    return any(
+        activity.heartbeat.state == "j" and (activity.age is None or activity.age < MAX_JOINING_LEASES * lease_timeout)
+        for activity in contents.nodes.values()
+    )
+
+
+def _is_committed(run: RunContents, key: str) -> bool:
+    """Whether a payload, snapshot or claim belongs to a committed round."""
+    round = _parse_round(key)
+    if round is None:
+        return False
+    next_version = run.chains[round % run.fragment_count].version + 1
+    return round < next_version * run.fragment_count
+
+
+def _parse_round(key: str) -> int | None:
+    """The round of a payload, snapshot or claim."""
+    live = parse_live_key(key)
+    if isinstance(live, SnapshotKey | ClaimKey):
+        return live.round
+    return parse_blob_round(key) if is_blob_key(key) else None
+
+
+def _find_round_objects(contents: MailboxContents, run: RunContents) -> Iterator[GarbageItem]:
+    """Snapshots of committed rounds, all claims, and payloads to which no record refers."""
+    initial = {section.key for section in run.definition.manifest.parameters}
+    for entry in contents.objects:
+        key = parse_live_key(entry.key)
+        if isinstance(key, SnapshotKey) and _is_committed(run, entry.key):
+            yield "snapshots", entry
+        elif isinstance(key, ClaimKey):
+            yield "claims", entry
+        elif is_blob_key(entry.key) and entry.key not in initial:
+            round = _parse_round(entry.key)
+            referenced = None if round is None else contents.referenced[round % run.fragment_count]
+            if referenced is not None and entry.key not in referenced:
+                yield "payloads", entry
+
+
+def _find_old_hints(contents: MailboxContents, run: RunContents) -> Iterator[GarbageItem]:
+    """Hints older than the fragment's newest hint at a committed round."""
+    hints = {key: entry for entry in contents.objects if isinstance(key := parse_live_key(entry.key), CommitHintKey)}
+    newest: dict[int, int] = {}
+    for key in hints:
+        if key.round // run.fragment_count <= run.chains[key.round % run.fragment_count].version:
+            newest[key.fragment] = max(key.round, newest.get(key.fragment, 0))
+    yield from (("hints", entry) for key, entry in hints.items() if key.round < newest.get(key.fragment, 0))
+
+
+def _find_old_heartbeats(contents: MailboxContents, lease_timeout: float) -> Iterator[GarbageItem]:
+    """All heartbeats of nodes that left or were silent for ten lease timeouts, and all but the newest two of others."""
+    heartbeats: defaultdict[str, list[tuple[HeartbeatKey, Entry]]] = defaultdict(list)
+    for entry in contents.objects:
+        if isinstance(key := parse_live_key(entry.key), HeartbeatKey):
+            heartbeats[key.node].append((key, entry))
+    for node, items in heartbeats.items():
+        items.sort(key=lambda item: item[0].number)
+        is_gone = not contents.nodes[node].is_alive(MAX_JOINING_LEASES * lease_timeout)
+        yield from (("heartbeats", entry) for _, entry in (items if is_gone else items[:-HEARTBEATS_KEPT]))
+
+
+def _find_checkpoints(contents: MailboxContents, lease_timeout: float) -> Iterator[GarbageItem]:
+    """All remote checkpoints and handovers of nodes that aren't alive."""
+    for entry in contents.objects:
+        checkpoint = parse_checkpoint_key(entry.key)
+        node = checkpoint.node if checkpoint is not None else parse_handover_key(entry.key)
+        if node is None:
+            continue
+        activity = contents.nodes.get(node)
+        if activity is None or not activity.is_alive(lease_timeout):
+            yield "checkpoints", entry
+
+
+def _find_newest_checkpoints(contents: MailboxContents) -> set[str]:
+    """The keys of each node's newest complete checkpoint, and of handovers that a new node can take."""
+    keys = [(entry.key, key) for entry in contents.objects if (key := parse_checkpoint_key(entry.key)) is not None]
+    newest: dict[str, str] = {}
+    for _, key in keys:
+        if key.is_record:  # written last
+            newest[key.node] = max(key.folder, newest.get(key.node, ""))
+    records = find_free_handovers([entry.key for entry in contents.objects], node="")
+    folders = {record.rpartition("/")[0] for record in records}
+    handovers = {entry.key for entry in contents.objects if entry.key.rpartition("/")[0] in folders}
+    return handovers | {path for path, key in keys if newest.get(key.node) == key.folder}
+
+
+def _find_old_unit_claims(contents: MailboxContents) -> Iterator[GarbageItem]:
+    """Claims and releases of finished blocks of shared queues."""
+    units = [(key, entry) for entry in contents.objects if (key := parse_unit_key(entry.key)) is not None]
+    finished = {(key.queue, key.block) for key, _ in units if key.action == "done"}
+    for key, entry in units:
+        if key.action != "done" and (key.queue, key.block) in finished:
+            yield "unit claims", entry
+
+
+def _find_gossip_objects(contents: MailboxContents, run: RunContents) -> Iterator[GarbageItem]:
+    """The objects that running nodes would delete, according to the newest readable roster."""
+    keys = {key: entry for entry in contents.objects if (key := parse_gossip_key(entry.key)) is not None}
+    listing, gossip = GossipListing(tuple(keys)), run.gossip
+    initial = {section.key for section in run.definition.manifest.parameters}
+    payloads = [entry for entry in contents.objects if is_blob_key(entry.key) and entry.key not in initial]
+    yield from (("payloads", entry) for entry in payloads if (parse_blob_round(entry.key) or 0) < run.fragment_count)
+    if gossip is None or gossip.roster is None:
+        return
+    round, fragments = gossip.roster.round, run.fragment_count
+    yield from (("shares", keys[key]) for key in find_old_keys(listing, round, fragments))
+    oldest = _find_oldest_kept_payload(find_kept_means(listing, fragments), round, fragments)
+    for entry in payloads:
+        if fragments <= (parse_blob_round(entry.key) or 0) < oldest:
+            yield "payloads", entry
+
+
+def _find_oldest_kept_payload(kept_means: Iterable[GossipKey], round: int, fragments: int) -> int:
+    """The number below which no kept mean needs payloads; 0 while there are fewer means than are kept."""
+    rounds = [key.round for key in kept_means]
+    if len(rounds) < MEANS_KEPT * fragments:
+        return 0
+    return payload_number(min(min(rounds), round - ROUNDS_KEPT + 1), 0, fragments)

@@ -1,0 +1,99 @@
+"""A mailbox that simulates a slow network connection on the injected clock.
+
+Transfers in one direction share its bandwidth, first come, first served. Requests and responses without a body don't
+wait for them.
+"""
+
+from collections.abc import AsyncIterator
+
+from gradientmail_core.clock import Clock
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, Page
+from gradientmail_core.mailbox.request_counter import LIST_PAGE_SIZE
+
+LIST_ENTRY_BYTES = 300  # approximate size in a listing's XML
+
+
+class NetworkLink:
+    """One direction of a connection, with ``rate`` bytes per second; None is unlimited."""
+
+    def __init__(self, clock: Clock, rate: float | None) -> None:
+        if rate is not None and not rate > 0:
+            raise ConfigurationError(f"The bandwidth is {rate} bytes per second.", "Use a bandwidth above 0.")
+        self._clock = clock
+        self._rate = rate
+        self._free_at = clock.now()
+
+    async def transfer(self, size: int, latency: float) -> None:
+        """Wait until ``size`` bytes have been sent, and then for ``latency`` seconds."""
+        if self._rate is not None and size:
+            self._free_at = max(self._free_at, self._clock.now()) + size / self._rate
+            latency += self._free_at - self._clock.now()
+        await self._clock.sleep(latency)
+
+
+class ThrottledMailbox:
+    """Delays requests to ``inner``: ``up`` and ``down`` in bytes per second, ``latency`` in seconds per round trip."""
+
+    def __init__(
+        self, inner: Mailbox, clock: Clock, *, up: float | None = None, down: float | None = None, latency: float = 0.0
+    ) -> None:
+        self._inner = inner
+        self._up, self._down = NetworkLink(clock, up), NetworkLink(clock, down)
+        self._one_way_latency = latency / 2
+
+    def __repr__(self) -> str:
+        return f"ThrottledMailbox({self._inner!r})"
+
+    @property
+    def url(self) -> str:
+        """The inner mailbox's."""
+        return self._inner.url
+
+    async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
+        """See :meth:`Mailbox.get`."""
+        await self._up.transfer(0, self._one_way_latency)
+        body = await self._inner.get(key, limit=limit)
+        await self._down.transfer(len(body or b""), self._one_way_latency)
+        return body
+
+    async def put(self, key: str, body: Body) -> None:
+        """See :meth:`Mailbox.put`."""
+        await self._up.transfer(memoryview(body).nbytes, self._one_way_latency)
+        await self._inner.put(key, body)
+        await self._down.transfer(0, self._one_way_latency)
+
+    async def create(self, key: str, body: Body) -> CreateOutcome:
+        """See :meth:`Mailbox.create`."""
+        await self._up.transfer(memoryview(body).nbytes, self._one_way_latency)
+        outcome = await self._inner.create(key, body)
+        await self._down.transfer(0, self._one_way_latency)
+        return outcome
+
+    async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:
+        """See :meth:`Mailbox.list`. Every page takes a round trip."""
+        page: Page = []
+        async for entry in self._inner.list(prefix, after=after):
+            page.append(entry)
+            if len(page) == LIST_PAGE_SIZE:
+                await self._transfer_page(page)
+                for arrived in page:
+                    yield arrived
+                page = []
+        await self._transfer_page(page)
+        for arrived in page:
+            yield arrived
+
+    async def delete(self, key: str) -> None:
+        """See :meth:`Mailbox.delete`."""
+        await self._up.transfer(0, self._one_way_latency)
+        await self._inner.delete(key)
+        await self._down.transfer(0, self._one_way_latency)
+
+    async def close(self) -> None:
+        """Close the inner mailbox."""
+        await self._inner.close()
+
+    async def _transfer_page(self, page: Page) -> None:
+        await self._up.transfer(0, self._one_way_latency)
+        await self._down.transfer(len(page) * LIST_ENTRY_BYTES, self._one_way_latency)

@@ -1,0 +1,73 @@
+"""The algorithms that a session can run, and the code that belongs to each."""
+
+from collections.abc import Sequence
+from typing import TypeAlias
+
+from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
+from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip
+from gradientmail_core.algorithms.settings_json import change_setting
+from gradientmail_core.diloco.commit_reader import load_latest_commits
+from gradientmail_core.diloco.node import Node
+from gradientmail_core.engine.learner_interface import LearnerInterface
+from gradientmail_core.engine.node_base import NodeBase
+from gradientmail_core.engine.roles import Role
+from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.engine.run_lookup import FoundRun
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.gossip.context import GossipRun
+from gradientmail_core.gossip.node import GossipNode, load_newest_model
+from gradientmail_core.inspect.status import count_job_steps
+from gradientmail_core.session.migration.tape_view import find_tape_step
+from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.tensors.schema import Schema
+
+Algorithm: TypeAlias = DiLoCo | FactoredGossip
+
+
+def choose_algorithm(algorithm: Algorithm, schema: Schema) -> Algorithm:
+    """Return the algorithm with settings chosen for the model where they are automatic."""
+    return algorithm.for_model(schema) if isinstance(algorithm, DiLoCo) else algorithm
+
+
+def with_budget(algorithm: Algorithm, max_cost: float | str | None) -> Algorithm:
+    """Return the algorithm with this budget, if one is given. Raises :class:`ConfigurationError` if it has none."""
+    if max_cost is None:
+        return algorithm
+    if isinstance(algorithm, FactoredGossip):
+        raise ConfigurationError("FactoredGossip has no budget.", "Use DiLoCo, or leave max_cost out.")
+    return change_setting(algorithm, "max_cost", max_cost)
+
+
+def create_node(
+    algorithm: Algorithm, host: Host, *, min_nodes: int, role: Role, syncer: str | None
+) -> NodeBase[LearnerInterface]:
+    """Return a node for ``algorithm``. Raises :class:`ConfigurationError` for options that it doesn't support."""
+    match algorithm:
+        case DiLoCo():
+            return Node(host, algorithm, min_nodes=min_nodes, role=role, syncer=syncer)
+        case FactoredGossip():
+            return GossipNode(host, algorithm, min_nodes=min_nodes, role=role, syncer=syncer)
+        case _:
+            raise ConfigurationError(f"{algorithm!r} is no algorithm.", "Give DiLoCo(...) or FactoredGossip(...).")
+
+
+async def download_parameters(host: Host, found: FoundRun) -> tuple[Sequence[FlatArray], int, int | None]:
+    """Return the newest merged parameters of each fragment, the run's step, and the last one of its job, if any.
+
+    In a shared job, the step counts those of all nodes that the parameters contain. Writes nothing.
+    """
+    settings = found.manifest.algorithm
+    if settings.get("name") == GOSSIP:
+        run = GossipRun.from_manifest(found.manifest, found.layouts, parse_gossip(settings))
+        return *await load_newest_model(host, run), None
+    # The commits say where they are in the run. Only the step of a run without commits follows from its settings.
+    sync_every = settings.get("sync_every")
+    diloco = DiLoCo(
+        sync_every=sync_every if isinstance(sync_every, int) and sync_every > 0 else 10**6, fragments=len(found.layouts)
+    )
+    commits = await load_latest_commits(host, Run(found.manifest, found.digest, found.layouts, diloco), {})
+    latest = [commit.latest for commit in commits]
+    step = await find_tape_step(host, found.manifest.run, latest) or max(commit.newest_step for commit in latest)
+    job = await count_job_steps(host, found.manifest, (commit.record for commit in latest))
+    return [commit.parameters for commit in commits], *(job or (step, None))

@@ -1,0 +1,172 @@
+"""Settings from environment variables.
+
+``GRADIENTMAIL_MAILBOX``, ``GRADIENTMAIL_NODE`` and ``GRADIENTMAIL_ROLE`` set the arguments of the same name, and
+``GRADIENTMAIL_SYNC_EVERY`` and others the fields of :class:`DiLoCo`. Arguments in the program take precedence.
+"""
+
+import difflib
+from collections.abc import Mapping
+from dataclasses import fields
+from typing import Final, TypeAlias, get_args
+
+from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
+from gradientmail_core.engine.roles import check_training_role
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mailbox.addresses import clean_address
+from gradientmail_core.session.algorithm_dispatch import Algorithm
+from gradientmail_core.units import parse_budget, parse_count, parse_seconds
+from gradientmail_core.user_text import clean_text, read_variable
+
+SettingValue: TypeAlias = int | float | str | bool | None
+"""A value that a command line or a YAML file can contain."""
+
+ENV_PREFIX: Final = "GRADIENTMAIL_"
+_ENV_FIELDS: Final = (
+    "sync_every",
+    "fragments",
+    "in_flight",
+    "overlap_steps",
+    "quorum_size",
+    "grace_seconds",
+    "delta_codec",
+    "global_batch_size",
+    "max_cost",
+)
+_ENV_ARGUMENTS: Final = (
+    "mailbox",
+    "node",
+    "role",
+    "syncer",
+    "remote_checkpoint_every",
+    "threads",
+    "secret",
+    "grace",
+    "preemption_file",
+    "split_work",
+    "join_anyway",
+)
+
+
+def mailbox_from_env(environment: Mapping[str, str]) -> str:
+    """Return the mailbox's URL, or raise :class:`ConfigurationError` if it is not set."""
+    url = environment.get(ENV_PREFIX + "MAILBOX", "")
+    if not clean_text(url):
+        raise ConfigurationError(
+            "No mailbox was given.", f"Pass mailbox='file:///shared/run', or set {ENV_PREFIX}MAILBOX."
+        )
+    return clean_address(url)
+
+
+def resolve_role(role: str | None, environment: Mapping[str, str]) -> str:
+    """Return the role of a node that trains: ``role``, or that of the environment, or "both".
+
+    Raises :class:`ConfigurationError` if there is no such role.
+    """
+    return check_training_role(role or read_variable(ENV_PREFIX + "ROLE", environment) or "both")
+
+
+def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) -> bool:
+    """Return whether the nodes share one job: ``split_work``, or the value in the environment, or False.
+
+    Raises :class:`ConfigurationError` for values that are neither true nor false.
+    """
+    if isinstance(split_work, bool):
+        return split_work
+    if split_work is not None:
+        raise ConfigurationError(f"split_work is {split_work!r}.", "Use True or False.")
+    return read_switch(ENV_PREFIX + "SPLIT_WORK", environment)
+
+
+def read_switch(name: str, environment: Mapping[str, str]) -> bool:
+    """Return whether the variable ``name`` is on. Raises :class:`ConfigurationError` if it is neither on nor off."""
+    text = environment.get(name, "")
+    word = clean_text(text).lower()
+    if word not in ("1", "true", "yes", "on", "0", "false", "no", "off", ""):
+        raise ConfigurationError(f"{name} is {text!r}.", "Set it to 1 or 0.")
+    return word in ("1", "true", "yes", "on")
+
+
+def algorithm_from_env(environment: Mapping[str, str]) -> DiLoCo:
+    """Return DiLoCo with the settings of the environment. Raises :class:`ConfigurationError` for invalid ones."""
+    names = {field: ENV_PREFIX + field.upper() for field in _ENV_FIELDS}
+    settings = {field: parse_variable(name, environment[name]) for field, name in names.items() if name in environment}
+    return DiLoCo(**settings)  # type: ignore[arg-type]  # DiLoCo checks the values
+
+
+def algorithm_from_settings(settings: Mapping[str, SettingValue | Mapping[str, SettingValue]]) -> Algorithm:
+    """Return the algorithm with ``settings`` from a command line or a YAML file.
+
+    These are DiLoCo's settings by name, or the ``class_path`` of an algorithm with its ``init_args``. Raises
+    :class:`ConfigurationError` for unknown names and invalid values.
+    """
+    kind: type[Algorithm] = DiLoCo
+    if "class_path" in settings:
+        name = str(settings["class_path"]).rpartition(".")[2]
+        found = next((known for known in get_args(Algorithm) if known.__name__ == name), None)
+        if found is None:
+            raise ConfigurationError(f"There is no algorithm {name}.", "Use DiLoCo or FactoredGossip.")
+        kind, arguments = found, settings.get("init_args")
+        settings = arguments if isinstance(arguments, Mapping) else {}
+    known = {field.name for field in fields(kind)}
+    unknown = sorted(settings.keys() - known)
+    if unknown:
+        raise ConfigurationError(
+            f"{kind.__name__} has no setting {', '.join(unknown)}.", f"Its settings are {', '.join(sorted(known))}."
+        )
+    return kind(**settings)  # type: ignore[arg-type]  # the class checks the values
+
+
+def find_ignored_variables(
+    environment: Mapping[str, str], algorithm: object, arguments: Mapping[str, object]
+) -> list[str]:
+    """Return a sentence for each variable of this library that has no effect on a session with these ``arguments``."""
+    known = {ENV_PREFIX + name.upper(): name for name in (*_ENV_ARGUMENTS, *_ENV_FIELDS)}
+    sentences = []
+    for variable in sorted(name for name in environment if name.startswith(ENV_PREFIX)):
+        setting = variable.removeprefix(ENV_PREFIX).lower()
+        if variable in known:
+            text, used = environment[variable], arguments.get(setting, getattr(algorithm, setting, None))
+            if not _is_used(variable, text, setting, used):
+                sentences.append(f"{variable}={text} has no effect: the program uses {setting}={used!r}.")
+        elif setting in {field.name for field in fields(DiLoCo)}:
+            sentences.append(f"{variable} has no effect. Set it in the program: algorithm=DiLoCo({setting}=...).")
+        else:
+            similar = difflib.get_close_matches(variable, known, n=1)
+            suggestion = f" Did you mean {similar[0]}?" if similar else f" The variables are {', '.join(known)}."
+            sentences.append(f"There is no variable {variable}, so it has no effect.{suggestion}")
+    return sentences
+
+
+def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
+    """Return whether a session that has ``used`` as its ``setting`` follows the variable."""
+    match setting:
+        case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway":
+            return True
+        case "grace":  # an argument of the program replaces it
+            return used is None
+        case "node" | "syncer":  # the program may have made its own name from the variable
+            return used is not None
+        case "role":
+            return used == clean_text(text)
+    try:
+        if setting == "split_work":
+            return used == resolve_split_work(None, {variable: text})
+        if setting == "remote_checkpoint_every":
+            return used == parse_variable(variable, text)
+        return bool(used == getattr(algorithm_from_env({variable: text}), setting))
+    except ConfigurationError:
+        return False
+
+
+def parse_variable(name: str, given: str) -> object:
+    """Return the setting that the text of a variable means."""
+    text = clean_text(given)
+    if name.endswith("_CODEC") or (name.endswith("_OVERLAP_STEPS") and text == AUTOMATIC):
+        return text
+    if text.lower() in ("null", "none"):
+        return None
+    if name.endswith("_MAX_COST"):
+        return parse_budget(text, name)
+    if name.endswith("_SECONDS"):
+        return parse_seconds(text, name, allow_zero=True)
+    return 0 if text == "0" else parse_count(text, name)

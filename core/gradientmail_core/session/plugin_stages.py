@@ -1,0 +1,74 @@
+"""Follows the trainings of a callback or a strategy from one stage to the next."""
+
+import os
+
+from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core.session.session import Session
+from gradientmail_core.session.several_models_in_one_process import EarlierTrainings, Recipe, Samples
+from gradientmail_core.session.unfreezing import EXTENDING, STARTING_OVER, Stage
+
+
+class TrainerStages:
+    """The stage of a trainer with this ``mailbox`` and fixed ``node`` name. Steps are those of the trainer."""
+
+    def __init__(
+        self, mailbox: str | os.PathLike[str] | Mailbox, node: str | None, secret: str | os.PathLike[str] | None
+    ) -> None:
+        self.current = Stage()
+        self.is_repeated = False
+        """Whether the trainer counts steps again that it has made in this run. Then it doesn't follow the run."""
+        self.is_further = False
+        """Whether this process has trained in the run before."""
+        self._earlier = EarlierTrainings(mailbox, node, secret)
+        self._last_step = 0
+        self._recipe: Recipe | None = None
+
+    def choose(
+        self,
+        saved: Stage | None,
+        model: object,
+        weights: Samples,
+        step: int,
+        *,
+        from_checkpoint: bool,
+        is_job: bool,
+        recipe: Recipe | None = None,
+    ) -> str | None:
+        """Choose the stage of a training that begins, and return what its user must be told.
+
+        For the arguments, see :meth:`EarlierTrainings.choose_start`.
+        """
+        start = self._earlier.choose_start(
+            saved, model, weights, step, from_checkpoint=from_checkpoint, is_job=is_job, recipe=recipe
+        )
+        self.current = start.stage if start is not None else saved or self.current
+        self._last_step = start.last_step if start is not None else self._last_step
+        self.is_repeated, self._recipe = step < self._last_step, recipe
+        self.is_further = start is not None and not start.is_new
+        if start is None:
+            return None
+        return STARTING_OVER if start.is_new else EXTENDING if start.is_extended else None
+
+    def begin(self, weights: Samples) -> None:
+        """Note that the training has joined its run, and has got these ``weights``."""
+        self._earlier.begin(weights)
+
+    def advance(self, step: int) -> None:
+        """Go on to the next stage, because parameters became trainable."""
+        self.current = self.current.next(step)
+
+    def find_run_step(self, node: NodeSession[Session]) -> int:
+        """Collective. Return the trainer's step at which the run is."""
+        return self.current.first_step + node.run_on_leader(lambda session: session.global_step)
+
+    def finish(self, step: int, model: object, weights: Samples) -> None:
+        """Note that the training has ended."""
+        self._last_step = step
+        self._earlier.finish(self.current, step, model, weights, self._recipe)
+
+    def abort(self, node: NodeSession[Session], reason: str, model: object, *, is_restartable: bool) -> None:
+        """Leave the run at once. With remote checkpoints the training ``is_restartable`` with any new model."""
+        node.abort(reason)
+        if node.was_alone and not is_restartable:
+            self._earlier.interrupt(self.current, model)

@@ -1,0 +1,163 @@
+"""The data of a plain loop with ``split_work``: what :meth:`Session.split` returns."""
+
+import itertools
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from typing import TYPE_CHECKING, Generic, TypeVar, cast
+
+from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import (
+    BatchSource,
+    Ranks,
+    SequenceSource,
+    StreamSource,
+)
+from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
+from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.session.reused_mailbox import check_steps_left
+from gradientmail_core.session.split_work.trainer_interface import OnLeader, SharedJob, set_stride
+
+if TYPE_CHECKING:
+    from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules
+
+T = TypeVar("T")
+
+
+class SplitData(Generic[T]):
+    """This node's share of a job's batches. Iterate over it once for each epoch, as over the data itself.
+
+    An epoch ends when all nodes together have trained its steps. The last one ends when the model holds the result of
+    the whole job. Other attributes, and the length, are those of the data.
+    """
+
+    def __init__(
+        self,
+        on_leader: OnLeader,
+        data: Iterable[T],
+        *,
+        epochs: int | None,
+        steps: int | None,
+        accumulate: int,
+        processes: int,
+        use_own_seeds: Callable[[], None],
+        url: str,
+        abort: Callable[[str], None],
+    ) -> None:
+        self._data = data
+        batches = _count_batches(data)
+        epochs = 1 if isinstance(data, range) and steps is None and epochs is None else epochs
+        epoch_steps = -(-batches // accumulate) if batches is not None and accumulate > 0 else 0
+        steps = _count_steps(epochs, steps, accumulate, epoch_steps if batches is not None else None)
+        source, samples = _open_source(data, batches, accumulate, steps, processes)
+        try:
+            self._shared = SharedJob(on_leader, Job(steps, epoch_steps, samples), source)
+            check_steps_left(url, run_step=self._shared.position, trained_steps=0, last_step=steps)
+        except (RunMismatch, RunFinished) as error:
+            abort(f"{type(error).__name__} while joining")  # otherwise the run's rounds would wait for this node
+            raise
+        self._epochs, self._epoch = epochs or 1, 0
+        self._schedules: ScriptSchedules | None = None
+        self._unfinished: Iterator[object] | None = None
+        # A loop over step numbers draws its data itself, and nodes with the same seed would draw the same.
+        self._prepare = use_own_seeds if isinstance(data, range) else lambda: None
+
+    @property
+    def position(self) -> int:
+        """The steps that all nodes together have trained, including the one in progress."""
+        return self._shared.position
+
+    @property
+    def steps(self) -> int:
+        """The steps of the whole job."""
+        return self._shared.job.steps
+
+    def __len__(self) -> int:
+        return len(cast(Sized, self._data))
+
+    def __getattr__(self, name: str) -> object:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._data, name)
+
+    def __iter__(self) -> Iterator[T]:
+        if self._epoch == self._epochs:
+            raise ConfigurationError(
+                f"The loop begins epoch {self._epoch + 1}, but the job has only {self._epochs}.",
+                "Pass the number of epochs of your loop: session.split(loader, epochs=...).",
+            )
+        if self._epoch == 0:
+            self._begin()
+        self._epoch += 1
+        shared, is_last = self._shared, self._epoch == self._epochs
+        if self._unfinished is not None:  # the loop has left the last epoch early
+            self._finish_step()
+        # Even an epoch that the other nodes have finished gets a step, because loops divide by their number of steps.
+        while shared.wait_for_step():
+            self._unfinished = shared.begin_step().batches
+            if self._schedules is not None:
+                self._schedules.begin_step(shared.position)
+            try:
+                for batch in self._unfinished:
+                    yield cast(T, batch)
+            finally:  # the loop may be left, and go on with another training
+                set_stride(1)
+            self._finish_step()
+            if not is_last and self._epoch * shared.job.epoch_steps <= shared.position < self.steps:
+                return
+        if self._schedules is not None:
+            self._schedules.move_to(self.steps)
+
+    def _begin(self) -> None:
+        self._prepare()
+        if "torch" in sys.modules:
+            from gradientmail_core.adapters.torch_deepspeed import find_schedules
+            from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers
+
+            self._schedules = ScriptSchedules([*find_schedulers(), *find_schedules()])
+
+    def _finish_step(self) -> None:
+        for _ in self._unfinished or ():
+            pass
+        self._unfinished = None
+        if self._schedules is not None:
+            self._schedules.finish_step()
+        self._shared.finish_step()
+
+
+def _count_batches(data: Iterable[object]) -> int | None:
+    try:
+        return len(cast(Sized, data))
+    except TypeError:
+        return None
+
+
+def _count_steps(epochs: int | None, steps: int | None, accumulate: int, epoch_steps: int | None) -> int:
+    for name, value in (("epochs", epochs), ("steps", steps), ("accumulate", accumulate)):
+        if value is not None and (type(value) is not int or value < 1):
+            raise ConfigurationError(f"{name} is {value!r}.", "Use a whole number from 1.")
+    if epoch_steps is None:
+        if steps is None or epochs not in (None, 1):
+            raise ConfigurationError(
+                "The data has no length, so the job's length is unknown.",
+                "Give its optimizer steps instead of epochs: session.split(data, steps=...).",
+            )
+        return steps
+    if epochs is None and steps is None:
+        raise ConfigurationError(
+            "split() needs the length of the whole job.",
+            "Call it once, before the loop over the epochs: loader = session.split(loader, epochs=3), or steps=1000.",
+        )
+    return min(epochs * epoch_steps if epochs else sys.maxsize, steps or sys.maxsize) if epoch_steps else 0
+
+
+def _open_source(
+    data: Iterable[object], batches: int | None, accumulate: int, steps: int, processes: int
+) -> tuple[BatchSource, int]:
+    """Return the source of the batches, and the number of samples if that is known."""
+    if isinstance(data, Sequence):
+        return SequenceSource(data, accumulate), 0
+    if "torch" not in sys.modules:  # the core has to work without PyTorch
+        return StreamSource(lambda _: itertools.islice(data, batches), accumulate, Ranks()), 0
+    from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
+
+    source = open_loader(data, batches=batches, accumulate=accumulate, steps=steps, ranks=find_ranks(processes))
+    return source, count_dataset(data)

@@ -1,0 +1,120 @@
+"""Stages: runs that continue each other in one mailbox.
+
+A run merges the parameters that were trainable when it was created. If more of them become trainable during a training,
+for example because a backbone is unfrozen, all nodes continue in a new run in a folder of the same mailbox. The first
+node to get there creates it with its own parameters. ``gradientmail export`` and :func:`load_latest` read the newest
+stage.
+
+A program that has finished a training, and trains again from other parameters, also begins a stage. Joining the
+finished run would overwrite them.
+"""
+
+import os
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Final
+
+from gradientmail_core.engine.run import Host
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.events import count_of
+from gradientmail_core.mailbox import Mailbox, open_mailbox
+from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.protocol.keys import MANIFEST
+from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES
+from gradientmail_core.session.secret import protect_mailbox
+from gradientmail_core.tensors.schema import Schema
+
+_PREFIX: Final = "stage-"
+_MANIFEST_KEY: Final = re.compile(rf"({_PREFIX}(\d{{1,6}})-[0-9a-f]{{8}})/{re.escape(MANIFEST)}(?:\.[0-9a-f]+)?")
+
+STARTING_OVER: Final = (
+    "this training starts with another model or an earlier checkpoint, so it is a new run in the same mailbox. Only "
+    "nodes that do the same take part in it."
+)
+EXTENDING: Final = (
+    "this training differs from the last one only in its higher max_steps, so it continues that run, with the trained "
+    "weights. To start from the weights of the new model, use another mailbox."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """A part of a training with the same trainable parameters.
+
+    ``number`` counts from 0, which is the run at the mailbox itself. ``first_step`` is the training's step at which the
+    stage began.
+    """
+
+    number: int = 0
+    first_step: int = 0
+
+    def next(self, step: int) -> "Stage":
+        """The stage after this one, if it begins at ``step``."""
+        return Stage(self.number + 1, step)
+
+    def mailbox(self, mailbox: str | os.PathLike[str] | Mailbox, schema: Schema) -> str | os.PathLike[str] | Mailbox:
+        """Where nodes that train ``schema`` in this stage meet, if their training began at ``mailbox``."""
+        if not self.number:
+            return mailbox
+        outer = open_mailbox(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox
+        return NestedMailbox(outer, f"{_PREFIX}{self.number}-{schema.inside_model().digest[:8]}")
+
+    def role(self, role: str) -> str:
+        """The role of a node in this stage: a separate syncer stays in the first one, so learners aggregate later."""
+        return "both" if self.number and role == "learner" else role
+
+    def state_dict(self) -> dict[str, int]:
+        """The stage as plain JSON."""
+        return {"number": self.number, "first_step": self.first_step}
+
+    @classmethod
+    def parse(cls, state: object) -> "Stage":
+        """The stage that :meth:`state_dict` returned; the first one for anything else."""
+        match state:
+            case {"number": int(number), "first_step": int(step)} if number >= 0 and step >= 0:
+                return cls(number, step)
+            case _:
+                return cls()
+
+
+@dataclass(frozen=True, slots=True)
+class FinishedTraining:
+    """The stage and the trainer's step at which a training of this program ended."""
+
+    stage: Stage
+    step: int
+
+    def is_continued(self, step: int, *, from_checkpoint: bool, is_same_model: bool) -> bool:
+        """Whether a training that begins at ``step`` belongs to the same run."""
+        # The parameters aren't compared, because all nodes must decide alike, also if some loaded their best model.
+        return step >= self.step if from_checkpoint else is_same_model
+
+
+async def open_newest_stage(host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> Host:
+    """Return ``host`` with the mailbox of the newest stage in ``store``; unchanged if there is only one."""
+    outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
+    stages = list[tuple[int, float, str]]()
+    async for entry in outer.list(_PREFIX):
+        if (match := _MANIFEST_KEY.fullmatch(entry.key)) is not None:
+            stages.append((int(match[2]), entry.modified or 0.0, match[1]))
+    for _, _, folder in sorted(stages, reverse=True):
+        # Each stage has keys of its own, so it can't be found through the mailbox of the first one.
+        mailbox = protect_mailbox(NestedMailbox(outer, folder), secret, host.clock, host.emit)
+        with suppress(RunMismatch):  # somebody without the secret wrote it
+            if await mailbox.get(MANIFEST, limit=MAX_MANIFEST_BYTES) is not None:
+                return replace(host, mailbox=mailbox)
+    return host
+
+
+def describe_overtaken(trained: int, last: int) -> str:
+    """Tell the user why a training ends before its last step."""
+    return f"faster nodes have taken the run to step {last:,}, so this one ends at its step {trained:,}."
+
+
+def describe_next_stage(unfrozen: Sequence[str]) -> str:
+    """Tell the user why a new run begins."""
+    more = f" and {count_of(len(unfrozen) - 1, 'more parameter')}" if len(unfrozen) > 1 else ""
+    return f"{unfrozen[0]}{more} became trainable. Training continues in a new run, which merges them, too."

@@ -1,0 +1,70 @@
+import threading
+
+import pytest
+import schedulefree
+import torch
+
+from gradientmail_core.adapters.torch_adam_momentum import set_stride
+
+
+@pytest.fixture(autouse=True)
+def reset_stride():
+    yield
+    set_stride(1)
+
+
+def train(make, stride, compiles=False, **settings):
+    """Return the weights after some steps, and their optimizer."""
+    torch.manual_seed(0)
+    weights = torch.nn.Parameter(torch.randn(5))
+    optimizer = make([weights], lr=0.1, **settings)
+    getattr(optimizer, "train", bool)()
+    step = torch.compile(optimizer.step, backend="eager") if compiles else optimizer.step
+    set_stride(stride)
+    for _ in range(4):
+        weights.grad = torch.randn(5)
+        step()
+    return weights.tolist(), optimizer
+
+
+@pytest.mark.parametrize("make", [torch.optim.Adam, torch.optim.AdamW])
+@pytest.mark.parametrize("settings", [{}, {"fused": True}, {"foreach": True}], ids=str)
+@pytest.mark.parametrize(("stride", "beta"), [(2, 0.9**2), (3, 0.9**3), (100, 0.9**4)])
+def test_momentum_fades_with_the_steps_of_the_job(make, settings, stride, beta):
+    weights, optimizer = train(make, stride, **settings)
+    assert weights == train(make, 1, betas=(beta, 0.999), **settings)[0] != train(make, 1, **settings)[0]
+    assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
+
+
+def test_compiled_step_does_the_same():
+    expected = train(torch.optim.AdamW, 2)[0]
+    weights, optimizer = train(torch.optim.AdamW, 2, compiles=True)
+    assert weights == pytest.approx(expected, abs=1e-5)
+    assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
+
+
+@pytest.mark.parametrize("make", [torch.optim.SGD, torch.optim.NAdam, schedulefree.AdamWScheduleFree])
+def test_other_optimizers_stay_as_they_are(make):
+    assert train(make, 4)[0] == train(make, 1)[0]
+
+
+def test_other_threads_stay_as_they_are():
+    expected, weights = train(torch.optim.Adam, 1)[0], torch.nn.Parameter(torch.zeros(1))
+    optimizer, seen = torch.optim.Adam([weights]), []
+    optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.param_groups[0]["betas"]))
+    assert train(torch.optim.Adam, 4)[0] != expected
+    thread = threading.Thread(target=optimizer.step)
+    thread.start()
+    thread.join()
+    assert seen == [(0.9, 0.999)]
+
+
+def test_checkpoints_have_the_betas_of_the_script():
+    optimizer, saved = train(torch.optim.AdamW, 2)[1], []
+    optimizer.register_step_post_hook(lambda *_: saved.append(optimizer.state_dict()))
+    optimizer.step()
+    for _ in range(2):
+        with pytest.raises(ZeroDivisionError):
+            optimizer.step(lambda: 1 / 0)
+    saved.append(optimizer.state_dict())
+    assert [state["param_groups"][0]["betas"] for state in saved] == [(0.9, 0.999)] * 2

@@ -1,0 +1,69 @@
+import pytest
+import torch
+from torch.optim import lr_scheduler
+
+from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules, find_schedulers
+
+POSITIONS = [1, 3, 6, 6, 6, 7, 12, 19, 20]
+SCHEDULERS = {
+    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 1.0, total_steps=20),
+    "cosine": lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, 20),
+    "sequence": lambda optimizer: lr_scheduler.SequentialLR(
+        optimizer, [lr_scheduler.LinearLR(optimizer), lr_scheduler.ExponentialLR(optimizer, 0.9)], [6]
+    ),
+}
+
+
+def make(name):
+    optimizer = torch.optim.SGD([torch.zeros(1)], lr=1.0, momentum=0.9)
+    return optimizer, SCHEDULERS[name](optimizer)
+
+
+def step(optimizer, scheduler):
+    settings = optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["momentum"]
+    optimizer.step()
+    scheduler.step()
+    return settings
+
+
+@pytest.mark.parametrize("is_script", [False, True])
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_each_position_gets_the_settings_of_one_machine(name, is_script):
+    stock, (optimizer, scheduler) = make(name), make(name)
+    expected = [step(*stock) for _ in range(20)]
+    skip = lambda start, stop: [scheduler.step() for _ in range(start, stop)]  # noqa: E731
+    schedules = ScriptSchedules([scheduler]) if is_script else TrainerSchedules([scheduler], skip, 0)
+
+    for position in POSITIONS:
+        schedules.begin_step(position)
+        assert step(optimizer, scheduler) == expected[position - 1]
+        if is_script:
+            schedules.finish_step()
+    assert scheduler.last_epoch == 20
+
+
+def test_scheduler_of_epochs_is_left_alone():
+    optimizer, scheduler = make("cosine")
+    schedules = ScriptSchedules([scheduler])
+    for position in POSITIONS:
+        schedules.begin_step(position)
+        schedules.finish_step()
+        step(optimizer, scheduler)
+    assert scheduler.last_epoch == len(POSITIONS)
+
+
+def test_scheduler_that_moves_in_every_second_step_keeps_that_rate():
+    optimizer, scheduler = make("cosine")
+    schedules = ScriptSchedules([scheduler])
+    for number, position in enumerate(range(1, 40, 3), 1):
+        schedules.begin_step(position)
+        if number % 2 == 0:
+            step(optimizer, scheduler)
+        schedules.finish_step()
+    schedules.move_to(40)
+    assert scheduler.last_epoch == 20
+
+
+def test_only_the_outer_scheduler_is_found():
+    optimizer, scheduler = make("sequence")
+    assert [one for one in find_schedulers() if one.optimizer is optimizer] == [scheduler]

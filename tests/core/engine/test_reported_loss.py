@@ -1,0 +1,12 @@
+from gradientmail_core.engine.reported_loss import TrainingLoss
+
+
+def test_average_since_the_last_call() -> None:
+    loss = TrainingLoss()
+    assert loss.average() is None
+    for value in (2.0, 4.0, float("nan")):
+        loss.report(value)
+    assert loss.average() == 3.0
+    assert loss.average() == 3.0, "the last average counts until there are new losses"
+    loss.report(1.0)
+    assert loss.average() == 1.0

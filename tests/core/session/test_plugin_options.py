@@ -1,0 +1,38 @@
+"""The options of all integrations."""
+
+import inspect
+
+import pytest
+import torch
+
+from gradientmail_core import ConfigurationError
+from gradientmail_core.adapters.torch import TorchModel
+from gradientmail_core.session.plugin_options import TrainerOptions, check_data_options
+
+
+def make_options(**given):
+    defaults = dict.fromkeys(inspect.signature(TrainerOptions().set_options).parameters)
+    defaults |= {"min_nodes": 1, "encrypt": False, "lease_timeout": 120.0, "progress_timeout": 300.0}
+    options = TrainerOptions()
+    options.set_options(**defaults | given)
+    return options
+
+
+def test_arguments_take_precedence_over_the_environment(monkeypatch):
+    for name, value in {"MAILBOX": "file:///there", "NODE": "berlin", "SYNCER": "rome", "SYNC_EVERY": "7"}.items():
+        monkeypatch.setenv(f"GRADIENTMAIL_{name}", value)
+    options = make_options(node="paris")
+    assert (options.mailbox, options.fixed_name, options.syncer) == ("file:///there", "paris", "rome")
+    assert options.algorithm.sync_every == 7
+
+
+def test_session_is_that_of_the_current_stage(tmp_path):
+    options = make_options(mailbox=tmp_path)
+    options.stages.advance(10)
+    assert "/stage-1-" in options.make_session(TorchModel(torch.nn.Linear(1, 1)), "a", None).mailbox_url
+
+
+@pytest.mark.parametrize(("name", "value"), [("tokens", 512), ("max_batch_size", 0), ("evaluate", "both")])
+def test_wrong_data_option_is_named(name, value):
+    with pytest.raises(ConfigurationError, match=f"{name} is {value!r}"):
+        check_data_options(**{"tokens": None, "max_batch_size": None, "evaluate": "local", name: value})

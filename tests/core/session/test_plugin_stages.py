@@ -1,0 +1,44 @@
+"""Whether a second training continues the run or starts a new stage, and the messages about it."""
+
+import pytest
+import torch
+
+from gradientmail_core import Session
+from gradientmail_core.session.plugin_stages import TrainerStages
+from gradientmail_core.session.several_models_in_one_process import Recipe
+from gradientmail_core.session.unfreezing import EXTENDING, STARTING_OVER, Stage
+
+
+def choose(stages, model, recipe, *, is_job=False):
+    return stages.choose(None, model, {}, 0, from_checkpoint=False, is_job=is_job, recipe=recipe)
+
+
+@pytest.fixture
+def trained(tmp_path):
+    stages, model = TrainerStages(tmp_path, None, None), torch.nn.Linear(1, 1)
+    assert choose(stages, model, Recipe("same", 5)) is None
+    Session(model, mailbox=tmp_path).join().close()
+    stages.finish(5, model, {})
+    return stages, model
+
+
+def test_second_training_of_a_model_repeats_its_steps(trained):
+    stages, model = trained
+    assert choose(stages, model, None) is None
+    assert (stages.current, stages.is_repeated, stages.is_further) == (Stage(), True, True)
+
+
+@pytest.mark.parametrize(
+    ("recipe", "is_job", "notice"),
+    [
+        (Recipe("same", 6), False, EXTENDING),
+        (Recipe("same", 6), True, STARTING_OVER),
+        (Recipe("same", 5), False, STARTING_OVER),
+        (Recipe("other", 6), False, STARTING_OVER),
+        (None, False, STARTING_OVER),
+    ],
+)
+def test_new_model_continues_only_the_same_training_with_a_later_end(trained, tmp_path, recipe, is_job, notice):
+    stages = TrainerStages(tmp_path, None, None)
+    assert choose(stages, torch.nn.Linear(1, 1), recipe, is_job=is_job) == notice
+    assert (stages.current.number, stages.is_repeated) == (notice == STARTING_OVER, False)

@@ -1,0 +1,89 @@
+"""Which run a further training of one process belongs to."""
+
+import shutil
+import threading
+
+import numpy as np
+import pytest
+import torch
+
+from gradientmail_core import Session
+from gradientmail_core.events import NodeWaiting
+from gradientmail_core.session.several_models_in_one_process import EarlierTrainings, Start
+from gradientmail_core.session.unfreezing import Stage
+
+NEW = Start(Stage(1, 0), is_new=True)
+
+
+def weights(value):
+    return {"weight": np.full(4, float(value))}
+
+
+def choose(trainings, model, value=10):
+    return trainings.choose_start(None, model, weights(value), 0, from_checkpoint=False, is_job=False)
+
+
+@pytest.fixture
+def trained(tmp_path):
+    """The trainings of a callback, and the model that it has trained from 0 to 10 in 5 steps."""
+    model, trainings = torch.nn.Linear(1, 1), EarlierTrainings(tmp_path, None, None)
+    Session(model, mailbox=tmp_path).join().close()
+    trainings.begin(weights(0))
+    trainings.finish(Stage(), 5, model, weights(10))
+    return trainings, model
+
+
+@pytest.mark.parametrize(("value", "start"), [(10, Start(Stage(), 5)), (3, Start(Stage(), 5)), (0, NEW), (-20, NEW)])
+def test_same_model_continues_unless_it_was_initialized_again(trained, value, start):
+    assert choose(*trained, value) == start
+
+
+def test_another_callback_knows_the_training_of_the_same_node_while_its_run_exists(trained, tmp_path):
+    other = torch.nn.Linear(1, 1)
+    assert choose(EarlierTrainings(tmp_path, None, None), other) == NEW
+    assert choose(EarlierTrainings(tmp_path, "another-node", None), other) is None
+    shutil.rmtree(tmp_path)
+    assert choose(EarlierTrainings(tmp_path, None, None), other) is None
+
+
+@pytest.mark.parametrize(("error", "starts"), [(ValueError, [Start(Stage()), NEW]), (KeyboardInterrupt, [None, None])])
+def test_failed_training_is_continued_only_by_its_model(trained, tmp_path, error, starts):
+    trainings, model = trained
+    try:
+        raise error
+    except error:
+        trainings.begin(weights(10))
+        trainings.interrupt(Stage(), model)
+    trainings = EarlierTrainings(tmp_path, None, None)
+    assert [choose(trainings, one) for one in (model, torch.nn.Linear(1, 1))] == starts
+
+
+def test_second_training_waits_for_min_nodes_without_holding_up_the_first(tmp_path):
+    waits, log = threading.Event(), []
+    short = {"lease_timeout": 30}  # a paused aggregator looks for snapshots once in a sixth of it
+
+    def note(event):
+        if isinstance(event, NodeWaiting) and "min_nodes" in str(event) and "a ended" in log:
+            waits.set()
+
+    def node(name):
+        model = torch.nn.Linear(2, 2)
+        for training in (1, 2):
+            with Session(model, mailbox=tmp_path, node=name, min_nodes=2, callbacks=[note], **short) as session:
+                log.append(f"{name} began {training}")
+                with torch.no_grad():
+                    model.weight.add_(0.1)
+                session.step()
+                if name == "b":
+                    with session.pause():
+                        waits.wait(30)
+                    session.step()
+            log.append(f"{name} ended")
+
+    threads = [threading.Thread(target=node, args=[name], daemon=True) for name in "ab"]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(60)
+    assert waits.is_set() and len(log) == 8
+    assert log.index("b ended") < log.index("a began 2")

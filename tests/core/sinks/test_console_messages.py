@@ -1,0 +1,166 @@
+"""The sentences that a person reads while a node trains."""
+
+import logging
+import sys
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+import torch
+
+import gradientmail_core as gm
+from gradientmail_core.events import (
+    Event,
+    FragmentAligned,
+    NodeAppeared,
+    NodeGone,
+    NodePreempted,
+    NodeWaiting,
+    ObjectIgnored,
+    OldRunContinued,
+    RunJoined,
+    SessionEnded,
+    SnapshotRefused,
+    StoreStalled,
+)
+from gradientmail_core.sinks import Reporter, console_messages
+
+JOINED = RunJoined("5a", "a", 0, 0, (), "s3://bucket/run")
+MERGED = FragmentAligned(fragment=0, round=1, step=8, participants=2, tokens=64, merged=True, cosine=None)
+ALONE = "Nobody else has joined yet. Start the same script on another machine with the same mailbox."
+
+
+@pytest.fixture
+def without_logging(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """As in a program that never configured logging; pytest does so by itself."""
+    monkeypatch.setattr(console_messages, "is_logging_configured", lambda: False)
+    monkeypatch.setitem(sys.modules, "tqdm", None)
+    yield
+
+
+@pytest.fixture
+def lines(without_logging: None, capsys: pytest.CaptureFixture[str]) -> Callable[..., list[str]]:
+    """Report events, and return what was printed."""
+    report_event = Reporter()
+
+    def report(*events: Event) -> list[str]:
+        for event in events:
+            report_event(event)
+        return capsys.readouterr().err.splitlines()
+
+    return report
+
+
+def test_joining_says_with_whom(lines: Callable[..., list[str]]) -> None:
+    assert lines(JOINED) == [f"GradientMail: Joined the run at s3://bucket/run as node a. {ALONE}"]
+    assert lines(NodeAppeared("b"), NodeAppeared("b")) == ["GradientMail: Node b joined."]
+    assert lines(NodeGone("b", left=True)) == ["GradientMail: Node b left the run."]
+
+
+def test_joining_others_names_them(lines: Callable[..., list[str]]) -> None:
+    event = RunJoined("5a", "a", 1200, 3, ("b", "c"), "s3://bucket/run")
+    assert lines(event) == [
+        "GradientMail: Joined the run at s3://bucket/run as node a, together with b and c. The run is at step 1,200."
+    ]
+
+
+def test_continuing_alone_does_not_deny_the_earlier_nodes(lines: Callable[..., list[str]]) -> None:
+    [line] = lines(RunJoined("5a", "a", 100, 3, (), "s3://bucket/run"))
+    assert "as node a. No other node is training now. Start the same script" in line
+
+
+def test_node_that_joins_at_the_same_time_is_named(lines: Callable[..., list[str]]) -> None:
+    [line] = lines(NodeAppeared("b"), NodeAppeared("c"), NodeGone("c", left=True), JOINED)
+    assert line == "GradientMail: Joined the run at s3://bucket/run as node a, together with b."
+
+
+def test_hundred_nodes_and_merges_are_few_lines(lines: Callable[..., list[str]]) -> None:
+    nodes = [f"n{number}" for number in range(100)]
+    assert len(lines(JOINED, *map(NodeAppeared, nodes))) == 6
+    assert lines(*100 * [MERGED]) == ["GradientMail: First merge with other nodes: 2 nodes took part."]
+
+
+def test_growing_wait_is_reported_once(lines: Callable[..., list[str]]) -> None:
+    waits = [NodeWaiting(f"waiting {seconds} s for b") for seconds in (10, 30, 90)]
+    assert lines(*waits, NodeWaiting("waiting for c")) == [
+        "GradientMail: Waiting 10 s for b.",
+        "GradientMail: Waiting for c.",
+    ]
+
+
+def test_problems_come_with_a_remedy(lines: Callable[..., list[str]]) -> None:
+    refused = SnapshotRefused("a", fragment=0, round=3, reason="nonfinite")
+    assert lines(refused, SnapshotRefused("a", fragment=0, round=4, reason="stale")) == [
+        "GradientMail warning: The snapshot of node a was not merged in round 3 (fragment 0): it contains infinity "
+        "or NaN. Lower the learning rate, or check the data."
+    ]
+    assert lines(StoreStalled(20, "connection refused.")) == [
+        "GradientMail warning: No answer from the mailbox for 20 s (connection refused); retrying."
+    ]
+    assert lines(JOINED, SessionEnded("a", 3, "KeyboardInterrupt"))[1:] == [
+        "GradientMail: Left the run early: KeyboardInterrupt."
+    ]
+
+
+def test_stop_request_names_the_time_limit(lines: Callable[..., list[str]]) -> None:
+    assert lines(NodePreempted("a", 25.0)) == [
+        "GradientMail: This process was told to stop: node a publishes its last steps, for at most 25 s, and leaves "
+        "the run."
+    ]
+
+
+def test_old_run_is_a_warning_with_another_address(lines: Callable[..., list[str]]) -> None:
+    event = OldRunContinued("s3://bucket/run", 300, ("a", "b"), 3 * 3600.0)
+    assert lines(event) == [
+        "GradientMail warning: Continuing the run at s3://bucket/run: 300 steps by 2 nodes (a and b), last active "
+        "3 hours ago. For a new run, use another mailbox, for example s3://bucket/run-2."
+    ]
+
+
+def test_configured_logging_receives_the_lines(caplog: pytest.LogCaptureFixture) -> None:
+    assert console_messages.is_logging_configured()
+    with caplog.at_level(logging.DEBUG, logger="gradientmail"):
+        report_event = Reporter()
+        report_event(JOINED)
+        report_event(SnapshotRefused("a", 0, 1, "stale"))
+    assert [record.levelno for record in caplog.records] == [logging.INFO, logging.DEBUG]
+    assert caplog.messages[0] == f"Joined the run at s3://bucket/run as node a. {ALONE}"
+
+
+def test_default_level_of_the_root_logger_hides_no_line(caplog, capsys) -> None:
+    caplog.set_level(logging.WARNING)
+    Reporter()(JOINED)
+    assert capsys.readouterr().err.startswith("GradientMail: Joined the run")
+    with caplog.at_level(logging.WARNING, logger="gradientmail"):
+        Reporter()(JOINED)
+    assert capsys.readouterr().err == ""
+
+
+def test_lone_run_ends_with_a_warning(without_logging: None, capsys: pytest.CaptureFixture[str]) -> None:
+    algorithm = gm.DiLoCo(sync_every=2, fragments=1)
+    with gm.Session(torch.nn.Linear(2, 2), mailbox="memory://lone", algorithm=algorithm, node="a") as session:
+        for _ in range(6):
+            session.step()
+            time.sleep(0.01)
+    first, *_, last = capsys.readouterr().err.splitlines()
+    assert first == f"GradientMail: Joined the run at memory://lone as node a. {ALONE}"
+    assert last.startswith("GradientMail warning: Trained 6 steps with ")
+    assert ", 0 of them with other nodes; waited 0 s" in last
+    assert last.endswith(
+        "This node trained alone: no other node joined while it trained. Start the same script on another machine at "
+        "the same time, with the mailbox memory://lone."
+    )
+
+
+def test_callbacks_replace_the_reporter(without_logging: None, capsys: pytest.CaptureFixture[str]) -> None:
+    algorithm = gm.DiLoCo(sync_every=2, fragments=1)
+    with gm.Session(torch.nn.Linear(2, 2), mailbox="memory://quiet", algorithm=algorithm, callbacks=[]) as session:
+        session.step()
+    assert capsys.readouterr().err == ""
+
+
+def test_attack_is_reported_once(lines: Callable[..., list[str]]) -> None:
+    """Without a secret, nobody can tell an attack from a damaged object, which the run repairs itself."""
+    assert not lines(ObjectIgnored("commits/0/1", "it is damaged"))
+    forged = [ObjectIgnored(f"commits/0/{round}", "it was altered", "Let nobody else write") for round in (2, 3)]
+    assert lines(*forged) == ["GradientMail warning: Ignored commits/0/2: it was altered. Let nobody else write."]
