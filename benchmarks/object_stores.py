@@ -25,7 +25,7 @@ import boto3
 from boto3.s3.transfer import TransferConfig
 
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.mailbox.objectstore.location import Backend
+from gradientmail_core.mailbox.urls import Backend
 from tests.core.mailbox.servers import ACCESS_KEY, BUCKET, SECRET_KEY, S3Server, seaweedfs
 
 THREADS = 8  # of boto3's transfer manager

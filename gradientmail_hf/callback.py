@@ -14,7 +14,7 @@ import sys
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping, MutableMapping, Sequence
 from pathlib import Path
-from typing import Final, Literal, TypeAlias, cast
+from typing import TypeAlias, cast
 
 import torch.distributed as dist
 from torch import nn
@@ -23,29 +23,29 @@ from torch.utils.hooks import RemovableHandle
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.utils import logging as transformers_logging
 
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
-    CommonOrder,
-    ElasticBatchSampler,
-    count_samples,
-    describe_fixed_order,
-)
+from gradientmail_core.adapters.data_loading.torch_elastic_batches import CommonOrder, ElasticBatchSampler
+from gradientmail_core.adapters.data_loading.torch_sample_counting import count_samples
+from gradientmail_core.adapters.data_loading.torch_sampler_seeding import describe_fixed_order
 from gradientmail_core.adapters.optimizer_step_hooks import is_skipped, reports_steps
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_reinitialized import sample_weights
-from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
-from gradientmail_core.session.node_names import new_node_name, resume_node_name
+from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
+from gradientmail_core.session.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
+from gradientmail_core.session.overtaken_by_faster_nodes import describe_overtaken
 from gradientmail_core.session.plugin_options import TrainerOptions, check_data_options, describe_unmerged_buffers
+from gradientmail_core.session.progress_bar_metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
 from gradientmail_core.session.reused_mailbox import check_steps_left
-from gradientmail_core.session.unfreezing import Stage, describe_next_stage, describe_overtaken
-from gradientmail_core.tensors.batchnorm_buffers import BufferMode
+from gradientmail_core.session.unfreezing import Stage, describe_next_stage
+from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.model import Model
 from gradientmail_hf.compared_on_join import describe_recipe, describe_trainer
 from gradientmail_hf.data import (
@@ -68,16 +68,11 @@ from gradientmail_hf.late_join import (
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
 from gradientmail_hf.split_work import TrainerJob, check_splittable
-from gradientmail_hf.trainer_access import Method, check_trainer, find_caller, insert_callback, wrap_method
+from gradientmail_hf.trainer_access import Method, find_caller, insert_callback, wrap_method
+from gradientmail_hf.unsupported_trainers import check_trainer
 
 TokenCounter: TypeAlias = Callable[[object], int]
 """Returns the size of a batch, in tokens or samples."""
-
-METRIC_PREFIX: Final = "gradientmail/"
-"""The start of every metric's name in the logs."""
-
-PROGRESS_BAR_METRICS: Final = {"round": "round", "live_nodes": "nodes"}
-"""The metrics that the progress bar shows, with their labels. Logs contain all of them."""
 
 logger = transformers_logging.get_logger("transformers.gradientmail")
 
@@ -92,7 +87,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
     * ``algorithm``: how the models are merged, the same on every node
       (default: ``DiLoCo()`` with the settings in the environment).
     * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
-      (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else no limit).
+      (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else $25 a day unless ``sync_every`` is set).
     * ``node``: name of this node (default: ``GRADIENTMAIL_NODE``, else the host name and a random suffix; a training
       that resumes on the same machine keeps its name).
     * ``min_nodes``: wait for this many nodes before training starts.
@@ -149,7 +144,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         own_order: bool = True,
         max_batch_size: int | None = None,
         follow_run: bool = True,
-        evaluate: Literal["local", "global"] = "local",
+        evaluate: EvaluationMode = DEFAULT_EVALUATION,
         callbacks: Sequence[Callback] | None = None,
     ) -> None:
         check_data_options(tokens=tokens, max_batch_size=max_batch_size, evaluate=evaluate)
@@ -465,7 +460,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         stock_optimizer = getattr(optimizer, "optimizer", optimizer)
         self._adapter = adapter = TorchModel(
             model,
-            buffers=self._buffers or "statistics",
+            buffers=self._buffers or DEFAULT_BUFFERS,
             trained=trained,
             optimizers=[stock_optimizer] if isinstance(stock_optimizer, Optimizer) else [],
         )

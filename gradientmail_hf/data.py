@@ -28,12 +28,14 @@ from torch.utils.data import (
 from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     CommonOrder,
     ElasticBatchSampler,
-    ShiftedSampler,
     make_elastic,
+    why_not_resizable,
+)
+from gradientmail_core.adapters.data_loading.torch_sampler_seeding import (
+    ShiftedSampler,
     seed_generator,
     seeds_itself,
     shift_batches,
-    why_not_resizable,
 )
 from gradientmail_core.errors import ConfigurationError
 

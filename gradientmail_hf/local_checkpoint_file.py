@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.keys import check_node_id
+from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.session.migration.translation import translate_progress
 
 logger = logging.getLogger("gradientmail")

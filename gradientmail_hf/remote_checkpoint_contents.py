@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 from transformers import Trainer
 
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import ShiftedSampler
+from gradientmail_core.adapters.data_loading.torch_sampler_seeding import ShiftedSampler
 from gradientmail_core.adapters.torch_checkpoint import Stateful, TorchCheckpoint, decode_value, set_random_state
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_hf.data import sampler_of, unwrap_loader

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from types import FrameType
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
 from torch.optim.lr_scheduler import LRScheduler
 from transformers import Trainer, TrainerCallback
@@ -21,10 +21,6 @@ from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.errors import ConfigurationError
 
 Method: TypeAlias = Callable[..., object]
-
-_UNSUPPORTED: Final = {
-    "MEGATRON_LM": "Megatron-LM divides the model into parts with other names and shapes",
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,13 +47,6 @@ def find_caller(callback: TrainerCallback) -> Caller | None:
 def _callbacks_of(trainer: Trainer) -> list[TrainerCallback]:
     handler = getattr(trainer, "callback_handler", None)  # missing at the start of Trainer.__init__
     return handler.callbacks if handler is not None else []
-
-
-def check_trainer(trainer: Trainer) -> None:
-    """Raise :class:`ConfigurationError` if merged parameters can't be written into the trainer's model."""
-    kind = getattr(trainer.accelerator.distributed_type, "name", "")
-    if kind in _UNSUPPORTED:
-        raise ConfigurationError(f"{_UNSUPPORTED[kind]}.", "Train with DDP (torchrun), FSDP2 or DeepSpeed instead.")
 
 
 def find_scheduler(trainer: Trainer) -> LRScheduler | None:

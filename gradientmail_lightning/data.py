@@ -19,11 +19,13 @@ from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     BatchSizeFn,
     ElasticBatchSampler,
     make_elastic,
+    why_not_resizable,
+)
+from gradientmail_core.adapters.data_loading.torch_loader_copies import with_batches
+from gradientmail_core.adapters.data_loading.torch_sampler_seeding import (
     seed_of,
     seed_sampler,
     shift_batches,
-    why_not_resizable,
-    with_batches,
     with_own_sampler,
 )
 

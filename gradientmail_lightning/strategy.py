@@ -24,18 +24,15 @@ from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
 from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQueueDataset
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
-    BatchSizeFn,
-    CommonOrder,
-    count_samples,
-    describe_fixed_order,
-)
+from gradientmail_core.adapters.data_loading.torch_elastic_batches import BatchSizeFn, CommonOrder
+from gradientmail_core.adapters.data_loading.torch_sample_counting import count_samples
+from gradientmail_core.adapters.data_loading.torch_sampler_seeding import describe_fixed_order
 from gradientmail_core.adapters.optimizer_step_hooks import is_skipped, reports_steps
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.adapters.torch_reinitialized import sample_weights
-from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
@@ -46,13 +43,16 @@ from gradientmail_core.session.environment_variables import (
     SettingValue,
     algorithm_from_settings,
 )
-from gradientmail_core.session.node_names import new_node_name, resume_node_name
+from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION
+from gradientmail_core.session.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
+from gradientmail_core.session.overtaken_by_faster_nodes import describe_overtaken
 from gradientmail_core.session.plugin_options import TrainerOptions, check_data_options, describe_unmerged_buffers
+from gradientmail_core.session.progress_bar_metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
 from gradientmail_core.session.reused_mailbox import check_steps_left
-from gradientmail_core.session.unfreezing import Stage, describe_next_stage, describe_overtaken
+from gradientmail_core.session.unfreezing import Stage, describe_next_stage
 from gradientmail_core.sinks import Reporter
-from gradientmail_core.tensors.batchnorm_buffers import BufferMode
+from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.model import Model
 from gradientmail_lightning.compared_on_join import describe_trainer
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
@@ -69,9 +69,6 @@ if TYPE_CHECKING:
 
 TokenCounter: TypeAlias = Callable[[Any], int]
 """Returns the size of a batch, in tokens or samples."""
-
-PROGRESS_BAR_METRICS = frozenset({"round", "live_nodes"})
-"""The metrics that the progress bar shows. Loggers get all of them."""
 
 
 class SavedFile(NamedTuple):
@@ -91,7 +88,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     * ``algorithm``: how the models are merged, the same on every node; also a dictionary of ``DiLoCo``'s settings
       (default: ``DiLoCo()`` with the settings in the environment).
     * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
-      (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else no limit).
+      (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else $25 a day unless ``sync_every`` is set).
     * ``node``: name of this node (default: ``GRADIENTMAIL_NODE``, else the host name and a random suffix).
     * ``min_nodes``: wait for this many nodes before training starts.
     * ``syncer``: name of the only node that merges, the same on every node; for stores without conditional writes
@@ -150,7 +147,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         buffers: BufferMode | None = None,
         max_batch_size: int | None = None,
         epoch: str = "steps",
-        evaluate: str = "local",
+        evaluate: str = DEFAULT_EVALUATION,
         follow_run: bool = True,
         **stock: object,
     ) -> None:
@@ -664,7 +661,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
 
     def _make_adapter(self, module: "LightningModule", trained: Collection[str] = ()) -> TorchModel:
         optimizers = [getattr(optimizer, "_optimizer", optimizer) for optimizer in self.optimizers]
-        return TorchModel(module, buffers=self._buffers or "statistics", trained=trained, optimizers=optimizers)
+        return TorchModel(module, buffers=self._buffers or DEFAULT_BUFFERS, trained=trained, optimizers=optimizers)
 
     def _make_processes(self, adapter: TorchModel) -> NodeProcesses:
         return SingleProcess(adapter)
@@ -702,13 +699,13 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
                 self.optimizers[0].param_groups[0]["lr"],
             )
 
-    def _log_metrics(self, trainer: "Trainer", module: "LightningModule", only: frozenset[str] | None = None) -> None:
+    def _log_metrics(self, trainer: "Trainer", module: "LightningModule", only: Collection[str] | None = None) -> None:
         if self._node_session is None or trainer.barebones:
             return
         for name, value in self._node_session.metrics().items():
             if only is None or name in only:
                 module.log(
-                    f"gradientmail/{name}",
+                    METRIC_PREFIX + name,
                     value,
                     prog_bar=name in PROGRESS_BAR_METRICS,
                     logger=bool(trainer.loggers),

@@ -13,7 +13,7 @@ and so does the session.
 from collections.abc import Iterator, Mapping, Sized
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final
 
 import mlx.core as mx
 from mlx.optimizers import Optimizer
@@ -23,9 +23,11 @@ from mlx_lm.tuner.callbacks import TrainingCallback
 from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session import Session
+from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.session.node_session import NodeSession, SingleProcess
+from gradientmail_core.session.overtaken_by_faster_nodes import describe_overtaken
 from gradientmail_core.session.plugin_options import check_data_options
-from gradientmail_core.session.unfreezing import describe_overtaken
+from gradientmail_core.session.progress_bar_metrics import METRIC_PREFIX
 from gradientmail_mlx.data import (
     Batch,
     IterateBatches,
@@ -40,12 +42,6 @@ from gradientmail_mlx.split_work import TrainerJob
 
 _NO_BATCH: Final[Batch] = ()
 
-EvaluationMode: TypeAlias = Literal["local", "global"]
-"""Which parameters are validated: the node's own, or the last merged ones."""
-
-METRIC_PREFIX: Final = "gradientmail/"
-"""The start of every metric's name in reports."""
-
 
 @dataclass(frozen=True, slots=True)
 class DataOptions:
@@ -55,7 +51,7 @@ class DataOptions:
     tokens: TokenCounter = count_tokens
     max_batch_size: int | None = None
     own_order: bool = True
-    evaluate: EvaluationMode = "local"
+    evaluate: EvaluationMode = DEFAULT_EVALUATION
 
     def __post_init__(self) -> None:
         check_data_options(tokens=self.tokens, max_batch_size=self.max_batch_size, evaluate=self.evaluate)
@@ -315,7 +311,7 @@ class GradientMailCallback(NodeCallback):
         tokens: TokenCounter = count_tokens,
         max_batch_size: int | None = None,
         own_order: bool = True,
-        evaluate: EvaluationMode = "local",
+        evaluate: EvaluationMode = DEFAULT_EVALUATION,
     ) -> None:
         if not session.is_joined:
             raise ConfigurationError(

@@ -29,12 +29,13 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
+from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.plugin_options import TrainerOptions
 from gradientmail_core.session.plugin_stages import TrainerStages
 from gradientmail_core.session.reused_mailbox import check_steps_left
-from gradientmail_core.tensors.batchnorm_buffers import BufferMode
-from gradientmail_mlx.callback import DataOptions, EvaluationMode, NodeCallback, expect_iterations, model_of
+from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
+from gradientmail_mlx.callback import DataOptions, NodeCallback, expect_iterations, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.split_work import Schedules, TrainerJob
@@ -71,7 +72,7 @@ def train(
     tokens: TokenCounter = count_tokens,
     max_batch_size: int | None = None,
     own_order: bool = True,
-    evaluate: EvaluationMode = "local",
+    evaluate: EvaluationMode = DEFAULT_EVALUATION,
 ) -> None:
     """Train like ``mlx_lm.tuner.trainer.train``, together with other nodes. Accepts its arguments and these:
 
@@ -82,7 +83,7 @@ def train(
     * ``algorithm``: how the models are merged, the same on every node
       (default: ``DiLoCo()`` with the settings in the environment).
     * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
-      (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else no limit).
+      (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else $25 a day unless ``sync_every`` is set).
     * ``node``: name of this node (default: ``GRADIENTMAIL_NODE``, else the host name and a random suffix).
     * ``min_nodes``: wait for this many nodes before training starts.
     * ``syncer``: name of the only node that merges, the same on every node; for stores without conditional writes
@@ -120,7 +121,7 @@ def train(
             "Pass either session=, or mailbox= and the others.",
         )
     options = DataOptions(iterate_batches, tokens, max_batch_size, own_order, evaluate)
-    adapter = MlxModel(model, buffers=buffers or "statistics") if session is None else model_of(session, model)
+    adapter = MlxModel(model, buffers=buffers or DEFAULT_BUFFERS) if session is None else model_of(session, model)
     adapter.track_optimizer(optimizer)
     processes = _make_processes(adapter)
     position: DataPosition | None = None

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from packaging.requirements import Requirement
 
-from gradientmail_core.mailbox.objectstore.location import Backend
+from gradientmail_core.mailbox.urls import Backend
 from gradientmail_core.sim.stored_run import read_commit_log
 from scripts.install_environment import torch_pin
 from scripts.pin_requirements import extra_requirements, marker_applies

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from gradientmail_core.adapters.seeding import node_seed
-from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_core.adapters.data_loading.order_per_node import node_seed
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 

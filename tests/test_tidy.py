@@ -28,6 +28,8 @@ MUTABLE_DATACLASSES = {
 
 # Modules without a test file of their own, and where they are tested.
 TESTED_ELSEWHERE = {
+    f"{CORE}/session/progress_bar_metrics.py": "tests/core/session/test_session.py reads the metrics of real runs",
+    f"{CORE}/algorithms/stored_precision.py": "tests/core/algorithms/test_diloco.py",
     f"{CORE}/adapters/mlx_selftest_models.py": "tests/core/cli/test_selftest_checks.py runs the checks with it",
     f"{CORE}/adapters/torch_deepspeed.py": "tests/zero trains with the real DeepSpeed",
     f"{CORE}/adapters/torch_selftest_models.py": "tests/core/cli/test_selftest_checks.py runs the checks with it",
@@ -52,13 +54,10 @@ TESTED_ELSEWHERE = {
     f"{CORE}/diloco/outlier_updates.py": "tests/core/diloco/test_collected_snapshots.py",
     f"{CORE}/diloco/merge_weights.py": "tests/core/diloco/test_collected_snapshots.py",
     f"{CORE}/sim/computing.py": "tests/core/sim/test_job_timing.py",
-    f"{CORE}/engine/learner_interface.py": "protocols; the tests of both learners check their implementations",
     f"{CORE}/errors.py": "declarations only; the tests of each module check the errors that it raises",
     f"{CORE}/mailbox/base.py": "a protocol; tests/core/mailbox/test_contract.py checks every mailbox",
     f"{CORE}/mailbox/store_info.py": "a protocol; the tests of bucket_info.py and directory.py check mailboxes",
-    f"{CORE}/session/joining.py": "tests/core/session/test_session.py joins real runs",
-    f"{CORE}/session/resuming.py": "test_handover.py and test_remote_checkpoint.py of the session resume real runs",
-    f"{CORE}/session/end_summary.py": "tests/core/session/test_session.py reads the metrics and summaries of real runs",
+    f"{CORE}/session/end_summary.py": "tests/core/session/test_session.py reads the summaries of real runs",
     f"{CORE}/session/wiring.py": "every test of a session or a syncer uses it",
     f"{CORE}/tensors/codec_base.py": "a protocol; tests/core/tensors/test_codecs.py checks every codec",
     f"{CORE}/tensors/model.py": "a protocol; tests/core/adapters checks every adapter",

@@ -7,8 +7,8 @@ import torch
 from torch.utils.data import IterableDataset
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
-from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.tensors.model import Model
 from gradientmail_hf import GradientMailCallback
 from tests.sessions import RecordingSession

@@ -1,12 +1,11 @@
 """Finding the trainer of a callback, and checking whether it is supported."""
 
 import pytest
-from accelerate.utils import DistributedType
 from transformers import TrainerCallback
 from transformers.trainer_callback import DefaultFlowCallback
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_hf.trainer_access import check_trainer, find_caller, insert_callback, set_loop_variables, wrap_method
+from gradientmail_hf.trainer_access import find_caller, insert_callback, set_loop_variables, wrap_method
 from tests.hf.nodes import RecordingCallback, make_trainer
 
 
@@ -82,14 +81,6 @@ def test_method_is_wrapped_on_one_trainer_only(tmp_path):
     assert (trainer.num_examples(loader), other.num_examples(loader)) == (33, 32)
     assert trainer.num_examples.__name__ == "num_examples"
     assert not hasattr(trainer, "no_such_method")
-
-
-def test_megatron_is_refused(tmp_path, monkeypatch):
-    trainer = make_trainer(tmp_path, [])
-    check_trainer(trainer)
-    monkeypatch.setattr(trainer.accelerator.state, "distributed_type", DistributedType.MEGATRON_LM)
-    with pytest.raises(ConfigurationError, match=r"Megatron-LM divides.*DDP \(torchrun\), FSDP2 or DeepSpeed"):
-        RecordingCallback().attach(trainer)
 
 
 def test_loop_of_transformers_4_starts_where_it_is_told():

@@ -8,8 +8,8 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.tensors.model import Model
 from tests.sessions import RecordingSession
 

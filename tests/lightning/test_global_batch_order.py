@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
-from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_lightning.global_batch_order import make_common_sampler
 from tests.lightning.test_data import ROWS, rows, watching
 

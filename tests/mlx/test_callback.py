@@ -14,7 +14,7 @@ pytest.importorskip("mlx_lm", reason="mlx-lm is not installed")
 import mlx.optimizers as optim
 from mlx_lm.tuner import trainer as stock
 
-from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session.node_session import NodeSession, SingleProcess
 from gradientmail_mlx import GradientMailCallback, train

@@ -8,7 +8,7 @@ mx = pytest.importorskip("mlx.core", reason="mlx has no wheel for this platform"
 
 import numpy as np
 
-from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_mlx.data import change_order, count_tokens, rows_per_iteration, take_own_rows
 
 

@@ -12,13 +12,14 @@ from safetensors.torch import load_file
 
 import gradientmail_core as gm
 from gradientmail_core import events
-from gradientmail_core.algorithms import diloco
+from gradientmail_core.algorithms import stored_precision
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.protocol.format_versions import FORMATS
 from tests.released import program, stored_fields
 from tests.released.stored_runs import EXPORTS, RUNS, TAPE, export, migrate, read_objects, unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -95,7 +96,7 @@ def test_stored_run_is_exported_and_continued(commit, case, tmp_path, monkeypatc
 def test_run_continues_after_defaults_have_changed(tmp_path, monkeypatch):
     for name, value in {"quorum_size": 2, "outer": gm.Nesterov(), "master_dtype": "BF16", "sync_every": 50}.items():
         monkeypatch.setitem(gm.DiLoCo.__init__.__wrapped__.__kwdefaults__, name, value)
-    monkeypatch.setattr(diloco, "LARGE_MODEL_PARAMETERS", 10)
+    monkeypatch.setattr(stored_precision, "LARGE_MODEL_PARAMETERS", 10)
     program.train("small", tmp_path / "new", "a", min_nodes=1, steps=1)
     mailbox = unpack("985eea5", "small", tmp_path)
     stored, new = (json.loads((run / "manifest.json").read_text())["algorithm"] for run in (mailbox, tmp_path / "new"))

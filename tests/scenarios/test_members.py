@@ -24,10 +24,10 @@ from gradientmail_core.mailbox.protected import COPIES, ProtectedMailbox
 from gradientmail_core.mailbox.signing_and_encryption import seal, tag_name
 from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, parse_live_key
+from gradientmail_core.protocol.node_names import name_node
 from gradientmail_core.session.command_timeouts import run_connected
 from gradientmail_core.session.members import invite
-from gradientmail_core.session.node_names import name_node
-from gradientmail_core.session.secret import RUN_CONTENTS
+from gradientmail_core.session.signed_objects import RUN_CONTENTS
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.sim.stored_run import read_commit_log
 

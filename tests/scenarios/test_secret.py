@@ -20,7 +20,7 @@ from gradientmail_core.clock import SystemClock
 from gradientmail_core.events import CommitSkipped, ObjectIgnored, PayloadRestored
 from gradientmail_core.mailbox import DirectoryMailbox, MemoryMailbox
 from gradientmail_core.mailbox.protected import PROTECTION, ProtectedMailbox
-from gradientmail_core.session.secret import RUN_CONTENTS
+from gradientmail_core.session.signed_objects import RUN_CONTENTS
 from gradientmail_core.sim.node import SimulatedNode, wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop

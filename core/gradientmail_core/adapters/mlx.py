@@ -1,66 +1,45 @@
-"""The adapter for MLX modules.
+"""The adapter for MLX modules: reads and writes the arrays that ``mlx_parameter_selection`` chooses.
 
-Only trainable parameters are merged, including those of LoRA. The fingerprint of the frozen ones must be the same on
-all nodes. mlx-lm uses the same names and shapes as Hugging Face Transformers for models like Llama, so a Mac and a CUDA
-machine can be in the same run.
+The fingerprint of the frozen ones must be the same on all nodes. mlx-lm uses the same names and shapes as Hugging Face
+Transformers for models like Llama, so a Mac and a CUDA machine can be in the same run.
 
 MLX evaluates arrays lazily, on the thread that needs them. This adapter evaluates every array that it reads or writes,
 so that no other thread has to.
-
-Two modules that share a submodule have tied weights. Two modules that only share an array don't: MLX updates them
-separately, so they are two tensors here.
 """
 
 import weakref
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
 from functools import cached_property, partial
-from typing import Any, Final, TypeAlias, get_args
+from typing import Final, TypeAlias, get_args
 
 import mlx.core as mx
 import numpy as np
 from mlx import nn
 from mlx.optimizers import MultiOptimizer, Optimizer
-from mlx.utils import tree_flatten
 from numpy.typing import NDArray
 
 from gradientmail_core.adapters.compared_configuration import select_fields
 from gradientmail_core.adapters.frozen_fingerprint import Chunks, HashedTensor, combined_digest, describe_tensors
+from gradientmail_core.adapters.mlx_parameter_selection import (
+    ArrayLocation,
+    Tree,
+    TreePath,
+    get_array,
+    is_running_statistic,
+    select_arrays,
+)
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.description_record import Description
-from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, RUNNING_STATISTICS, BufferMode
+from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.kernels import for_blocks
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Role, Schema, TensorSpec
 
-TreePath: TypeAlias = tuple[str | int, ...]
-Tree: TypeAlias = Any
-"""Nested modules, dictionaries and lists of arrays, for which MLX has no type."""
 HostArray: TypeAlias = NDArray[np.generic]
 """An array in host memory: bit patterns (uint16) for bf16, and otherwise numbers of its own type."""
 
-_TRAINABLE_DTYPES: Final = (mx.float16, mx.bfloat16, mx.float32, mx.float64)
 _CHUNK_ELEMENTS: Final = 1 << 22
-
-
-@dataclass(frozen=True, slots=True)
-class ArrayLocation:
-    """Where an array is stored: its ``keys`` from the root, the innermost module, and the object that contains it."""
-
-    keys: TreePath
-    owner: nn.Module
-    holder: object
-
-    @property
-    def name(self) -> str:
-        """The name that MLX uses."""
-        return ".".join(str(key) for key in self.keys)
-
-    @property
-    def identity(self) -> tuple[int, str | int]:
-        """A key that is equal for two paths to the same location."""
-        return id(self.holder), self.keys[-1]
 
 
 class MlxModel:
@@ -80,21 +59,7 @@ class MlxModel:
         self.written_names: set[str] = set()
         self.was_reset = False
         self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        trainable_names = set(_flat_names(module.trainable_parameters()))
-        groups = _group_tied(module)
-        trainable = [group for group in groups if any(location.name in trainable_names for location in group)]
-        if not trainable:
-            raise ConfigurationError(
-                f"{type(module).__name__} has no trainable parameters.",
-                "Call unfreeze() on the parameters to train, or add LoRA layers, before you join the run.",
-            )
-        if buffers != "local":
-            trainable += [group for group in groups if _is_running_statistic(group[0])]
-        self._trainable: Mapping[str, tuple[ArrayLocation, ...]] = {group[0].name: group for group in trainable}
-        for name in self._trainable:
-            _refuse_untrainable(name, self.array(name))
-        frozen = [group[0] for group in groups if group[0].name not in self._trainable]
-        self._frozen = tuple(location for location in frozen if not _is_running_statistic(location))
+        self._trainable, self._frozen = select_arrays(module, buffers)
         self._schema = Schema.of(self._specs())
 
     @property
@@ -129,7 +94,7 @@ class MlxModel:
 
     def array(self, name: str) -> mx.array:
         """Return the current array with that name."""
-        return _get_array(self.module, self._trainable[name][0].keys)
+        return get_array(self.module, self._trainable[name][0].keys)
 
     def read(self, layout: FragmentLayout, out: FlatArray) -> None:
         """Copy the fragment's current values into ``out``."""
@@ -208,7 +173,7 @@ class MlxModel:
     def _role(self, name: str, vocabularies: set[tuple[int, ...]]) -> Role:
         # A head is a linear layer with the shape of an embedding that is not in a numbered block.
         location, shape = self._trainable[name][0], tuple(self.array(name).shape)
-        if _is_running_statistic(location):
+        if is_running_statistic(location):
             return "buffer"
         if len(shape) <= 1:
             return "vector"
@@ -218,46 +183,11 @@ class MlxModel:
         return "head" if isinstance(location.owner, nn.Linear) and not in_block and shape in vocabularies else "matrix"
 
     def _make_hashed(self, location: ArrayLocation) -> HashedTensor:
-        array = _get_array(self.module, location.keys)
+        array = get_array(self.module, location.keys)
         mx.eval(array)
         host, is_half = _to_host(array), array.dtype in (mx.float16, mx.bfloat16)
         dtype = str(array.dtype).rpartition(".")[2]
         return HashedTensor(location.name, tuple(array.shape), partial(_iterate_chunks, host, is_half), dtype)
-
-
-def _flat_names(tree: Tree) -> list[str]:
-    return list(dict(tree_flatten(tree)))
-
-
-def _find_arrays(module: nn.Module) -> Iterator[ArrayLocation]:
-    """Return all locations of all arrays in ``module``. Tied arrays have several."""
-    yield from _walk_tree(module, module, ())
-
-
-def _walk_tree(holder: Tree, owner: nn.Module, keys: TreePath) -> Iterator[ArrayLocation]:
-    items = list(enumerate(holder)) if isinstance(holder, list) else list(holder.items())
-    for key, value in items:
-        if isinstance(holder, nn.Module) and str(key).startswith("_"):
-            continue
-        if isinstance(value, mx.array):
-            yield ArrayLocation((*keys, key), owner, holder)
-        elif isinstance(value, dict | list):
-            yield from _walk_tree(value, value if isinstance(value, nn.Module) else owner, (*keys, key))
-
-
-def _group_tied(module: nn.Module) -> list[tuple[ArrayLocation, ...]]:
-    """Return the locations of each array, in name order."""
-    groups: dict[tuple[int, str | int], list[ArrayLocation]] = {}
-    for location in _find_arrays(module):
-        groups.setdefault(location.identity, []).append(location)
-    return [tuple(sorted(group, key=lambda location: location.name)) for group in groups.values()]
-
-
-def _get_array(node: Tree, keys: TreePath) -> mx.array:
-    for key in keys:
-        node = node[key]
-    array: mx.array = node
-    return array
 
 
 def _build_update(node: Tree, new: Mapping[TreePath, mx.array]) -> Tree:
@@ -277,21 +207,6 @@ def _build_update(node: Tree, new: Mapping[TreePath, mx.array]) -> Tree:
 
 def _build_unchanged(child: Tree) -> Tree:
     return child if isinstance(child, mx.array) else {}
-
-
-def trainer_arrays(module: nn.Module) -> dict[str, mx.array]:
-    """Return the arrays that belong to a trainer's state: trainable parameters and running statistics."""
-    trainable = set(_flat_names(module.trainable_parameters()))
-    locations = [location for group in _group_tied(module) for location in group]
-    return {
-        location.name: _get_array(module, location.keys)
-        for location in locations
-        if location.name in trainable or _is_running_statistic(location)
-    }
-
-
-def _is_running_statistic(location: ArrayLocation) -> bool:
-    return isinstance(location.owner, nn.BatchNorm) and location.keys[-1] in RUNNING_STATISTICS
 
 
 def _host_dtype(array: mx.array) -> np.dtype[np.generic]:
@@ -368,11 +283,3 @@ def _reset_tree(initial: Callable[[mx.array, Tree], object], parameters: Tree, s
     for key in range(len(parameters)) if isinstance(parameters, list) else parameters:
         if (key < len(state)) if isinstance(state, list) else (key in state):
             _reset_tree(initial, parameters[key], state[key])
-
-
-def _refuse_untrainable(name: str, array: mx.array) -> None:
-    if array.dtype not in _TRAINABLE_DTYPES:
-        raise ConfigurationError(
-            f"{name} is trainable, but an array of {array.dtype} can't be merged.",
-            "Freeze it, and train adapters such as LoRA.",
-        )

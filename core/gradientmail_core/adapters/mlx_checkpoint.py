@@ -13,7 +13,7 @@ from mlx import nn
 from mlx.optimizers import Optimizer
 from mlx.utils import tree_flatten, tree_unflatten
 
-from gradientmail_core.adapters.mlx import Tree, trainer_arrays
+from gradientmail_core.adapters.mlx_parameter_selection import Tree, trainer_arrays
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import Array, SavedState
 

@@ -1,13 +1,10 @@
-"""The adapter for PyTorch modules.
+"""The adapter for PyTorch modules: reads and writes the tensors that ``torch_parameter_selection`` chooses.
 
-Only trainable parameters are merged, and tied weights only once. The others are frozen; nodes compare them when they
-join. New values are copied into the existing parameters, so optimizers, tied weights and compiled code
-keep working.
+New values are copied into the existing parameters, so optimizers, tied weights and compiled code keep working.
 
 A parameter has the same name with ``torch.compile``, DDP, FSDP2, PEFT and Lightning, so nodes may wrap the model
-differently. Of the names of a tied weight, the one in an ``nn.Embedding`` is used, otherwise the first in alphabetical
-order. A Lightning module usually contains the model in one attribute; that attribute is removed from the names, so that
-another node can train the model without Lightning.
+differently. A Lightning module usually contains the model in one attribute; that attribute is removed from the names,
+so that another node can train the model without Lightning.
 
 With sharded parameters (``DTensor``, DeepSpeed), reading and writing are collective operations: all ranks must call
 them with the same layouts in the same order.
@@ -16,12 +13,10 @@ them with the same layouts in the same order.
 import logging
 import sys
 import weakref
-from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Final, cast, get_args
+from typing import Final, get_args
 
 import numpy as np
 import torch
@@ -34,17 +29,23 @@ from gradientmail_core.adapters.frozen_fingerprint import combined_digest
 from gradientmail_core.adapters.torch_compared_training import describe_learning_rates
 from gradientmail_core.adapters.torch_description import describe_module
 from gradientmail_core.adapters.torch_device_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
-from gradientmail_core.adapters.torch_fingerprint import describe_tensors, fingerprint, wraps_tensors
+from gradientmail_core.adapters.torch_fingerprint import describe_tensors, fingerprint
 from gradientmail_core.adapters.torch_moving_averages import LateAverages, find_copies, find_lookalikes
 from gradientmail_core.adapters.torch_outside_parameters import find_current_optimizers, find_optimizers, find_outside
 from gradientmail_core.adapters.torch_parameter_names import (
-    TensorLocation,
-    common_attribute,
-    find_buffers,
-    find_parameters,
     is_a,
-    strip_attribute_prefix,
     unwrap,
+)
+from gradientmail_core.adapters.torch_parameter_selection import (
+    EMBEDDINGS,
+    ModelTensor,
+    collect_buffers,
+    collect_tensors,
+    name_outside,
+    refuse_equal_names,
+    refuse_untrainable,
+    refuse_unusable_module,
+    select_merged,
 )
 from gradientmail_core.adapters.torch_schedule_free import Views
 from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of, without_repetition
@@ -52,15 +53,14 @@ from gradientmail_core.adapters.torch_undone_merges import WriteWatch
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.saved_state import SavedState
-from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, RUNNING_STATISTICS, BufferMode
+from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.kernels import SPAN
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import ModelArray
-from gradientmail_core.tensors.schema import OUTSIDE_MODEL, FragmentLayout, Piece, Role, Schema, TensorSpec
+from gradientmail_core.tensors.schema import FragmentLayout, Piece, Role, Schema, TensorSpec
 
 logger = logging.getLogger("gradientmail")
 
-_TRAINABLE_DTYPES: Final = frozenset({torch.float16, torch.bfloat16, torch.float32, torch.float64})
 _WITHOUT_COPIES: Final = (
     "torch.optim.",
     "transformers.",
@@ -70,24 +70,6 @@ _WITHOUT_COPIES: Final = (
     "pytorch_lightning.",
 )
 """Packages whose optimizers, and wrappers of optimizers, keep no copy of the weights."""
-_EMBEDDINGS: Final = (nn.Embedding, nn.EmbeddingBag)
-
-
-@dataclass(frozen=True, slots=True)
-class ModelTensor:
-    """A tensor of the model: its name, its other names if it is tied, and all its locations.
-
-    The parameter is looked up at each use, because functions like ``fully_shard`` and ``to_empty`` replace it.
-    """
-
-    name: str
-    aliases: tuple[str, ...]
-    locations: tuple[TensorLocation, ...]
-
-    @property
-    def parameter(self) -> nn.Parameter:
-        """The current parameter."""
-        return self.locations[0].parameter
 
 
 class TorchModel:
@@ -128,24 +110,19 @@ class TorchModel:
         self._averages: LateAverages | None = None
         self.trainer_description = Description()
         """What only the trainer knows. Integrations set it before :attr:`description` is read."""
-        _refuse_unusable_module(module)
-        tensors, self._attribute = _collect_tensors(module, self._strip)
-        trainable = [tensor for tensor in tensors if tensor.parameter.requires_grad or tensor.name in trained]
-        if not trainable:
-            raise ConfigurationError(
-                f"{type(root).__name__} has no trainable parameters.",
-                "Set requires_grad=True on the parameters to train before you join the run.",
-            )
+        refuse_unusable_module(module)
+        tensors, self._attribute = collect_tensors(module, self._strip)
+        trainable = select_merged(root, tensors, trained)
         self._awaits_optimizer = optimizers is None
         optimizers = find_current_optimizers(module) if optimizers is None else optimizers
         self._known_optimizers, self._steps, self._has_warned = weakref.WeakSet(optimizers), 0, False
         if not any(torch_deepspeed.is_managed(tensor.parameter) for tensor in trainable):
             Views(optimizers)  # refuses before the first step
-            trainable += _name_outside(find_outside(module, optimizers))
+            trainable += name_outside(find_outside(module, optimizers))
         for tensor in trainable:
-            _refuse_untrainable(tensor)
-        self._buffers = _collect_buffers(module, self._attribute, buffers)
-        _refuse_equal_names([*trainable, *self._buffers])
+            refuse_untrainable(tensor)
+        self._buffers = collect_buffers(module, self._attribute, buffers)
+        refuse_equal_names([*trainable, *self._buffers])
         self._trainable: Mapping[str, ModelTensor] = {tensor.name: tensor for tensor in [*trainable, *self._buffers]}
         self._watch = WriteWatch(partial(_find_parameter, self._trainable))  # no cycle that keeps the model alive
         self._frozen = tuple(tensor for tensor in tensors if tensor.name not in self._trainable)
@@ -201,7 +178,7 @@ class TorchModel:
         """Names of the floating-point buffers that are not merged."""
         merged = {id(tensor.parameter) for tensor in self._buffers}
         return [
-            tensor.name for tensor in _collect_buffers(self.module, None, "mean") if id(tensor.parameter) not in merged
+            tensor.name for tensor in collect_buffers(self.module, None, "mean") if id(tensor.parameter) not in merged
         ]
 
     @property
@@ -428,7 +405,7 @@ class TorchModel:
         known = {id(location.parameter) for tensor in self._trainable.values() for location in tensor.locations}
         if all(id(parameter) in known for parameter in self.module.parameters() if parameter.requires_grad):
             return []
-        tensors, _ = _collect_tensors(self.module, self._strip, self._attribute)
+        tensors, _ = collect_tensors(self.module, self._strip, self._attribute)
         return [
             tensor.name for tensor in tensors if tensor.parameter.requires_grad and id(tensor.parameter) not in known
         ]
@@ -450,66 +427,12 @@ def _parameter_names(layout: FragmentLayout) -> list[str]:
     return list(dict.fromkeys(piece.name for piece in layout.pieces if piece.role != "buffer"))
 
 
-def _collect_tensors(
-    module: nn.Module, strip: bool, attribute: str | None = None
-) -> tuple[list[ModelTensor], str | None]:
-    """Return all parameters in name order, and the attribute that was removed from their names."""
-    groups: dict[object, list[TensorLocation]] = {}
-    for location in find_parameters(module):
-        groups.setdefault(_identity(location.parameter), []).append(location)
-    tied = list(groups.values())
-    if strip and attribute is None:
-        attribute = common_attribute([[location.path for location in group] for group in tied if _is_trainable(group)])
-    tensors = [_name_tensor(group, attribute) for group in tied]
-    return sorted(tensors, key=lambda tensor: tensor.name), attribute
-
-
-def _name_outside(tensors: Sequence[Tensor]) -> list[ModelTensor]:
-    """Name tensors that have no name by their order in the optimizer."""
-    owner = nn.Module()
-    owner._parameters.update({f"{OUTSIDE_MODEL}{n}": cast(nn.Parameter, one) for n, one in enumerate(tensors)})
-    return [ModelTensor(name, (), (TensorLocation(name, owner, name),)) for name in owner._parameters]
-
-
-def _collect_buffers(module: nn.Module, attribute: str | None, mode: BufferMode) -> list[ModelTensor]:
-    """Return the buffers to merge, in name order: only those in ``attribute`` that checkpoints contain."""
-    groups: dict[int, list[TensorLocation]] = {}
-    for location in find_buffers(module):
-        inside = attribute is None or location.path.startswith(f"{attribute}.")
-        is_chosen = mode == "mean" or (mode == "statistics" and location.attribute in RUNNING_STATISTICS)
-        if inside and is_chosen and location.parameter.dtype in _TRAINABLE_DTYPES:
-            groups.setdefault(id(location.parameter), []).append(location)
-    return sorted((_name_tensor(group, attribute) for group in groups.values()), key=lambda tensor: tensor.name)
-
-
 def _buffer_specs(buffers: Iterable[ModelTensor]) -> list[TensorSpec]:
     return [TensorSpec(tensor.name, tuple(tensor.parameter.shape), "buffer") for tensor in buffers]
 
 
-def _is_trainable(group: Sequence[TensorLocation]) -> bool:
-    return any(location.parameter.requires_grad for location in group)
-
-
-def _identity(parameter: nn.Parameter) -> object:
-    """Return a key that is equal for tied parameters: the same object, or another view of the same memory."""
-    if isinstance(parameter, DTensor) or parameter.layout != torch.strided or wraps_tensors(parameter):
-        return id(parameter)
-    if parameter.numel() == 0 or parameter.device.type == "meta":
-        return id(parameter)
-    return parameter.data_ptr(), parameter.device, parameter.dtype, parameter.shape, parameter.stride()
-
-
-def _name_tensor(group: Sequence[TensorLocation], attribute: str | None) -> ModelTensor:
-    inside = [location for location in group if attribute is None or location.path.startswith(f"{attribute}.")] or list(
-        group
-    )
-    ordered = sorted(inside, key=lambda location: (not isinstance(location.owner, _EMBEDDINGS), location.path))
-    paths = list(dict.fromkeys(strip_attribute_prefix(attribute, location.path) for location in ordered))
-    return ModelTensor(paths[0], tuple(paths[1:]), tuple(ordered))
-
-
 def _specs(module: nn.Module, tensors: Iterable[ModelTensor]) -> list[TensorSpec]:
-    vocabularies = {shape_of(child.weight) for child in module.modules() if isinstance(child, _EMBEDDINGS)}
+    vocabularies = {shape_of(child.weight) for child in module.modules() if isinstance(child, EMBEDDINGS)}
     return [TensorSpec(tensor.name, shape_of(tensor.parameter), _role(tensor, vocabularies)) for tensor in tensors]
 
 
@@ -518,7 +441,7 @@ def _role(tensor: ModelTensor, vocabularies: set[tuple[int, ...]]) -> Role:
     shape = shape_of(tensor.parameter)
     if len(shape) <= 1:
         return "vector"
-    if any(isinstance(location.owner, _EMBEDDINGS) for location in tensor.locations):
+    if any(isinstance(location.owner, EMBEDDINGS) for location in tensor.locations):
         return "embedding"
     in_block = any(part.isdigit() for part in tensor.name.split("."))
     is_linear = isinstance(tensor.locations[0].owner, nn.Linear)
@@ -567,39 +490,3 @@ def _clear_state(optimizer: torch.optim.Optimizer) -> None:
             state = optimizer.state[parameter]
             state["step"].zero_()
             state["sum"].fill_(group["initial_accumulator_value"])
-
-
-def _refuse_unusable_module(module: nn.Module) -> None:
-    if any(is_a(child, "FullyShardedDataParallel") for child in module.modules()):
-        raise ConfigurationError(
-            "The model is wrapped with FSDP1, whose flat parameters have neither names nor shapes.",
-            "Use FSDP2: fsdp_version: 2 in the configuration of Accelerate or the Trainer, "
-            "torch.distributed.fsdp.fully_shard, or Lightning's ModelParallelStrategy.",
-        )
-    torch_deepspeed.check_engine(module)
-    if any(isinstance(parameter, nn.parameter.UninitializedParameter) for parameter in module.parameters()):
-        raise ConfigurationError(
-            "The model has lazy parameters without a shape.", "Pass one batch through it before you join the run."
-        )
-
-
-def _refuse_equal_names(tensors: Iterable[ModelTensor]) -> None:
-    for name, count in Counter(tensor.name for tensor in tensors).items():
-        if count > 1:
-            raise ConfigurationError(
-                f"Without the model's wrappers, {count} tensors have the name {name}.", "Rename one of them."
-            )
-
-
-def _refuse_untrainable(tensor: ModelTensor) -> None:
-    parameter = tensor.parameter
-    if parameter.device.type == "meta":
-        raise ConfigurationError(
-            f"{tensor.name} is on the meta device.", "Materialize the model before you join the run."
-        )
-    is_quantized = wraps_tensors(parameter) and not isinstance(parameter, DTensor)
-    if is_quantized or getattr(parameter, "quant_state", None) is not None or parameter.dtype not in _TRAINABLE_DTYPES:
-        raise ConfigurationError(
-            f"{tensor.name} is trainable, but a {type(parameter.data).__name__} of {parameter.dtype} can't be merged.",
-            "Use float16, bfloat16, float32 or float64, or freeze it and train adapters such as LoRA.",
-        )

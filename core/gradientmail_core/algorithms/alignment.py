@@ -22,14 +22,21 @@ as merged.
 
 import enum
 from dataclasses import dataclass, replace
-from typing import TypeAlias, assert_never
+from typing import Literal, TypeAlias, assert_never
 
 import numpy as np
 
-from gradientmail_core.algorithms.outer_optimizers import OuterOptimizer
+from gradientmail_core.algorithms.outer_optimizers import (
+    OuterOptimizer,
+)
 from gradientmail_core.algorithms.settings_json import NamedAlgorithm, check_range
 from gradientmail_core.tensors.kernels import for_blocks
 from gradientmail_core.tensors.model import FlatArray
+
+StalePolicy: TypeAlias = Literal["reject", "rebase"]
+
+DEFAULT_STALE: StalePolicy = "rebase"
+"""Training that has missed a merge is kept for the next one."""
 
 
 @dataclass(frozen=True)
@@ -83,6 +90,9 @@ class Eager(NamedAlgorithm):
 
 
 Alignment: TypeAlias = Overwrite | Blend | Carry | Adaptive | Eager
+
+DEFAULT_ALIGNMENT = Carry()
+"""Steps that a node makes while its delta is being merged are kept."""
 
 
 class KeptWork(enum.Enum):

@@ -1,16 +1,30 @@
-"""The settings of DiLoCo and its streaming and decoupled variants."""
+"""The class :class:`DiLoCo`: its settings, their checks, and the presets of the papers.
+
+Each default is defined beside the rule that uses it, and imported here.
+"""
 
 import math
 from collections.abc import Mapping
 from dataclasses import InitVar, dataclass, field, fields, replace
 from typing import Final, Literal, Self, TypeAlias, get_args
 
-from gradientmail_core.algorithms.alignment import Alignment, Blend, Carry, Eager, Overwrite
+from gradientmail_core.algorithms.alignment import (
+    DEFAULT_ALIGNMENT,
+    DEFAULT_STALE,
+    Alignment,
+    Blend,
+    Eager,
+    Overwrite,
+    StalePolicy,
+)
 from gradientmail_core.algorithms.due_steps import choose_due_step, first_due_after
-from gradientmail_core.algorithms.fragment_count import choose_fragment_count, choose_in_flight
+from gradientmail_core.algorithms.fragment_count import MIN_IN_FLIGHT, choose_fragment_count, choose_in_flight
+from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, FULL_EVERY
+from gradientmail_core.algorithms.global_batch import DEFAULT_SHARE, ShareRule
 from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL, choose_budget
 from gradientmail_core.algorithms.merge import Merge, Rda, WeightedMean, parse_merge
 from gradientmail_core.algorithms.merge_interval import SHORTEST_INTERVAL, choose_interval
+from gradientmail_core.algorithms.merge_memory import DEFAULT_MERGE_MEMORY
 from gradientmail_core.algorithms.outer_optimizers import (
     SGD,
     Isotropic,
@@ -18,51 +32,42 @@ from gradientmail_core.algorithms.outer_optimizers import (
     OuterOptimizer,
     parse_outer_optimizer,
 )
-from gradientmail_core.algorithms.partition import ByBytes, Partition, Strided, parse_partition
-from gradientmail_core.algorithms.setting_conflicts import MAX_SHOWN_CHARACTERS, adopt_settings, describe_conflicts
+from gradientmail_core.algorithms.partition import DEFAULT_PARTITION, Partition, Strided, parse_partition
+from gradientmail_core.algorithms.quorum import ALL_LEARNERS, DEFAULT_QUORUM_SIZE
+from gradientmail_core.algorithms.setting_conflicts import (
+    NODE_SETTINGS,
+    adopt_settings,
+    describe_conflicts,
+)
 from gradientmail_core.algorithms.settings_json import RemembersArguments, change_setting
+from gradientmail_core.algorithms.stored_precision import (
+    DEFAULT_MASTER_DTYPE,
+    Dtype,
+    MomentumDtype,
+    ResidualDtype,
+    choose_momentum_dtype,
+    choose_residual_dtype,
+    is_large_model,
+)
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.protocol.forged_numbers import DEFAULT_TOKENS_PER_STEP_MAX
 from gradientmail_core.protocol.records import Estimates
-from gradientmail_core.protocol.upload_compression import Compression
+from gradientmail_core.protocol.upload_compression import DEFAULT_COMPRESSION, Compression
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import Schema
 from gradientmail_core.units import parse_budget
 
-Dtype: TypeAlias = Literal["F32", "F16", "BF16"]
-MomentumDtype: TypeAlias = Literal[Dtype, "INT4"]
-ResidualDtype: TypeAlias = Literal["F32", "BF16"]
 Automatic: TypeAlias = Literal["auto"]
-StalePolicy: TypeAlias = Literal["reject", "rebase"]
-ShareRule: TypeAlias = Literal["equal", "speed"]
-
-ALL_LEARNERS = 2**31 - 1
-"""A ``quorum_size`` that always means all nodes."""
 
 AUTOMATIC: Final = "auto"
+
 MAX_JOINER_RAMP = 100
 """After so many rounds, no node counts as new."""
-LARGE_MODEL_PARAMETERS = 4 * 10**6
-"""From here on, what a run stores beside the parameters is worth rounding."""
-FULL_EVERY, COPY_EVERY = 10, 32
-"""Rounds between two full versions, with a fixed ``commit_codec`` and with ``"auto"``. So the changes that a joining
-node downloads are at most about twice as large as the parameters, with 8 bits and with 2."""
+
 DEFAULT_OUTER = Isotropic()
 
-NODE_SETTINGS = frozenset(
-    {
-        "in_flight",
-        "overlap_steps",
-        "follow",
-        "alignment",
-        "stale",
-        "error_feedback",
-        "compression",
-        "merge_memory",
-    }
-)
-"""Settings that may differ between nodes. All others are stored in the manifest and must be the same on every node."""
-
 _ALIASES = {"delta_dtype": "delta_codec", "commit_dtype": "commit_codec", "mixing": "alignment"}
+
 _PARSERS = {"outer": parse_outer_optimizer, "merge": parse_merge, "partition": parse_partition}
 
 
@@ -154,30 +159,30 @@ class DiLoCo(RemembersArguments):
 
     sync_every: int = 0
     fragments: int = 0
-    quorum_size: int = 1
+    quorum_size: int = DEFAULT_QUORUM_SIZE
     grace_seconds: float | None = None
     joiner_ramp: int = 0
-    tokens_per_step_max: int = 2**24
+    tokens_per_step_max: int = DEFAULT_TOKENS_PER_STEP_MAX
     max_cost: float | str | None = None
     merge: Merge = field(default_factory=WeightedMean)
     outer: OuterOptimizer = DEFAULT_OUTER
-    partition: Partition = field(default_factory=ByBytes)
+    partition: Partition = DEFAULT_PARTITION
     overlap_steps: int | Automatic | None = AUTOMATIC
-    in_flight: int = 2
-    alignment: Alignment = field(default_factory=Carry)
-    stale: StalePolicy = "rebase"
+    in_flight: int = MIN_IN_FLIGHT
+    alignment: Alignment = DEFAULT_ALIGNMENT
+    stale: StalePolicy = DEFAULT_STALE
     follow: int | bool | None = None
     delta_codec: str = AUTOMATIC
     error_feedback: float | bool | None = None
     commit_codec: str | None = AUTOMATIC
     full_every: int = 0
-    master_dtype: Dtype = "F32"
+    master_dtype: Dtype = DEFAULT_MASTER_DTYPE
     momentum_dtype: MomentumDtype | Automatic = AUTOMATIC
     residual_dtype: ResidualDtype | Automatic | None = AUTOMATIC
-    compression: Compression | None = "auto"
-    merge_memory: int = 2**29
+    compression: Compression | None = DEFAULT_COMPRESSION
+    merge_memory: int = DEFAULT_MERGE_MEMORY
     global_batch_size: int | None = None
-    share: ShareRule = "equal"
+    share: ShareRule = DEFAULT_SHARE
     delta_dtype: InitVar[str | None] = None
     commit_dtype: InitVar[str | None] = None
     mixing: InitVar[float | None] = None
@@ -196,7 +201,7 @@ class DiLoCo(RemembersArguments):
         self._set_from_alias("delta_codec", delta_dtype, AUTOMATIC, "delta_dtype")
         self._set_from_alias("commit_codec", commit_dtype, AUTOMATIC, "commit_dtype")
         if mixing is not None:
-            self._set_from_alias("alignment", Blend(mixing) if mixing else Overwrite(), Carry(), "mixing")
+            self._set_from_alias("alignment", Blend(mixing) if mixing else Overwrite(), DEFAULT_ALIGNMENT, "mixing")
         for name, value in (("lr", outer_lr), ("momentum", outer_momentum)):
             if value is not None:
                 # Values from papers and other libraries are meant for Nesterov.
@@ -357,14 +362,12 @@ class DiLoCo(RemembersArguments):
 
     def for_size(self, parameters: int) -> Self:
         """Return the settings for a model with so many trained parameters."""
-        is_large = parameters >= LARGE_MODEL_PARAMETERS
-        short_dtype: ResidualDtype = "BF16" if is_large else "F32"
+        is_large, residual_dtype = is_large_model(parameters), choose_residual_dtype(parameters)
         commit_codec = self.commit_codec
         # Eager needs the outer state of every round, and few bits of change would be lost in a rounded master.
         if commit_codec == AUTOMATIC and (self.master_dtype != "F32" or isinstance(self.alignment, Eager)):
             commit_codec = "INT8" if is_large else None
-        # Isotropic only takes a direction from its state.
-        momentum_dtype: MomentumDtype = "INT4" if is_large and isinstance(self.outer, Isotropic) else short_dtype
+        momentum_dtype = choose_momentum_dtype(parameters, self.outer)
         fragments = self.fragments or choose_fragment_count(parameters, self.sync_every)
         in_flight = choose_in_flight(parameters, fragments)
         full_every = self.full_every or (COPY_EVERY if commit_codec == AUTOMATIC else FULL_EVERY)
@@ -375,7 +378,7 @@ class DiLoCo(RemembersArguments):
             commit_codec=commit_codec,
             full_every=1 if commit_codec is None else full_every,
             momentum_dtype=momentum_dtype if self.momentum_dtype == AUTOMATIC else self.momentum_dtype,
-            residual_dtype=short_dtype if self.residual_dtype == AUTOMATIC else self.residual_dtype,
+            residual_dtype=residual_dtype if self.residual_dtype == AUTOMATIC else self.residual_dtype,
         )
 
     def for_interval(self, steps: int) -> Self:
@@ -580,21 +583,8 @@ def parse_diloco(shared: Mapping[str, object]) -> DiLoCo:
         raise ConfigurationError(f"The run's settings are invalid: {problem}", "Start a new run.") from problem
 
 
-def settings_difference(node_settings: Mapping[str, object], run_settings: Mapping[str, object]) -> list[str]:
-    """Describe each setting that differs between a node and its run, in one line each."""
-    return [
-        f"{name}: {_format_setting(node_settings, name)} here, {_format_setting(run_settings, name)} in the run"
-        for name in sorted(node_settings.keys() | run_settings.keys())
-        if node_settings.get(name) != run_settings.get(name) or (name in node_settings) != (name in run_settings)
-    ]
-
-
 def _codec_name(codec: str) -> str:
     return codec if codec == AUTOMATIC else get_codec(codec).name
-
-
-def _format_setting(settings: Mapping[str, object], name: str) -> str:
-    return repr(settings[name])[:MAX_SHOWN_CHARACTERS] if name in settings else "nothing"
 
 
 def _replace_setting(outer: OuterOptimizer, name: str, value: float) -> OuterOptimizer:

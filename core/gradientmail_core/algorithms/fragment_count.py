@@ -2,10 +2,15 @@
 
 MAX_FRAGMENT_ELEMENTS = 64 * 2**20
 """A node holds a few fragments in memory at a time, so this bounds what it adds to a large model."""
+
 MAX_AUTOMATIC_FRAGMENTS = 100
+
 FRAGMENTS_BY_SIZE = ((4, 2**20), (8, 3 * 10**6))
 """Up to so many fragments, if each has so many parameters. A merge travels four times, so one of four fragments arrives
 after as long as the whole model needs for one way. Smaller fragments would only multiply the requests."""
+
+MIN_IN_FLIGHT = 2
+"""One fragment is uploaded while the result of the one before is on its way."""
 
 
 def choose_fragment_count(parameters: int, sync_every: int) -> int:
@@ -17,4 +22,4 @@ def choose_fragment_count(parameters: int, sync_every: int) -> int:
 
 def choose_in_flight(parameters: int, fragments: int) -> int:
     """Return how many fragments may wait for their results together: as many as take the memory of two full ones."""
-    return max(min(fragments, 2 * MAX_FRAGMENT_ELEMENTS * fragments // max(parameters, 1)), 2)
+    return max(min(fragments, 2 * MAX_FRAGMENT_ELEMENTS * fragments // max(parameters, 1)), MIN_IN_FLIGHT)

@@ -18,6 +18,9 @@ from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
 
 logger = logging.getLogger("gradientmail")
 
+DEFAULT_MERGE_MEMORY = 2**29
+"""Bytes of deltas that an aggregator keeps in memory."""
+
 
 class Spool:
     """Keeps the deltas of a round, at most ``budget`` bytes of them in memory.

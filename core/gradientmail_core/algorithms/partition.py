@@ -70,6 +70,8 @@ class Strided(NamedAlgorithm):
         return _layouts(_balance(_split_rows(without_block, max(1, schema.elements // (4 * fragments))), assigned))
 
 
+DEFAULT_PARTITION = ByBytes()
+
 _CLASSES: tuple[type[Partition], ...] = (ByBytes, Strided)
 _BLOCK_NUMBER = re.compile(r"(?:^|\.)(\d+)(?:\.|$)")
 

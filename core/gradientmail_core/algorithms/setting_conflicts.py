@@ -18,6 +18,20 @@ from gradientmail_core.errors import ConfigurationError
 
 MAX_SHOWN_CHARACTERS = 200
 
+NODE_SETTINGS = frozenset(
+    {
+        "in_flight",
+        "overlap_steps",
+        "follow",
+        "alignment",
+        "stale",
+        "error_feedback",
+        "compression",
+        "merge_memory",
+    }
+)
+"""Settings that may differ between nodes. All others are stored in the manifest and must be the same on every node."""
+
 
 def describe_conflicts(named: Mapping[str, object], stored: Mapping[str, object]) -> list[str]:
     """Describe each of the ``named`` settings that has another ``stored`` value, in one line each.
@@ -64,3 +78,16 @@ def _agrees(value: object, stored: object) -> bool:
 
 def _shorten(value: object) -> str:
     return repr(value)[:MAX_SHOWN_CHARACTERS]
+
+
+def settings_difference(node_settings: Mapping[str, object], run_settings: Mapping[str, object]) -> list[str]:
+    """Describe each setting that differs between a node and its run, in one line each."""
+    return [
+        f"{name}: {_format_setting(node_settings, name)} here, {_format_setting(run_settings, name)} in the run"
+        for name in sorted(node_settings.keys() | run_settings.keys())
+        if node_settings.get(name) != run_settings.get(name) or (name in node_settings) != (name in run_settings)
+    ]
+
+
+def _format_setting(settings: Mapping[str, object], name: str) -> str:
+    return repr(settings[name])[:MAX_SHOWN_CHARACTERS] if name in settings else "nothing"

@@ -11,10 +11,9 @@ from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.shared_options import JsonFile, Url, convert_with
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.mailbox import open_mailbox
-from gradientmail_core.mailbox.diagnosis import Diagnosis, Finding, Verdict, explain_verdict, run_checks
-from gradientmail_core.mailbox.store_checks import CHECKS
+from gradientmail_core.mailbox.doctor_checks import CHECKS, Diagnosis, Finding, Verdict, explain_verdict, run_checks
 from gradientmail_core.protocol.keys import MANIFEST
-from gradientmail_core.session.secret import protect_mailbox
+from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.units import parse_count
 
 CONNECTIONS = 4

@@ -12,7 +12,7 @@ from gradientmail_core.cli.console import console
 from gradientmail_core.cli.doctor import EXIT_CODES, check_store
 from gradientmail_core.cli.launch_files import EXAMPLE_MAILBOX, quote_for_shell, read_launch_file
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.mailbox.addresses import clean_address, find_scheme
+from gradientmail_core.mailbox.urls import clean_address, find_scheme
 from gradientmail_core.user_text import clean_text, read_variable
 
 Trainer: TypeAlias = Literal["lightning", "huggingface", "mlx", "loop"]

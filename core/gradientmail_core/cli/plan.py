@@ -21,9 +21,15 @@ from gradientmail_core.cli.shared_options import Bandwidth, Count, Duration, Jso
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import open_mailbox
-from gradientmail_core.mailbox.diagnosis import Check, run_checks
+from gradientmail_core.mailbox.doctor_checks import (
+    LATENCY,
+    THROUGHPUT,
+    Check,
+    check_latency,
+    check_throughput,
+    run_checks,
+)
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
-from gradientmail_core.mailbox.store_checks import LATENCY, THROUGHPUT, check_latency, check_throughput
 from gradientmail_core.sim.forecast import Forecast, forecast_job, make_steady_request
 from gradientmail_core.sim.planning import (
     CHOSEN,

@@ -25,8 +25,9 @@ from gradientmail_core.diloco.commit_builder import (
     merge_snapshots,
     write_sections,
 )
+from gradientmail_core.diloco.early_uploads import PublishPrompter
 from gradientmail_core.diloco.estimates import estimate_newest_step, median_step_seconds, update_estimates
-from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
+from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.outlier_updates import refuse_all, without_outliers
 from gradientmail_core.diloco.round_polling import Lookout

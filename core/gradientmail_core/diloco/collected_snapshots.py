@@ -1,9 +1,10 @@
-"""The snapshots that an aggregator has collected for a round, and when they make a quorum."""
+"""The snapshots that an aggregator has collected for a round, and the times of their arrival."""
 
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from gradientmail_core.algorithms.quorum import has_quorum
 from gradientmail_core.protocol.records import Refusal, SnapshotRecord
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment
 
@@ -78,10 +79,8 @@ def with_quorum(
     ``counting`` are the snapshots that count, by default all accepted ones. If all of them were taken early, there is
     no quorum before the round is ``expected_at``.
     """
-    # Nodes publish early so as not to miss a round. If early snapshots could complete a round among themselves, each
-    # round would bring the next one forward, and rounds would run ahead of the training.
-    counting = collected.accepted if counting is None else counting
-    if collected.quorum_at is not None or len(counting) < quorum_size:
+    if collected.quorum_at is not None:
         return collected
-    is_on_time = any(not snapshot.record.early for snapshot in counting)
-    return replace(collected, quorum_at=now) if is_on_time or now >= expected_at else collected
+    are_early = [snapshot.record.early for snapshot in (collected.accepted if counting is None else counting)]
+    is_reached = has_quorum(are_early, quorum_size, is_due=now >= expected_at)
+    return replace(collected, quorum_at=now) if is_reached else collected

@@ -15,8 +15,9 @@ from gradientmail_core.diloco.collected_snapshots import (
 from gradientmail_core.diloco.commit_builder import (
     collect_job_steps,
 )
+from gradientmail_core.diloco.early_uploads import PublishPrompter
 from gradientmail_core.diloco.estimates import median_step_seconds
-from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
+from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.diloco.learner import WARMUP_STEPS
 from gradientmail_core.diloco.outlier_updates import WARMUP_VERSIONS, select_for_quorum
 from gradientmail_core.diloco.round_polling import Lookout, snapshots_due_at
@@ -25,7 +26,7 @@ from gradientmail_core.diloco.straggler_grace import MIN_GRACE_SECONDS, compute_
 from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.events import REFUSAL_EXPLANATIONS
 from gradientmail_core.mailbox.base import Body, list_all
-from gradientmail_core.mailbox.request_counter import DOLLARS_PER_GET, DOLLARS_PER_WRITE
+from gradientmail_core.mailbox.prices import S3
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.create_once import get_payload
@@ -34,7 +35,7 @@ from gradientmail_core.protocol.records import Refusal
 from gradientmail_core.tensors.kernels import sum_of_squares
 
 LISTING = "/"  # names the listing among the requests; no node has this name
-LISTING_MIN_MISSING = int(DOLLARS_PER_WRITE / DOLLARS_PER_GET)  # a listing costs about as much as this many reads
+LISTING_MIN_MISSING = int(S3.write / S3.read)  # a listing costs about as much as this many reads
 MAX_PARALLEL_DOWNLOADS = 16  # enough to hide the latency of small snapshots; large ones have a lower limit
 
 

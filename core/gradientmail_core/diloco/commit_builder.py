@@ -14,12 +14,13 @@ from statistics import median_low
 import numpy as np
 
 from gradientmail_core import large_arrays
-from gradientmail_core.algorithms.batch_shares import update_shares
 from gradientmail_core.algorithms.default_codec import find_change_codec
-from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo, ResidualDtype
+from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
+from gradientmail_core.algorithms.global_batch import update_shares
 from gradientmail_core.algorithms.merge import Contribution, MergeResult, Rda, WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge, round_trip
 from gradientmail_core.algorithms.reduction import piece_squares
+from gradientmail_core.algorithms.stored_precision import ResidualDtype
 from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot, CollectedSnapshots
 from gradientmail_core.diloco.commit_reader import apply_change, digest_result
 from gradientmail_core.diloco.estimates import measure_speeds

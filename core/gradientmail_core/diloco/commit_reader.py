@@ -20,8 +20,9 @@ from typing import get_args
 import numpy as np
 
 from gradientmail_core import large_arrays
-from gradientmail_core.algorithms.diloco import AUTOMATIC, Dtype
+from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.algorithms.outer_optimizers import round_trip
+from gradientmail_core.algorithms.stored_precision import Dtype
 from gradientmail_core.clock import Clock
 from gradientmail_core.diloco.latest_commit import LatestCommit, make_initial_commit
 from gradientmail_core.diloco.messages import LoadedCommit

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.fragment import Fragment
-from gradientmail_core.engine.leaving_mode import FINISHED
+from gradientmail_core.engine.learner_interface import FINISHED
 from gradientmail_core.engine.node_base import LEAVE_MARGIN_SECONDS
 from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.run_view import RunView

@@ -10,7 +10,8 @@ import math
 from dataclasses import replace
 
 from gradientmail_core.diloco.aggregator import Aggregator, RoundOutcome
-from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter
+from gradientmail_core.diloco.early_uploads import PublishPrompter
+from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.diloco.round_polling import Lookout, estimate_commit_time, snapshots_due_at
 from gradientmail_core.diloco.takeover_timeout import MAX_TRANSFER_SECONDS, allow_for_transfers, overdue_after
 from gradientmail_core.events import RoundTakenOver

@@ -20,8 +20,9 @@ from gradientmail_core.diloco.aligner import AlignmentPolicy, MergeOutcome
 from gradientmail_core.diloco.commit_builder import OuterState
 from gradientmail_core.diloco.commit_reader import HeldVersion, load_commit, needs_initial_parameters
 from gradientmail_core.diloco.counters import is_poison
+from gradientmail_core.diloco.early_uploads import PublishPrompter
 from gradientmail_core.diloco.follower import Follower
-from gradientmail_core.diloco.fragment_state import FragmentState, PublishPrompter, RoundState
+from gradientmail_core.diloco.fragment_state import FragmentState, RoundState
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.lost_payload_repair import PayloadRepairer
 from gradientmail_core.diloco.merge_cost import Pace

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from gradientmail_core import large_arrays
+from gradientmail_core.algorithms.quorum import count_needed
 from gradientmail_core.diloco.collected_snapshots import CollectedSnapshots
 from gradientmail_core.diloco.commit_builder import OuterState
 from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_queue import MergeQueue
-from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, PublishRequest, RoundOverdue
+from gradientmail_core.diloco.messages import LoadedCommit
 from gradientmail_core.diloco.snapshots import EncodedSnapshot
-from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView, Waker
 from gradientmail_core.errors import DiskFailed
@@ -185,77 +185,10 @@ class FragmentState:
         # A node without a step of the job may have nothing for this fragment, and itself wait for another one's round.
         resting = self.run_view.nodes.waiting_nodes() if self.run.splits_work else ()
         nodes = self.reported_nodes | {*self.run_view.nodes.live_learners()}.difference(resting)
-        return min(self.run.settings.quorum_size, max(len(nodes), 1))
+        return count_needed(self.run.settings.quorum_size, len(nodes))
 
     async def list_snapshots(self) -> None:
         """Find out from the store which nodes have published for the open round."""
         number = self.round.number
         keys = [parse_live_key(entry.key) async for entry in self.host.mailbox.list(snapshot_prefix(number))]
         self.run_view.add_snapshots(number, sorted(key.node for key in keys if isinstance(key, SnapshotKey)))
-
-
-class PublishPrompter:
-    """Makes this node's learner publish a fragment before its due step, when the open round requires it."""
-
-    def __init__(self, state: FragmentState, learner: LearnerLink) -> None:
-        self._state = state
-        self._learner = learner
-
-    def prompt_if_due(self, now: float, *, has_quorum: bool = False) -> float:
-        """Ask for an early snapshot if it is time, or if the round has a quorum; return when to check again."""
-        early_at = self._publish_early_at()
-        if early_at < math.inf and (now >= early_at or has_quorum):
-            self._learner.set_publish_early(self._state.latest.fragment, True)
-            return math.inf
-        return early_at
-
-    def is_following(self) -> bool:
-        """Return whether this node waits for a number of other nodes to publish first (``follow=n``)."""
-        follow = self._state.run.settings.follow
-        if follow is None or follow is False or self._state.round.own_snapshot is not None:
-            return False
-        return len(self._nodes_to_follow()) < follow
-
-    def _publish_early_at(self) -> float:
-        """Return when to publish early: shortly before the round is probably aggregated, or after others have."""
-        latest, settings = self._state.latest, self._state.run.settings
-        if self._state.round.own_snapshot is not None:
-            return math.inf
-        if self._state.has_leaving_participant:  # it would have to wait until the round is due
-            return -math.inf
-        if settings.follow is False:
-            return math.inf
-        if settings.follow is not None:
-            return math.inf if self.is_following() else -math.inf
-        if latest.expected_interval is None:
-            return math.inf
-        if settings.overlap_steps == 0:  # this node would pause at once, and the others would wait for it
-            return math.inf
-        return latest.next_expected_at - self._state.upload_seconds
-
-    def _nodes_to_follow(self) -> set[str]:
-        """Return the other nodes that have published and continue to train."""
-        state, run_view = self._state, self._state.run_view
-        leaving = run_view.leaving_nodes()
-        return {
-            node
-            for node in state.reported_nodes - {state.host.node}
-            if node not in leaving and run_view.nodes.may_be_alive(node, state.joined_at)
-        }
-
-    def break_deadlock(self, now: float) -> None:
-        """Keep nodes from waiting for each other.
-
-        Each node may have only a few snapshots outstanding (``in_flight``). If the round of one is overdue, it no
-        longer counts. While a node has an overdue round, it publishes every fragment that another node has published,
-        even if it has trained no step on it.
-        """
-        state, fragment = self._state, self._state.latest.fragment
-        own, overdue = state.round.own_snapshot, state.run_view.overdue_fragments
-        max_wait = overdue_after(state.latest, state.host.timeouts.lease)
-        if own is not None and now >= own.encoded_at + max_wait and fragment not in overdue:
-            overdue.add(fragment)
-            self._learner.deliver(RoundOverdue(fragment))
-        if overdue and own is None and not state.round.publish_requested and state.reported_nodes - {state.host.node}:
-            state.round.publish_requested = True
-            self._learner.deliver(PublishRequest(fragment))

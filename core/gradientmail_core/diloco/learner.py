@@ -47,7 +47,7 @@ from gradientmail_core.diloco.messages import (
 )
 from gradientmail_core.diloco.training_waits_for_merge import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
-from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
+from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import (
     NODE_LEFT,
     ROLLED_BACK,

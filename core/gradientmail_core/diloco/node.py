@@ -12,8 +12,8 @@ from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 
 from gradientmail_core import large_arrays
-from gradientmail_core.algorithms.batch_shares import current_shares
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
+from gradientmail_core.algorithms.global_batch import current_shares
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.aligner import AlignmentPolicy
 from gradientmail_core.diloco.commit_reader import load_latest_commits
@@ -35,7 +35,7 @@ from gradientmail_core.diloco.saved_counters import (
     resume_from,
 )
 from gradientmail_core.engine.initial_model_transfer import BaseUploader, find_held_parts, list_held_parts
-from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
+from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run

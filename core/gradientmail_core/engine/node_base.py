@@ -11,10 +11,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Generic, Protocol, TypeVar
 
-from gradientmail_core.algorithms.batch_parts import BatchPart, Division, advance_divisions
+from gradientmail_core.algorithms.global_batch import BatchPart, Division, advance_divisions
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.engine.learner_interface import LearnerInterface
-from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
+from gradientmail_core.engine.learner_interface import FINISHED, LearnerInterface, Leaving
 from gradientmail_core.engine.min_nodes import wait_for_nodes
 from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.roles import Role

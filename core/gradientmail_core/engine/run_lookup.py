@@ -8,7 +8,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.mailbox import ListBeforeReadMailbox
 from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
-from gradientmail_core.mailbox.diagnosis import DOCTOR_PREFIX
+from gradientmail_core.mailbox.doctor_checks import DOCTOR_PREFIX
 from gradientmail_core.mailbox.protected import MAX_PROTECTION_BYTES, PROTECTION
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.description_record import DESCRIPTIONS

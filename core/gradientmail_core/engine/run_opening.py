@@ -2,7 +2,8 @@
 
 from typing import TypeVar
 
-from gradientmail_core.algorithms.diloco import DiLoCo, settings_difference
+from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.setting_conflicts import settings_difference
 from gradientmail_core.algorithms.settings_json import AlgorithmSettings
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run

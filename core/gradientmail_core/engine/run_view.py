@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from gradientmail_core.clock import Clock, DeadlineExceeded
-from gradientmail_core.engine.leaving_mode import Leaving
+from gradientmail_core.engine.learner_interface import Leaving
 from gradientmail_core.engine.membership import Membership
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.token_accounting import MAX_REMEMBERED, NodeTotals

@@ -15,7 +15,7 @@ import numpy as np
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.gossip_partners import Nothing
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
-from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
+from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.token_accounting import (
     ROLLED_BACK,
     TOO_FAR_BEHIND,

@@ -11,10 +11,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
-from gradientmail_core.algorithms.batch_shares import divide_batch
+from gradientmail_core.algorithms.global_batch import divide_batch
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME, FactoredGossip
 from gradientmail_core.clock import DeadlineExceeded
-from gradientmail_core.engine.leaving_mode import FINISHED, Leaving
+from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.presence import Heartbeats

@@ -28,6 +28,7 @@ from typing import Literal, TypeAlias
 
 from gradientmail_core.diloco.old_version_cleanup import read_referenced_payloads
 from gradientmail_core.engine.optimizer_handover import HANDOVERS, find_free_handovers, parse_handover_key
+from gradientmail_core.engine.presence import HEARTBEATS_KEPT
 from gradientmail_core.engine.remote_checkpoint_storage import REMOTE_CHECKPOINTS, parse_checkpoint_key
 from gradientmail_core.engine.run import Host
 from gradientmail_core.gossip.garbage_collection import MEANS_KEPT, ROUNDS_KEPT, find_kept_means, find_old_keys
@@ -36,7 +37,7 @@ from gradientmail_core.gossip.shares import payload_number
 from gradientmail_core.inspect.run_reader import NodeActivity, RunContents, find_node_activity, list_objects, read_run
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
-from gradientmail_core.mailbox.diagnosis import DOCTOR_PREFIX
+from gradientmail_core.mailbox.doctor_checks import DOCTOR_PREFIX
 from gradientmail_core.protocol.gossip_records import GOSSIP, GossipKey, MeanKey, parse_gossip_key
 from gradientmail_core.protocol.heartbeat_liveness import MAX_JOINING_LEASES
 from gradientmail_core.protocol.keys import (
@@ -56,12 +57,15 @@ from gradientmail_core.protocol.pattern_records import parse_unit_key
 GarbageKind: TypeAlias = Literal[
     "payloads", "snapshots", "shares", "claims", "heartbeats", "hints", "unit claims", "test objects", "checkpoints"
 ]
+
 GarbageItem: TypeAlias = tuple[GarbageKind, Entry]
 
 CREATION, UNITS = "creation/", "units/"
-HEARTBEATS_KEPT = 2
+
 MAX_PARALLEL_DELETES = 16
+
 CHECKPOINT_RETENTION_SECONDS = 30 * 86_400.0
+
 DELETION_ORDER: tuple[GarbageKind, ...] = (
     "shares",
     "claims",

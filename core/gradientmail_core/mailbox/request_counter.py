@@ -5,12 +5,11 @@ from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox
+from gradientmail_core.mailbox.prices import S3
 
 CounterName: TypeAlias = Literal["gets", "puts", "creates", "lists", "deletes", "bytes_up", "bytes_down"]
 
 LIST_PAGE_SIZE = 1000  # entries of one LIST request on S3, GCS and Azure
-DOLLARS_PER_WRITE = 5e-6  # PUT and LIST, S3 Standard, us-east-1
-DOLLARS_PER_GET = 4e-7
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +32,7 @@ class Usage:
     @property
     def dollars(self) -> float:
         """Price of the requests on Amazon S3, without traffic and storage."""
-        return DOLLARS_PER_WRITE * (self.puts + self.creates + self.lists) + DOLLARS_PER_GET * self.gets
+        return S3.cost(self.puts + self.creates + self.lists, self.gets, 0)
 
     def since(self, earlier: "Usage") -> "Usage":
         """The difference between this usage and an ``earlier`` one."""

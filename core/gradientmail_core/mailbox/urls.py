@@ -1,4 +1,4 @@
-"""Opens a mailbox by its URL.
+"""Which URLs and paths name a mailbox, and what they mean.
 
 ====================================  ==============================================================
 ``memory://name``                     in this process only; equal names share their objects
@@ -15,47 +15,51 @@
 Settings follow as a query, such as ``?endpoint_url=https://host&region=eu-west-1``, or ``?account=name`` for Azure.
 ``backend`` selects the client library: ``obstore``, ``s3fs`` (S3) or ``fsspec`` (Google and Azure). Credentials come
 from the environment or the store's own configuration files, never from a URL.
+
+Other schemes are left to fsspec. S3-compatible stores differ in the endpoint, the region, whether the bucket's name is
+part of the host name or of the path, and whether they accept optional checksums. A mistyped URL is refused: it would be
+taken for a directory on this machine, where a node trains alone.
 """
 
+import functools
 import logging
 import os
-import threading
-from urllib.parse import unquote, urlsplit
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Literal, TypeAlias, cast, get_args
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.mailbox.addresses import clean_address, find_scheme
-from gradientmail_core.mailbox.base import Mailbox
-from gradientmail_core.mailbox.directory import DirectoryMailbox
-from gradientmail_core.mailbox.memory import MemoryMailbox
+from gradientmail_core.mailbox.base import is_valid_key
+from gradientmail_core.user_text import QUOTES, clean_text, read_variable
 
 logger = logging.getLogger("gradientmail")
-_memory_mailboxes: dict[str, MemoryMailbox] = {}
-_memory_lock = threading.Lock()
+
+_SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
+
+_MISTYPED_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:|(?:s3|r2|gs|az|hf)//")
+
+# A dollar sign within a name, as in "a$b", is more likely a part of the name than a variable.
+_VARIABLE = re.compile(r"\$\{.*?\}|\$\(.*?\)|\{\{.*?\}\}|\$[A-Z_]\w+|(?<![^/])\$[A-Za-z_]\w*|%[A-Z]*[G-Z_][A-Z_]*%")
+
+_FREE_PREFIX = re.compile(r"(?:gs|gcs|az|abfss?)://[^/]*/([^?]*)")
+"""These stores accept any prefix, so a run may be stored under the name of a variable."""
+
+RequestChecksums: TypeAlias = Literal["when_required", "when_supported"]
+
+Backend: TypeAlias = Literal["auto", "s3fs", "obstore"]
+
+MAX_CONCURRENCY = 16
+
+GOOGLE_SCHEMES = ("gs", "gcs")
+
+AZURE_SCHEMES = ("az", "abfs", "abfss")
+
+_CLOUD_BACKENDS = ("auto", "obstore", "fsspec")
 
 
-def open_mailbox(url: str | os.PathLike[str], *, must_exist: bool = False) -> Mailbox:
-    """The mailbox at ``url``. Creates a missing directory, unless ``must_exist`` is set.
-
-    Raises :class:`ConfigurationError` for an invalid URL or a library that isn't installed, and :class:`MailboxDenied`
-    for a directory without permission.
-    """
-    text = clean_address(url)
-    match find_scheme(text):
-        case None:
-            if not must_exist:
-                _warn_of_bucket_name(text)
-            return DirectoryMailbox(text, must_exist=must_exist)
-        case "file":
-            return DirectoryMailbox(_parse_file_url(text), must_exist=must_exist)
-        case "memory":
-            return _open_memory_mailbox(text)
-        case _:
-            from gradientmail_core.mailbox.objectstore import open_object_store
-
-            return open_object_store(text)
-
-
-def _warn_of_bucket_name(path: str) -> None:
+def warn_of_bucket_name(path: str) -> None:
     """Say which directory a path such as ``my-bucket/run-1`` creates."""
     if not os.path.isabs(path) and not path.startswith((".", "~")) and not os.path.exists(path):
         logger.warning(
@@ -65,7 +69,8 @@ def _warn_of_bucket_name(path: str) -> None:
         )
 
 
-def _parse_file_url(url: str) -> str:
+def parse_file_url(url: str) -> str:
+    """Return the path in a ``file://`` URL. Raises :class:`ConfigurationError` unless it is absolute and local."""
     parts = urlsplit(url)
     if parts.netloc not in ("", "localhost") or not parts.path.startswith("/"):
         raise ConfigurationError(
@@ -74,9 +79,260 @@ def _parse_file_url(url: str) -> str:
     return unquote(parts.path)
 
 
-def _open_memory_mailbox(url: str) -> MemoryMailbox:
-    name = url.split("://", 1)[1].strip("/")
-    if not name:
-        raise ConfigurationError(f"{url!r} has no name.", "Write memory://name.")
-    with _memory_lock:
-        return _memory_mailboxes.setdefault(name, MemoryMailbox(name))
+def find_scheme(address: str) -> str | None:
+    """Return the scheme of a URL in lower case; None for a path."""
+    match = _SCHEME.match(address)
+    return match[1].lower() if match else None
+
+
+def clean_address(mailbox: str | os.PathLike[str]) -> str:
+    """Return the URL or path without quotes and white space around it.
+
+    Raises :class:`ConfigurationError` if it is neither, or contains a variable. A directory that exists keeps
+    its name.
+    """
+    given = os.fspath(mailbox)
+    address = clean_text(given)
+    if os.path.isabs(given) and os.path.isdir(given) and not os.path.isdir(address):
+        return given
+    scheme = find_scheme(address)
+    if scheme is None:
+        _check_path(address)
+    if not re.search("://[^/]*@", address):  # such a URL is refused later, by a message that quotes nothing
+        _check_variables(unquote(address[len("file://") :]) if scheme == "file" else address)
+    return address
+
+
+def _check_variables(address: str) -> None:
+    free_prefix = _FREE_PREFIX.match(address)
+    for variable in _VARIABLE.finditer(address):
+        folder = address[: variable.end()] + address[variable.end() :].partition("/")[0]
+        is_in_free_prefix = free_prefix and free_prefix.start(1) <= variable.start() < free_prefix.end(1)
+        if is_in_free_prefix or os.path.isdir(os.path.expanduser(folder)):
+            _warn_once(address, variable[0])
+        else:
+            raise ConfigurationError(
+                f"The mailbox contains the variable {variable[0]}, which nothing has replaced by its value.",
+                "Write the value itself. If a directory really has this name, create it first.",
+            )
+
+
+@functools.cache
+def _warn_once(address: str, variable: str) -> None:
+    logger.warning("The mailbox contains %s. This is used as a name, and not replaced by a variable's value.", variable)
+
+
+def _check_path(path: str) -> None:
+    if not path or "\0" in path:
+        raise ConfigurationError(
+            f"The mailbox {path!r} is neither a path nor a URL.", "Use a directory or a URL such as s3://bucket/run."
+        )
+    if _MISTYPED_SCHEME.match(path):
+        raise ConfigurationError(
+            f"{path!r} is neither a path nor a URL.", "Write '://' after the scheme, as in s3://bucket/run."
+        )
+    if not os.path.isabs(path) and ":/" in path:
+        raise ConfigurationError(
+            "The mailbox has other text, such as a quotation mark, in front of its URL.",
+            "Give only the URL, as in s3://bucket/run.",
+        )
+    if path[0] in QUOTES and not os.path.isdir(path):
+        raise ConfigurationError(f"The mailbox {path!r} starts with a quotation mark.", "Remove it.")
+
+
+@dataclass(frozen=True, slots=True)
+class S3Location:
+    """A prefix of a bucket and how to reach it; :class:`S3Mailbox` explains the settings.
+
+    With ``path_style``, URLs are ``endpoint/bucket/key`` instead of ``bucket.endpoint/key``.
+    """
+
+    bucket: str
+    prefix: str = ""
+    endpoint_url: str | None = None
+    region: str | None = None
+    request_checksums: RequestChecksums = "when_supported"
+    path_style: bool = False
+    max_concurrency: int = MAX_CONCURRENCY
+    backend: Backend = "auto"
+
+    @property
+    def url(self) -> str:
+        """``s3://bucket/prefix``, with the endpoint if it is not Amazon's."""
+        url = f"s3://{self.bucket}/{self.prefix}".rstrip("/")
+        return url if self.endpoint_url is None else f"{url}?endpoint_url={quote(self.endpoint_url, safe=':/')}"
+
+
+@dataclass(frozen=True, slots=True)
+class StoreUrl:
+    """A URL in parts. ``path`` has no empty segments."""
+
+    scheme: str
+    host: str
+    path: tuple[str, ...]
+    query: Mapping[str, str]
+
+
+def make_s3_location(
+    bucket: str,
+    prefix: str = "",
+    *,
+    endpoint_url: str | None = None,
+    region: str | None = None,
+    request_checksums: RequestChecksums | None = None,
+    max_concurrency: int = MAX_CONCURRENCY,
+    backend: Backend = "auto",
+) -> S3Location:
+    """The location with defaults filled in. Raises :class:`ConfigurationError` for settings that can't work.
+
+    Endpoint and region default to AWS's environment variables.
+    """
+    endpoint_url = endpoint_url or read_variable("AWS_ENDPOINT_URL_S3") or read_variable("AWS_ENDPOINT_URL")
+    region = region or read_variable("AWS_REGION") or read_variable("AWS_DEFAULT_REGION")
+    _check_bucket(bucket)
+    prefix = prefix.strip("/")
+    _require(
+        not prefix or is_valid_key(prefix),
+        f"The prefix {prefix[:80]!r} has characters that not all stores accept.",
+        "Use letters, digits, '.', '_' and '-', with '/' between folders.",
+    )
+    _require(max_concurrency > 0, f"max_concurrency is {max_concurrency}.", "Use 1 or more.")
+    _check_choice("request_checksums", request_checksums or "when_required", get_args(RequestChecksums))
+    _check_choice("backend", backend, get_args(Backend))
+    if endpoint_url:
+        _check_endpoint(endpoint_url)
+    is_amazon = not endpoint_url
+    return S3Location(
+        bucket=bucket,
+        prefix=prefix,
+        endpoint_url=endpoint_url.rstrip("/") if endpoint_url else None,
+        region=region or (None if is_amazon else "us-east-1"),
+        request_checksums=request_checksums or ("when_supported" if is_amazon else "when_required"),
+        path_style=not is_amazon or "." in bucket,  # Amazon's certificate covers no host name with another dot
+        max_concurrency=max_concurrency,
+        backend=backend,
+    )
+
+
+def parse_store_url(url: str) -> StoreUrl:
+    """The URL in parts. Raises :class:`ConfigurationError`, without quoting the URL, if it contains credentials."""
+    parts = urlsplit(url)
+    _require(
+        "@" not in parts.netloc,
+        f"The {parts.scheme}:// URL contains credentials, which would end up in logs.",
+        "Put them into the environment or the store's configuration files.",
+    )
+    path = tuple(segment for segment in parts.path.split("/") if segment)
+    return StoreUrl(parts.scheme.lower(), parts.netloc, path, dict(parse_qsl(parts.query, keep_blank_values=True)))
+
+
+def parse_s3_url(url: str) -> S3Location:
+    """The location of an ``s3``, ``r2``, ``minio``, ``ceph`` or ``hf`` URL."""
+    parts = parse_store_url(url)
+    _require(
+        parts.scheme in S3_URL_PARSERS,
+        f"{parts.scheme}:// isn't the URL of an S3 store.",
+        f"Use one of {', '.join(S3_URL_PARSERS)}.",
+    )
+    return S3_URL_PARSERS[parts.scheme](parts)
+
+
+def _parse_amazon_url(url: StoreUrl) -> S3Location:
+    return _apply_query(url, url.host, url.path, None)
+
+
+def _parse_r2_url(url: StoreUrl) -> S3Location:
+    _check_names_bucket(url, "r2://account/bucket/prefix")
+    return _apply_query(url, url.path[0], url.path[1:], f"https://{url.host}.r2.cloudflarestorage.com", "auto")
+
+
+def _parse_hugging_face_url(url: StoreUrl) -> S3Location:
+    if url.host == "buckets" and url.path:  # as Hugging Face writes them: hf://buckets/namespace/bucket/prefix
+        url = replace(url, host=url.path[0], path=url.path[1:])
+    _check_names_bucket(url, "hf://namespace/bucket/prefix")
+    return _apply_query(url, url.path[0], url.path[1:], f"https://s3.hf.co/{url.host}", "us-east-1")
+
+
+def _parse_server_url(url: StoreUrl) -> S3Location:
+    _check_names_bucket(url, f"{url.scheme}://host:port/bucket/prefix")
+    tls = url.query.get("tls", "true")
+    _check_choice("tls", tls, ("true", "false"))
+    settings = {name: value for name, value in url.query.items() if name != "tls"}
+    endpoint = f"{'https' if tls == 'true' else 'http'}://{url.host}"
+    return _apply_query(replace(url, query=settings), url.path[0], url.path[1:], endpoint)
+
+
+S3_URL_PARSERS: Mapping[str, Callable[[StoreUrl], S3Location]] = {
+    "s3": _parse_amazon_url,
+    "r2": _parse_r2_url,
+    "hf": _parse_hugging_face_url,
+    "minio": _parse_server_url,
+    "ceph": _parse_server_url,
+}
+
+
+def _apply_query(
+    url: StoreUrl, bucket: str, prefix: tuple[str, ...], endpoint_url: str | None, region: str | None = None
+) -> S3Location:
+    known = ("endpoint_url", "region", "request_checksums", "max_concurrency", "backend")
+    unknown = sorted(set(url.query) - set(known))
+    _require(
+        not unknown,
+        f"The {url.scheme}:// URL has unknown settings: {', '.join(unknown)}.",
+        f"Known settings: {', '.join(known)}.",
+    )
+    count = url.query.get("max_concurrency", str(MAX_CONCURRENCY))
+    _require(count.isascii() and count.isdigit(), f"max_concurrency={count} isn't a whole number.", "Use 1 or more.")
+    return make_s3_location(
+        bucket,
+        "/".join(prefix),
+        endpoint_url=url.query.get("endpoint_url", endpoint_url),
+        region=url.query.get("region", region),
+        request_checksums=cast(RequestChecksums | None, url.query.get("request_checksums")),
+        max_concurrency=int(count),
+        backend=cast(Backend, url.query.get("backend", "auto")),
+    )
+
+
+def _check_names_bucket(url: StoreUrl, form: str) -> None:
+    _require(bool(url.host) and bool(url.path), f"The {url.scheme}:// URL has no bucket.", f"Write {form}.")
+
+
+def _check_bucket(bucket: str) -> None:
+    _require(
+        is_valid_key(bucket) and "/" not in bucket,
+        f"{bucket[:80]!r} isn't a bucket name.",
+        "Write s3://bucket/prefix.",
+    )
+
+
+def _check_endpoint(endpoint_url: str) -> None:
+    parts = urlsplit(endpoint_url)
+    _require("@" not in parts.netloc, "The endpoint URL contains credentials.", "Put them into the environment.")
+    is_plain = parts.scheme in ("http", "https") and bool(parts.netloc) and not parts.query and not parts.fragment
+    _require(is_plain, "The endpoint URL isn't of the form https://host:port.", "Write only scheme, host and port.")
+
+
+def _check_choice(name: str, value: str, choices: tuple[str, ...]) -> None:
+    _require(value in choices, f"{name} is {value!r}.", f"Use one of {', '.join(choices)}.")
+
+
+def _require(condition: bool, cause: str, remedy: str) -> None:
+    if not condition:
+        raise ConfigurationError(cause, remedy)
+
+
+def check_url_settings(url: StoreUrl) -> None:
+    """Raise :class:`ConfigurationError` for unknown settings. Other fsspec file systems may have any setting."""
+    if url.scheme not in (*AZURE_SCHEMES, *GOOGLE_SCHEMES):
+        return
+    known = ("account", "endpoint_url", "backend") if url.scheme in AZURE_SCHEMES else ("backend",)
+    if unknown := sorted(set(url.query) - set(known)):
+        raise ConfigurationError(
+            f"The {url.scheme}:// URL has unknown settings: {', '.join(unknown)}.",
+            f"Known settings: {', '.join(known)}.",
+        )
+    if url.query.get("backend", "auto") not in _CLOUD_BACKENDS:
+        raise ConfigurationError(
+            f"The {url.scheme}:// URL has an unknown backend.", f"Use one of {', '.join(_CLOUD_BACKENDS)}."
+        )

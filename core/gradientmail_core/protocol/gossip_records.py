@@ -30,7 +30,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Literal, TypeAlias, assert_never, cast, get_args
 
-from gradientmail_core.protocol.keys import MAX_ROUND, is_blob_key, is_node_id
+from gradientmail_core.protocol.keys import MAX_ROUND, is_blob_key
+from gradientmail_core.protocol.node_names import is_node_id
 from gradientmail_core.protocol.records import FORMAT, MAX_PARTICIPANTS, MAX_RECORD_BYTES
 from gradientmail_core.protocol.strict_json import (
     HEX,

@@ -31,20 +31,32 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Literal, TypeAlias, cast
 
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.protocol.node_names import NODE_PATTERN
 
 MANIFEST = "manifest.json"
+
 LIVE = "live/"
+
 HEARTBEATS = "live/heartbeats/"
+
 SNAPSHOTS = "live/deltas/"
+
 BLOBS = "blobs/"
+
 BASE = "base/"
+
 COMMITS = "commits/"
+
 MEMBERS = "live/members/"
+
 SYNCERS = "syncer/"
+
 JOB = "job/"
+
 ROUNDS_PER_DIRECTORY = 10_000
+
 MAX_ROUND = 10**10
+
 MAX_CLAIMS = MAX_FRAGMENTS = 1000  # keys have three digits for them
 
 NodeState: TypeAlias = Literal["j", "t", "w", "e", "l", "v", "p", "s", "d", "x"]
@@ -60,20 +72,25 @@ NodeState: TypeAlias = Literal["j", "t", "w", "e", "l", "v", "p", "s", "d", "x"]
 * ``x``: has left
 """
 
-MAX_NODE_LENGTH = 64
-_NODE = rf"[a-z0-9](?:[a-z0-9._-]{{0,{MAX_NODE_LENGTH - 2}}}[a-z0-9])?"
-_NODE_ID = re.compile(_NODE + r"\Z")
-_PAYLOAD = re.compile(rf"blobs/\d{{10}}/{_NODE}-[0-9a-f]{{64}}\.(safetensors(\.zst)?|json)\Z", re.ASCII)
+_PAYLOAD = re.compile(rf"blobs/\d{{10}}/{NODE_PATTERN}-[0-9a-f]{{64}}\.(safetensors(\.zst)?|json)\Z", re.ASCII)
+
 _HEARTBEAT = re.compile(
-    rf"live/heartbeats/({_NODE})/(\d{{10}})-([jtwelvpsdx])(0|[1-9]\d{{0,14}})-([0-9a-f]{{16}})\Z", re.ASCII
+    rf"live/heartbeats/({NODE_PATTERN})/(\d{{10}})-([jtwelvpsdx])(0|[1-9]\d{{0,14}})-([0-9a-f]{{16}})\Z", re.ASCII
 )
+
 _COMMIT_HINT = re.compile(r"live/latest/(\d{3})/(\d{10})\Z", re.ASCII)
+
 _MISSING_PAYLOAD = re.compile(r"live/missing/(\d{10})\Z", re.ASCII)
+
 _CLAIM = re.compile(r"live/claims/(\d{10})/(\d{3})\Z", re.ASCII)
+
 _COMMIT = re.compile(r"commits/\d{6}/(\d{10})-\d+\Z", re.ASCII)
+
 _BLOB = re.compile(r"blobs/(\d{10})/")
+
 _SYNCER = re.compile(r"syncer/(\d{6})\Z", re.ASCII)
-_SNAPSHOT = re.compile(rf"live/deltas/(\d{{10}})/({_NODE})\Z", re.ASCII)
+
+_SNAPSHOT = re.compile(rf"live/deltas/(\d{{10}})/({NODE_PATTERN})\Z", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,18 +241,3 @@ def participants_key(round: int, node: str, sha256: str) -> str:
 def is_blob_key(key: str) -> bool:
     """Return True if ``key`` is one that :func:`blob_key` or :func:`participants_key` can return."""
     return _PAYLOAD.match(key) is not None
-
-
-def is_node_id(node: str) -> bool:
-    """Return True if ``node`` can be used in keys."""
-    return _NODE_ID.match(node) is not None
-
-
-def check_node_id(node: str) -> str:
-    """Return ``node``, or raise :class:`ConfigurationError` if it can't be used in keys."""
-    if not is_node_id(node):
-        raise ConfigurationError(
-            f"The node name {node[:80]!r} can't be used in the keys of objects.",
-            "Use 1 to 64 lowercase letters, digits, '.', '_' or '-', starting and ending with a letter or digit.",
-        )
-    return node

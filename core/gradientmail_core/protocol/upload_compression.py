@@ -18,6 +18,7 @@ MIN_COMPRESSED_BYTES = 2**16
 """``"auto"`` doesn't compress smaller payloads: their upload takes as long as the request's latency."""
 
 MIN_MEASURED_BYTES = 2**18
+
 OWN_STORE_SPEED = 1e9
 """The speed to expect of a directory or a server of one's own (bytes per second), until it was measured."""
 
@@ -29,6 +30,8 @@ SPEEDS_BY_WIDTH = {
     1: CompressionSpeeds(0.93, 0.7e9, 1.0e9),
 }
 """Measured gain and cost of compression for elements of 4 bytes (fp32), 2 bytes (bf16) and 1 byte (quantized)."""
+
+DEFAULT_COMPRESSION: Compression = "auto"
 
 
 class PayloadUploader:

@@ -1,9 +1,9 @@
 """What a training loop uses to take part in a run."""
 
+from gradientmail_core.protocol.node_names import default_node
 from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.session.distributed_session import DistributedSession as DistributedSession
 from gradientmail_core.session.download_without_joining import load_latest
-from gradientmail_core.session.node_names import default_node
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.spot_notices import announce_preemption
 

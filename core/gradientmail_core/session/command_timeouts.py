@@ -25,7 +25,7 @@ from gradientmail_core.mailbox.store_info import StoreInfo, SupportsStoreInfo
 from gradientmail_core.protocol.heartbeat_liveness import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
-from gradientmail_core.session.secret import protect_mailbox
+from gradientmail_core.session.signed_objects import protect_mailbox
 
 T = TypeVar("T")
 

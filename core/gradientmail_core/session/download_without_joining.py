@@ -20,13 +20,13 @@ from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.node_names import name_node
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.algorithm_dispatch import download_parameters
 from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.migration.tape_view import read_any_layout
-from gradientmail_core.session.node_names import name_node
-from gradientmail_core.session.secret import protect_mailbox
+from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.session.unfreezing import open_newest_stage
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
 from gradientmail_core.tensors.schema import OUTSIDE_MODEL, Schema, schema_difference

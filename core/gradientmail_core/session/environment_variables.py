@@ -10,17 +10,16 @@ from dataclasses import fields
 from typing import Final, TypeAlias, get_args
 
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
-from gradientmail_core.engine.roles import check_training_role
+from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.mailbox.addresses import clean_address
+from gradientmail_core.mailbox.urls import clean_address
 from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.units import parse_budget, parse_count, parse_seconds
-from gradientmail_core.user_text import clean_text, read_variable
+from gradientmail_core.user_text import ENV_PREFIX, clean_text, read_variable
 
 SettingValue: TypeAlias = int | float | str | bool | None
 """A value that a command line or a YAML file can contain."""
 
-ENV_PREFIX: Final = "GRADIENTMAIL_"
 _ENV_FIELDS: Final = (
     "sync_every",
     "fragments",
@@ -32,6 +31,7 @@ _ENV_FIELDS: Final = (
     "global_batch_size",
     "max_cost",
 )
+
 _ENV_ARGUMENTS: Final = (
     "mailbox",
     "node",
@@ -62,7 +62,7 @@ def resolve_role(role: str | None, environment: Mapping[str, str]) -> str:
 
     Raises :class:`ConfigurationError` if there is no such role.
     """
-    return check_training_role(role or read_variable(ENV_PREFIX + "ROLE", environment) or "both")
+    return check_training_role(role or read_variable(ENV_PREFIX + "ROLE", environment) or DEFAULT_ROLE)
 
 
 def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) -> bool:

@@ -1,8 +1,9 @@
-"""Puts the merged parameters into the model for an evaluation, and the node's own ones back after it."""
+"""Which parameters an evaluation sees: the node's own, or the merged ones, after which its own are put back."""
 
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Literal, TypeAlias
 
 from gradientmail_core import large_arrays
 from gradientmail_core.session.joining import Joined
@@ -10,6 +11,12 @@ from gradientmail_core.session.wiring import Parts
 from gradientmail_core.tensors.model import backup_parameters
 
 logger = logging.getLogger("gradientmail")
+
+EvaluationMode: TypeAlias = Literal["local", "global"]
+"""Which parameters are validated: the node's own, or the last merged ones."""
+
+DEFAULT_EVALUATION: EvaluationMode = "local"
+"""A trainer evaluates the node's own parameters, as it would without a run. ``"global"`` means the merged ones."""
 
 
 @contextmanager

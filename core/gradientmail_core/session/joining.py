@@ -2,16 +2,19 @@
 
 import logging
 import math
+import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gradientmail_core import large_arrays
 from gradientmail_core.engine.learner_interface import LearnerInterface
+from gradientmail_core.engine.same_model import JOIN_ANYWAY, JoiningModel
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import OldRunContinued
+from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.fragment_plan import manifest_schema
-from gradientmail_core.session.description import describe_joining
+from gradientmail_core.session.environment_variables import read_switch
 from gradientmail_core.session.notebook_reruns import find_finished
 from gradientmail_core.session.pattern_requests import SessionPatterns
 from gradientmail_core.session.resuming import Resuming
@@ -82,3 +85,10 @@ def _read_parameters(model: Model, layout: FragmentLayout) -> FlatArray:
     values = large_arrays.empty(layout.size)
     model.read(layout, values)
     return values
+
+
+def describe_joining(model: object, node: str, *, is_resumed: bool) -> JoiningModel:
+    """Return the description of ``model``, which is empty for a class of the user's own."""
+    found = getattr(model, "description", None)
+    description = found if isinstance(found, Description) else Description()
+    return JoiningModel(replace(description, node=node), is_resumed, read_switch(JOIN_ANYWAY, os.environ))

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
 
-from gradientmail_core.engine.leaving_mode import ABORTED, FINISHED, Leaving
+from gradientmail_core.engine.learner_interface import ABORTED, FINISHED, Leaving
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, LEAVE_MARGIN_SECONDS
 from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting, join_names
+from gradientmail_core.session.ctrl_c import INTERRUPTED_LEAVE_SECONDS
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.notebook_reruns import note_finished
 from gradientmail_core.session.resuming import Resuming
@@ -17,9 +18,6 @@ from gradientmail_core.session.wiring import Parts
 from gradientmail_core.tensors.model import backup_parameters
 
 logger = logging.getLogger("gradientmail")
-
-INTERRUPTED_LEAVE_SECONDS = 5.0
-"""How long a node may publish its last steps after Ctrl-C. A user who waits longer presses it again."""
 
 
 def choose_close_timeout(given: float | None, lease_timeout: float) -> float:

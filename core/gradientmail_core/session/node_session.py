@@ -11,23 +11,18 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, SupportsFloat, TypeVar
 
-from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.download_without_joining import load_latest
+from gradientmail_core.session.overtaken_by_faster_nodes import END_CHECK_STEPS, StepPlan
 from gradientmail_core.tensors.model import Model, RestorableModel, backup_parameters
 
 T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
-
-END_CHECK_STEPS: Final = 8
-"""Between merges, a node looks for the run's end only every so many steps: its processes have to communicate for it."""
-LAST_STEPS_SECONDS: Final = 2.0
-"""A node that needs no longer than this for its remaining steps makes them, although the run has reached its end."""
 
 
 class NodeProcesses(Protocol):
@@ -158,20 +153,6 @@ class LeaderSession(Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class _Plan:
-    """A node's own ``steps``, the run's step after them, and when it began."""
-
-    steps: int
-    last_step: int
-    started_at: float
-
-    def is_overtaken(self, trained: int, run_step: int, now: float) -> bool:
-        """Whether the run has reached the last step long before the node, which has ``trained`` so many steps."""
-        seconds_left = (self.steps - trained) * (now - self.started_at) / trained
-        return run_step >= self.last_step and seconds_left > LAST_STEPS_SECONDS
-
-
 S = TypeVar("S", bound=LeaderSession)
 
 
@@ -202,7 +183,7 @@ class NodeSession(Generic[S]):
         self._session: S | None = None
         self._has_joined = self._has_left = False
         self._pending_samples = self._steps = 0
-        self._plan: _Plan | None = None
+        self._plan: StepPlan | None = None
         self.is_overtaken = False
         """Whether faster nodes have taken the run to the last step of this one, which should stop now."""
         self._evaluation_depth = 0
@@ -313,7 +294,7 @@ class NodeSession(Generic[S]):
             return last_step
 
         last_step, self._steps = self.run_on_leader(expect), 0
-        self._plan = _Plan(steps, last_step, time.monotonic()) if follows_run else None
+        self._plan = StepPlan(steps, last_step, time.monotonic()) if follows_run else None
 
     def add_samples(self, samples: int) -> None:
         """Count ``samples`` of this process with the next step."""

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Sequence
+from typing import get_args
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
@@ -9,19 +10,19 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.algorithm_dispatch import Algorithm, with_budget
 from gradientmail_core.session.argument_checks import check_numbers
 from gradientmail_core.session.environment_variables import (
-    ENV_PREFIX,
     algorithm_from_env,
     mailbox_from_env,
     resolve_role,
     resolve_split_work,
 )
-from gradientmail_core.session.new_model import allow_new_model
+from gradientmail_core.session.evaluation_weights import EvaluationMode
 from gradientmail_core.session.plugin_stages import TrainerStages
 from gradientmail_core.session.remote_checkpoint import Checkpointable, resolve_checkpoint_interval
 from gradientmail_core.session.session import Session
-from gradientmail_core.session.split_work.waiting_for_steps import check_splitting
+from gradientmail_core.session.several_models_in_one_process import allow_new_model
+from gradientmail_core.session.split_work.conflicting_options import check_splitting
 from gradientmail_core.tensors.model import Model
-from gradientmail_core.user_text import read_variable
+from gradientmail_core.user_text import ENV_PREFIX, read_variable
 
 
 class TrainerOptions:
@@ -98,7 +99,7 @@ def check_data_options(*, tokens: object, max_batch_size: int | None, evaluate: 
         raise ConfigurationError(f"tokens is {tokens!r}.", "Pass a function that returns the size of a batch.")
     if max_batch_size is not None and max_batch_size < 1:
         raise ConfigurationError(f"max_batch_size is {max_batch_size}.", "Use 1 or more.")
-    if evaluate not in ("local", "global"):
+    if evaluate not in get_args(EvaluationMode):
         raise ConfigurationError(f"evaluate is {evaluate!r}.", "Use 'local' or 'global'.")
 
 

@@ -39,11 +39,6 @@ def can_close_at_exit(model: Model, *, ends_on_sigterm: bool, is_model_torn: boo
     return stop_mirroring() and not (was_terminated or hasattr(sys, "last_value") or is_model_torn)
 
 
-def ends_by_control_c() -> bool:
-    """Return whether the exception that ends the program is a :class:`KeyboardInterrupt`."""
-    return isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)
-
-
 def call_after_fork(method: Callable[[], None]) -> None:
     """Call a bound method in each forked copy of this process, if its object still exists by then."""
     _ON_FORK.add(weakref.WeakMethod(method, _ON_FORK.discard))

@@ -17,7 +17,8 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.background_thread import BackgroundLoop
-from gradientmail_core.session.environment_variables import ENV_PREFIX, parse_variable
+from gradientmail_core.session.environment_variables import parse_variable
+from gradientmail_core.user_text import ENV_PREFIX
 
 
 class Checkpointable(Protocol):

@@ -16,15 +16,14 @@ from types import TracebackType
 from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
-from gradientmail_core.adapters.data_loading.order_per_node import OwnOrder
+from gradientmail_core.adapters.data_loading.order_per_node import OwnOrder, node_seed, shift_random_seeds
 from gradientmail_core.adapters.optimizer_step_hooks import call_after_steps
-from gradientmail_core.adapters.seeding import node_seed, shift_random_seeds
-from gradientmail_core.algorithms.batch_parts import BatchPart
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.engine.diverged_nodes import make_divergence_error
-from gradientmail_core.engine.leaving_mode import Leaving
-from gradientmail_core.engine.roles import check_training_role
+from gradientmail_core.engine.learner_interface import Leaving
+from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, SessionFailed
 from gradientmail_core.events import (
@@ -37,13 +36,14 @@ from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
-from gradientmail_core.protocol.keys import check_node_id
+from gradientmail_core.protocol.node_names import check_node_id, default_node, name_node
 from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, create_node, with_budget
 from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
 from gradientmail_core.session.background_thread import BackgroundLoop, make_fork_error
+from gradientmail_core.session.ctrl_c import control_c_enabled, ends_by_control_c
 from gradientmail_core.session.deprecated import rename_variables
 from gradientmail_core.session.download_without_joining import resolve_mailbox
-from gradientmail_core.session.end_summary import collect_metrics, summarize
+from gradientmail_core.session.end_summary import summarize
 from gradientmail_core.session.environment_variables import find_ignored_variables, resolve_split_work
 from gradientmail_core.session.evaluation_weights import hold_merged_model
 from gradientmail_core.session.event_counts import SessionStatistics
@@ -56,18 +56,19 @@ from gradientmail_core.session.leaving import (
     finish,
     hurry,
 )
-from gradientmail_core.session.new_model import NewModelGuard
-from gradientmail_core.session.node_names import default_node, name_node
 from gradientmail_core.session.notebook_reruns import note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.pattern_requests import load_unit_number
-from gradientmail_core.session.program_end import call_after_fork, call_at_exit, can_close_at_exit, ends_by_control_c
+from gradientmail_core.session.program_end import call_after_fork, call_at_exit, can_close_at_exit
+from gradientmail_core.session.progress_bar_metrics import collect_metrics
 from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.same_batches_warning import SameBatches
-from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, control_c_enabled, read_grace
+from gradientmail_core.session.several_models_in_one_process import NewModelGuard
+from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, read_grace
+from gradientmail_core.session.split_work.conflicting_options import check_splitting
 from gradientmail_core.session.split_work.plain_loop import SplitData
 from gradientmail_core.session.split_work.trainer_interface import set_stride
-from gradientmail_core.session.split_work.waiting_for_steps import SessionJob, check_splitting, make_job
+from gradientmail_core.session.split_work.waiting_for_steps import SessionJob, make_job
 from gradientmail_core.session.spot_notices import WATCHER
 from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts, make_host
@@ -164,7 +165,7 @@ class Session:
         lease_timeout: float = LEASE_TIMEOUT,
         progress_timeout: float = PROGRESS_TIMEOUT,
         close_timeout: float | None = None,
-        role: str = "both",
+        role: str = DEFAULT_ROLE,
         own_order: bool = True,
         ranks: int | None = None,
         remote_checkpoint: Checkpointable | None = None,

@@ -28,9 +28,12 @@ from gradientmail_core.units import parse_seconds
 
 GRACE_SECONDS: Final = 25.0
 """Kubernetes, Slurm, Google and Azure kill a process 30 seconds after they have warned it; it needs some to exit."""
+
 GRACE_VARIABLE: Final = "GRADIENTMAIL_GRACE"
+
 MIN_SECONDS_LEFT: Final = 1.0
 """A process that has outlived its notice still tries to publish."""
+
 MAX_STEP_SHARE: Final = 0.4
 """The part of the grace period in which the current step must end. Leaving gets the larger part."""
 
@@ -43,27 +46,14 @@ def read_grace(environment: Mapping[str, str]) -> float:
 
 def exit_on_sigterm() -> None:
     """Let SIGTERM end training after the current step, unless the program handles the signal itself."""
-    if _on_main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+    if on_main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _note_signal)
 
 
 def restore_default_sigterm() -> None:
     """Undo :func:`exit_on_sigterm`, unless the program has set another handler since. Safe to call twice."""
-    if _on_main_thread() and signal.getsignal(signal.SIGTERM) is _note_signal:
+    if on_main_thread() and signal.getsignal(signal.SIGTERM) is _note_signal:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-
-
-@contextmanager
-def control_c_enabled() -> Iterator[None]:
-    """Within this context, Ctrl-C raises :class:`KeyboardInterrupt`. Lightning ignores it while it shuts down."""
-    if not (_on_main_thread() and signal.getsignal(signal.SIGINT) == signal.SIG_IGN):
-        yield
-        return
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
 def send_sigterm() -> None:
@@ -188,7 +178,7 @@ class OpenSessions:
 
     def begin(self) -> bool:
         """Let SIGTERM end a new session. Returns False if it won't; otherwise :meth:`end` must be called later."""
-        if not _on_main_thread() or "ipykernel" in sys.modules:
+        if not on_main_thread() or "ipykernel" in sys.modules:
             return False
         if signal.getsignal(signal.SIGTERM) not in (_note_signal, signal.SIG_DFL):
             return False
@@ -212,5 +202,6 @@ def _note_signal(number: int, frame: FrameType | None) -> None:
         TERMINATION.exit()
 
 
-def _on_main_thread() -> bool:
+def on_main_thread() -> bool:
+    """Return whether this thread may set signal handlers."""
     return threading.current_thread() is threading.main_thread()

@@ -24,16 +24,18 @@ from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES
-from gradientmail_core.session.secret import protect_mailbox
+from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.tensors.schema import Schema
 
 _PREFIX: Final = "stage-"
+
 _MANIFEST_KEY: Final = re.compile(rf"({_PREFIX}(\d{{1,6}})-[0-9a-f]{{8}})/{re.escape(MANIFEST)}(?:\.[0-9a-f]+)?")
 
 STARTING_OVER: Final = (
     "this training starts with another model or an earlier checkpoint, so it is a new run in the same mailbox. Only "
     "nodes that do the same take part in it."
 )
+
 EXTENDING: Final = (
     "this training differs from the last one only in its higher max_steps, so it continues that run, with the trained "
     "weights. To start from the weights of the new model, use another mailbox."
@@ -107,11 +109,6 @@ async def open_newest_stage(host: Host, store: Mailbox, secret: str | os.PathLik
             if await mailbox.get(MANIFEST, limit=MAX_MANIFEST_BYTES) is not None:
                 return replace(host, mailbox=mailbox)
     return host
-
-
-def describe_overtaken(trained: int, last: int) -> str:
-    """Tell the user why a training ends before its last step."""
-    return f"faster nodes have taken the run to step {last:,}, so this one ends at its step {trained:,}."
 
 
 def describe_next_stage(unfrozen: Sequence[str]) -> str:

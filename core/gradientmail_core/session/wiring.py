@@ -21,7 +21,7 @@ from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, Paylo
 from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
-from gradientmail_core.session.secret import protect_mailbox
+from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.tensors.model import Model
 
 

@@ -17,7 +17,7 @@ from gradientmail_core.diloco.job_driver import JobShare
 from gradientmail_core.diloco.learner import STEP_TIMES_KEPT, Learner
 from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.engine.leaving_mode import Leaving
+from gradientmail_core.engine.learner_interface import Leaving
 from gradientmail_core.engine.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host

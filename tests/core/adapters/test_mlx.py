@@ -18,7 +18,6 @@ from mlx.utils import tree_flatten
 from gradientmail_core.adapters import adapt_model
 from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.model import RestorableModel
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 from tests.sessions import whole
@@ -53,10 +52,6 @@ def read(model, layout=None):
     return out
 
 
-def make_values(model):
-    return np.random.default_rng(1).standard_normal(model.schema.elements, dtype=np.float32)
-
-
 # Schema
 
 
@@ -79,35 +74,6 @@ def test_schema_contains_names_shapes_and_roles():
         "named.7": "vector",
     }
     assert set(tensors) == set(dict(tree_flatten(Gpt(tied=False).trainable_parameters())))
-
-
-def test_tied_weight_is_merged_once_and_stays_tied():
-    gpt = Gpt()
-    model = MlxModel(gpt)
-    names = [tensor.name for tensor in model.schema.tensors]
-    assert "lm_head.weight" in names and "wte.weight" not in names
-    assert model.aliases == {"lm_head.weight": ("wte.weight",)}
-    model.write(whole(model), make_values(model))
-    assert gpt.lm_head is gpt.wte
-    assert np.array_equal(read(model), make_values(model))
-
-
-def test_shared_array_is_not_tied():
-    gpt = Gpt(tied=False)
-    gpt.lm_head.weight = gpt.wte.weight
-    assert MlxModel(gpt).schema == MlxModel(Gpt(tied=False)).schema
-
-
-def test_only_trainable_parameters_are_merged():
-    gpt = Gpt()
-    gpt.freeze()
-    gpt.blocks[1].layers[1].unfreeze()
-    model = MlxModel(gpt)
-    assert [tensor.name for tensor in model.schema.tensors] == ["blocks.1.layers.1.bias", "blocks.1.layers.1.weight"]
-    before = {name: np.array(array) for name, array in tree_flatten(gpt.parameters())}
-    model.write(whole(model), make_values(model))
-    changed = [name for name, array in tree_flatten(gpt.parameters()) if not np.array_equal(array, before[name])]
-    assert changed == ["blocks.1.layers.1.weight", "blocks.1.layers.1.bias"]
 
 
 def test_mlx_modules_are_recognized():
@@ -265,36 +231,6 @@ def test_fingerprint_covers_quantized_layers():
     model = of(1)
     assert [tensor.name for tensor in model.schema.tensors] == ["layers.0.bias", "layers.1.bias", "layers.1.weight"]
     assert model.frozen_fingerprint == of(1).frozen_fingerprint != of(2).frozen_fingerprint
-
-
-def test_running_statistics_can_be_local():
-    module = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm(2))
-    model = MlxModel(module, buffers="local")
-    assert not [tensor for tensor in model.schema.tensors if tensor.role == "buffer"]
-    assert model.frozen_fingerprint is None
-
-
-def test_running_statistics_are_merged():
-    module = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm(2))
-    model = adapt_model(module)
-    roles = {tensor.name: tensor.role for tensor in model.schema.tensors}
-    assert roles["layers.1.running_mean"] == roles["layers.1.running_var"] == "buffer"
-    model.write(whole(model), np.full(model.schema.elements, 3, np.float32))
-    assert module.layers[1].running_var.tolist() == [3, 3]
-
-
-# Refusals
-
-
-def test_model_without_trainable_parameters_is_rejected():
-    with pytest.raises(ConfigurationError, match=r"Gpt has no trainable parameters.*LoRA"):
-        MlxModel(Gpt().freeze())
-
-
-@pytest.mark.parametrize("dtype", ["uint32", "complex64"])
-def test_unsupported_trainable_arrays_are_rejected(dtype):
-    with pytest.raises(ConfigurationError, match=rf"odd is trainable, but an array of .*{dtype}.*LoRA"):
-        MlxModel(make_module(fine=mx.zeros(2), odd=mx.zeros(2, dtype=getattr(mx, dtype))))
 
 
 # Optimizers

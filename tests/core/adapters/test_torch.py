@@ -79,33 +79,12 @@ def test_schema_contains_names_shapes_and_roles():
     }
 
 
-@pytest.mark.parametrize("head_first", [False, True])
-def test_tied_weight_has_the_embeddings_name(head_first):
-    model = TorchModel(Gpt(head_first=head_first))
-    assert [
-        tensor.name for tensor in model.schema.tensors if tensor.shape == (16, 4) and "blocks" not in tensor.name
-    ] == ["wte.weight"]
-    assert model.aliases == {"wte.weight": ("lm_head.weight",)}
-    assert model.schema == TorchModel(Gpt()).schema
-    assert model.schema.digest != TorchModel(Gpt(tied=False)).schema.digest
-
-
 def test_tied_weight_stays_tied_after_write():
     gpt = Gpt()
     model = TorchModel(gpt)
     model.write(make_layout(model.schema), make_values(model))
     assert gpt.lm_head.weight is gpt.wte.weight
     assert np.array_equal(read(model), make_values(model))
-
-
-def test_parameters_with_shared_memory_are_tied():
-    gpt = Gpt(tied=False)
-    gpt.lm_head.weight = nn.Parameter(gpt.wte.weight.data)
-    model = TorchModel(gpt)
-    assert model.schema == TorchModel(Gpt()).schema
-    model.write(make_layout(model.schema), make_values(model))
-    assert gpt.lm_head.weight.data_ptr() == gpt.wte.weight.data_ptr()
-    assert torch.equal(gpt.lm_head.weight, gpt.wte.weight)
 
 
 def test_lightning_attribute_is_removed_from_names():
@@ -139,13 +118,6 @@ def test_plain_module_keeps_attribute_names():
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float64])
 def test_schema_digest_ignores_dtype(dtype):
     assert TorchModel(Gpt().to(dtype)).schema.digest == TorchModel(Gpt()).schema.digest
-
-
-def test_only_trainable_parameters_are_merged():
-    gpt = Gpt()
-    gpt.requires_grad_(False)
-    gpt.blocks[0][1].requires_grad_(True)
-    assert [tensor.name for tensor in TorchModel(gpt).schema.tensors] == ["blocks.0.1.bias", "blocks.0.1.weight"]
 
 
 # Values
@@ -267,15 +239,6 @@ def test_fingerprint_ignores_wrappers_and_trained_values():
     assert TorchModel(torch.compile(module)).frozen_fingerprint == expected
 
 
-def test_quantized_tensors_may_be_frozen():
-    module = make_module(adapter=torch.zeros(2))
-    module.packed = nn.Parameter(torch.arange(6, dtype=torch.uint8), requires_grad=False)
-    module.small = nn.Parameter(torch.zeros(4).to(torch.float8_e4m3fn), requires_grad=False)
-    fingerprint = TorchModel(module).frozen_fingerprint
-    module.packed.data[5] = 9
-    assert TorchModel(module).frozen_fingerprint != fingerprint
-
-
 def test_newly_trainable_parameters_are_found():
     gpt = Gpt()
     gpt.wte.requires_grad_(False)
@@ -283,14 +246,6 @@ def test_newly_trainable_parameters_are_found():
     assert model.find_newly_trainable() == []
     gpt.wte.requires_grad_(True)
     assert model.find_newly_trainable() == ["wte.weight"]
-
-
-def test_parameters_that_were_trained_before_are_merged_while_frozen():
-    gpt = Gpt()
-    before = TorchModel(gpt)
-    gpt.wte.requires_grad_(False)
-    after = TorchModel(gpt, trained=before.parameter_names)
-    assert (after.schema, after.frozen_fingerprint) == (before.schema, before.frozen_fingerprint)
 
 
 def test_pruned_parameters_keep_their_names():
@@ -319,64 +274,6 @@ def test_unmerged_buffers_are_listed():
     assert TorchModel(norm, buffers="local").unmerged_buffers == ["1.running_mean", "1.running_var", "average"]
     assert TorchModel(norm).unmerged_buffers == ["average"]
     assert TorchModel(Gpt()).unmerged_buffers == []
-
-
-@pytest.mark.parametrize("mode", ["statistics", "mean"])
-def test_merged_buffers_are_in_the_schema(mode):
-    norm = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), nn.Tanh())
-    norm.register_buffer("scratch", torch.zeros(1), persistent=False)
-    model = TorchModel(norm, buffers=mode)
-    roles = {tensor.name: tensor.role for tensor in model.schema.tensors}
-    assert [name for name, role in roles.items() if role == "buffer"] == ["1.running_mean", "1.running_var"]
-    assert (model.unmerged_buffers, model.find_newly_trainable()) == ([], [])
-    layout = make_layout(model.schema)
-    kept = model.backup()
-    model.write(layout, np.arange(layout.size, dtype=np.float32))
-    found = np.empty(layout.size, np.float32)
-    model.read(layout, found)
-    assert np.array_equal(found, np.arange(layout.size))
-    assert norm[1].running_var.tolist() == [10.0, 11.0]
-    model.restore(kept)
-    assert norm[1].running_var.tolist() == [1.0, 1.0]
-
-
-def test_buffers_outside_the_lightning_model_are_ignored():
-    inner = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))
-    outer = LightningModule()
-    outer.net = inner
-    outer.register_buffer("steps", torch.zeros(1))
-    assert TorchModel(outer, buffers="mean").schema == TorchModel(inner, buffers="mean").schema
-
-
-# Refusals
-
-
-def test_model_without_trainable_parameters_is_rejected():
-    with pytest.raises(ConfigurationError, match="Gpt has no trainable parameters"):
-        TorchModel(Gpt().requires_grad_(False))
-
-
-@pytest.mark.parametrize("dtype", [torch.complex64, torch.float8_e4m3fn])
-def test_unsupported_trainable_tensors_are_rejected(dtype):
-    with pytest.raises(ConfigurationError, match=r"odd is trainable, but a Tensor of torch\..*train adapters"):
-        TorchModel(make_module(fine=torch.zeros(2), odd=torch.zeros(2).to(dtype)))
-
-
-def test_meta_and_lazy_tensors_are_rejected():
-    with pytest.raises(ConfigurationError, match="on the meta device"):
-        TorchModel(nn.Linear(2, 2, device="meta"))
-    with pytest.raises(ConfigurationError, match="lazy parameters without a shape"):
-        TorchModel(nn.LazyLinear(2))
-
-
-def test_fsdp1_is_rejected():
-    class FullyShardedDataParallel(nn.Module):
-        """FSDP1 needs an accelerator to be built; its class name is what is looked for."""
-
-    wrapper = FullyShardedDataParallel()
-    wrapper.inner = nn.Linear(2, 2)
-    with pytest.raises(ConfigurationError, match=r"FSDP1.*fsdp_version: 2.*ModelParallelStrategy"):
-        TorchModel(wrapper)
 
 
 # Optimizers
@@ -431,10 +328,3 @@ def test_backup_is_exact_for_any_memory_layout():
     model.write(make_layout(model.schema), np.zeros(make_layout(model.schema).size, np.float32))
     model.restore(kept)
     assert all(torch.equal(one, two) for one, two in zip(before, module.parameters(), strict=True))
-
-
-def test_parameters_with_the_same_name_are_refused() -> None:
-    wrapper = nn.DataParallel(nn.Linear(2, 2))
-    wrapper.bias = nn.Parameter(torch.zeros(2))
-    with pytest.raises(ConfigurationError, match="2 tensors have the name bias"):
-        TorchModel(wrapper)

@@ -6,8 +6,7 @@ import pytest
 from gradientmail_core.cli.doctor import EXIT_CODES, format_finding
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.mailbox.diagnosis import Finding
-from gradientmail_core.mailbox.store_checks import CHECKS
+from gradientmail_core.mailbox.doctor_checks import CHECKS, Finding
 from tests.core.mailbox.proxy import Weather, proxied
 from tests.core.mailbox.servers import ACCESS_KEY, SECRET_KEY, S3Server, client
 

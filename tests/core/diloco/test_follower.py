@@ -10,7 +10,7 @@ from gradientmail_core.diloco.round_polling import snapshots_due_at
 from gradientmail_core.diloco.straggler_grace import FIRST_GRACE_SECONDS
 from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.engine.aggregator_election import rendezvous_order
-from gradientmail_core.engine.leaving_mode import FINISHED
+from gradientmail_core.engine.learner_interface import FINISHED
 from gradientmail_core.events import RoundTakenOver
 from gradientmail_core.mailbox import MeteredMailbox
 from gradientmail_core.protocol.keys import ClaimKey, CommitHintKey, SnapshotKey

@@ -3,7 +3,7 @@ from typing import Any
 
 import pytest
 
-from gradientmail_core.engine.leaving_mode import Leaving
+from gradientmail_core.engine.learner_interface import Leaving
 from gradientmail_core.engine.node_base import LEAVE_MARGIN_SECONDS, NodeBase
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import SessionEnded

@@ -2,7 +2,7 @@ import asyncio
 
 import pytest
 
-from gradientmail_core.engine.leaving_mode import FINISHED
+from gradientmail_core.engine.learner_interface import FINISHED
 from gradientmail_core.engine.run_view import MAX_REMEMBERED, RunView, Waker
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.protocol.keys import ClaimKey, CommitHintKey, HeartbeatKey, SnapshotKey

@@ -4,7 +4,7 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core.algorithms.gossip_partners import Peers
-from gradientmail_core.engine.leaving_mode import FINISHED
+from gradientmail_core.engine.learner_interface import FINISHED
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.gossip.roster import (
     GossipListing,

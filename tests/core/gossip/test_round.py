@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.gossip_partners import Pair, Peers
-from gradientmail_core.engine.leaving_mode import FINISHED
+from gradientmail_core.engine.learner_interface import FINISHED
 from gradientmail_core.events import DisagreementMeasured, ObjectIgnored
 from gradientmail_core.gossip.context import MeanCache
 from gradientmail_core.gossip.learner import GlobalMean, MixedStart, RoundEnd, RoundStart

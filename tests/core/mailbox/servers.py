@@ -26,7 +26,7 @@ from typing import Any
 from unittest import mock
 
 from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
-from gradientmail_core.mailbox.objectstore.location import Backend
+from gradientmail_core.mailbox.urls import Backend
 
 ACCESS_KEY, SECRET_KEY = "AKIDCONTRACTTEST", "secret-of-the-contract-test"
 BUCKET = "mailbox"

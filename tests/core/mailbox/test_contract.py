@@ -21,8 +21,8 @@ from gradientmail_core.mailbox import (
     open_mailbox,
 )
 from gradientmail_core.mailbox.nested import NestedMailbox
-from gradientmail_core.mailbox.objectstore.location import Backend
 from gradientmail_core.mailbox.protected import ProtectedMailbox
+from gradientmail_core.mailbox.urls import Backend
 from tests.core.mailbox import contract
 from tests.core.mailbox.contract import Open, Scenario
 from tests.core.mailbox.servers import AzureServer, S3Server

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core.mailbox import Mailbox, open_mailbox
-from gradientmail_core.mailbox.objectstore.location import Backend
+from gradientmail_core.mailbox.urls import Backend
 from tests.core.mailbox.racers import body_of, raced_key
 from tests.core.mailbox.servers import AzureServer, S3Server, environment
 

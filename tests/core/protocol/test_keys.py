@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.base import is_valid_key
 from gradientmail_core.protocol.keys import (
     MANIFEST,
@@ -15,7 +14,6 @@ from gradientmail_core.protocol.keys import (
     SnapshotKey,
     blob_key,
     blob_prefix,
-    check_node_id,
     commit_key,
     creation_key,
     is_blob_key,
@@ -23,7 +21,9 @@ from gradientmail_core.protocol.keys import (
 )
 
 NODES = st.from_regex(r"[a-z0-9]([a-z0-9._-]{0,62}[a-z0-9])?", fullmatch=True)
+
 ROUNDS = st.integers(0, 10**10 - 1)
+
 HEARTBEATS = st.builds(
     HeartbeatKey,
     node=NODES,
@@ -32,12 +32,14 @@ HEARTBEATS = st.builds(
     step=st.integers(0, 10**15 - 1),
     incarnation=st.from_regex(r"[0-9a-f]{16}", fullmatch=True),
 )
+
 LIVE: st.SearchStrategy[LiveKey] = (
     HEARTBEATS
     | st.builds(CommitHintKey, st.integers(0, 999), ROUNDS)
     | st.builds(ClaimKey, ROUNDS, st.integers(0, 999))
     | st.builds(SnapshotKey, ROUNDS, NODES)
 )
+
 SIMILAR_TEXTS = st.from_regex(
     r"live/(heartbeats|latest|claims|deltas)/[a-z0-9٠-٣_.]{1,12}/[0-9٠-٣]{1,11}(-[tx]\d{0,3}-[0-9a-f]{16})?"
 )
@@ -121,15 +123,3 @@ def test_all_keys_are_valid_in_mailboxes(round: int, node: str, number: int) -> 
 )
 def test_malformed_payload_keys_are_rejected(key: str) -> None:
     assert not is_blob_key(key)
-
-
-@given(NODES)
-@settings(deadline=None)
-def test_valid_node_names_are_accepted(node: str) -> None:
-    assert check_node_id(node) == node
-
-
-@pytest.mark.parametrize("node", ["", "A", "a/b", "-a", "a-", ".a", "a.", "a b", "a\n", "ä", "n" * 65, "..", "٣"])
-def test_invalid_node_names_are_rejected(node: str) -> None:
-    with pytest.raises(ConfigurationError, match="lowercase letters"):
-        check_node_id(node)

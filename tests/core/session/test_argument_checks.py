@@ -2,9 +2,8 @@ import numpy as np
 import pytest
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.keys import check_node_id
+from gradientmail_core.protocol.node_names import check_node_id, default_node
 from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
-from gradientmail_core.session.node_names import default_node
 
 
 @pytest.mark.parametrize("count", [3, np.int64(3), np.array(3)])

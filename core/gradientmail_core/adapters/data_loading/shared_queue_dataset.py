@@ -13,7 +13,8 @@ import numpy as np
 from torch.utils.data import BatchSampler, DataLoader, Dataset, RandomSampler, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import BatchSizeFn, with_batches
+from gradientmail_core.adapters.data_loading.torch_elastic_batches import BatchSizeFn
+from gradientmail_core.adapters.data_loading.torch_loader_copies import with_batches
 from gradientmail_core.errors import ConfigurationError
 
 T = TypeVar("T")

@@ -22,7 +22,7 @@ from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import
     StreamSource,
     find_batches,
 )
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import with_batches, with_sampler
+from gradientmail_core.adapters.data_loading.torch_loader_copies import with_batches, with_sampler
 from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 

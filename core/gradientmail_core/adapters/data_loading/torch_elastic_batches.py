@@ -1,188 +1,29 @@
-"""Adapt torch's ``DataLoader`` to a run: another order of the data on each node, and batch sizes that can change.
+"""Loaders whose batch size follows the node's share of ``global_batch_size``.
 
-**Order.** Nodes with the same random seed would train on the same batches in the same order, and learn nothing from
-each other. So each node's sampler gets a seed of its own (:meth:`Session.data_seed`). If it doesn't shuffle, the seed
-decides where in the data it starts.
-
-**Batch size.** With a global batch size, a node's share changes when nodes come and go, even within an epoch. But
-trainers need to know the number of batches in an epoch before it starts. So :class:`ElasticBatchSampler` keeps that
-number constant. If an epoch ends in the middle of the data, the next one continues there, so no sample is skipped or
-repeated. The nodes then read one common order, and each takes its own samples from it (:class:`CommonOrder`).
-
-These functions return modified copies of loaders. The original loader is never changed.
+That share changes when nodes come and go, even within an epoch. But trainers need to know the number of batches in an
+epoch before it starts. So :class:`ElasticBatchSampler` keeps that number constant. If an epoch ends in the middle of
+the data, the next one continues there, so no sample is skipped or repeated. The nodes then read one common order, and
+each takes its own samples from it (:class:`CommonOrder`).
 """
 
 import base64
-import copy
 import itertools
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from dataclasses import dataclass
-from typing import Final, TypeAlias, TypeVar, cast
+from typing import TypeAlias, TypeVar, cast
 
 import torch
-from torch import Tensor
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, Sampler, SequentialSampler
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_core.adapters.data_loading.torch_loader_copies import _copy_loader, with_batches
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 
 T = TypeVar("T")
+
 BatchSizeFn: TypeAlias = Callable[[], int]
 """Returns the size of the next batch of a process. It is called once for each batch."""
-
-_TOKENS: Final = "input_ids"
-
-
-# -- counting samples --------------------------------------------------------------------------------------
-
-
-def count_samples(batch: object) -> int:
-    """Return the number of tokens in ``batch`` if it has ``input_ids``, and otherwise its number of samples.
-
-    That is the length of its first tensor or list; 1 if there is none. Only shapes are read, so this doesn't wait for
-    the GPU.
-    """
-    tokens = batch.get(_TOKENS) if isinstance(batch, Mapping) else getattr(batch, _TOKENS, None)
-    if isinstance(tokens, Tensor):
-        return tokens.numel()
-    size = _first_length(batch)
-    return 1 if size is None else size
-
-
-def _first_length(batch: object) -> int | None:
-    if isinstance(batch, Tensor):
-        return batch.shape[0] if batch.ndim else None
-    if isinstance(batch, str | bytes):
-        return None
-    if isinstance(batch, Mapping):
-        parts: Sequence[object] = list(batch.values())
-    else:
-        parts = batch if isinstance(batch, Sequence) else list(getattr(batch, "__dict__", {}).values())
-    lengths = (_first_length(part) for part in parts)
-    items = len(batch) if isinstance(batch, Sequence) and batch else None
-    return next((length for length in lengths if length is not None), items)
-
-
-# -- order -------------------------------------------------------------------------------------------------
-
-
-class ShiftedSampler:
-    """Yields the items of a sampler whose order can't be changed, in this order but from another place on.
-
-    ``seed`` chooses the place, from 0 to 2³¹−1. With 0, that is the beginning.
-    """
-
-    def __init__(self, sampler: Sampler[int]) -> None:
-        self._sampler = self.stock = sampler
-        self.seed = 0
-
-    def __getattr__(self, name: str) -> object:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        return getattr(self._sampler, name)
-
-    def __len__(self) -> int:
-        return len(cast(Sized, self._sampler))
-
-    def __iter__(self) -> Iterator[int]:
-        items = iter(self._sampler)
-        skipped = list(itertools.islice(items, len(self) * self.seed >> 31))
-        yield from items
-        yield from skipped
-
-
-def shift_batches(loader: object) -> ShiftedSampler | None:
-    """Return a batch sampler for ``loader`` that can start at any of its batches; None if their number is unknown.
-
-    This works with the samplers of any library, and keeps together what they have put into a batch.
-    """
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        return None
-    try:
-        len(cast(Sized, loader.batch_sampler))
-    except (TypeError, NotImplementedError):
-        return None
-    return ShiftedSampler(cast("Sampler[int]", loader.batch_sampler))
-
-
-def seeds_itself(sampler: object) -> bool:
-    """Return whether ``sampler`` seeds its generator for each epoch, so that seeding it has no effect."""
-    return hasattr(sampler, "set_epoch") and isinstance(getattr(sampler, "seed", None), int)
-
-
-def with_own_sampler(loader: object) -> tuple[object, object]:
-    """Return a copy of ``loader`` with a sampler that :func:`seed_sampler` may change, and this sampler.
-
-    If something else decides the order, such as an ``IterableDataset``, return ``loader`` itself and None.
-    """
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        return loader, None
-    sampler: object = loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", None)
-    if isinstance(sampler, SequentialSampler) or (isinstance(sampler, DistributedSampler) and not sampler.shuffle):
-        own: object = ShiftedSampler(sampler)
-    elif isinstance(sampler, DistributedSampler) or (hasattr(sampler, "generator") and not seeds_itself(sampler)):
-        own = copy.copy(sampler)
-    else:
-        return loader, None
-    return with_sampler(loader, own), own
-
-
-def seed_of(sampler: object, default: int) -> int:
-    """Return the seed with which ``sampler`` shuffles. If it follows the program's seed, that is ``default``."""
-    if isinstance(sampler, DistributedSampler | ShiftedSampler):
-        return sampler.seed
-    generator = getattr(sampler, "generator", None)
-    return generator.initial_seed() if isinstance(generator, torch.Generator) else default
-
-
-def seed_sampler(sampler: object, seed: int) -> None:
-    """Let ``sampler`` read the data in the order of ``seed`` from now on."""
-    if isinstance(sampler, DistributedSampler | ShiftedSampler):
-        sampler.seed = seed
-    else:
-        seed_generator(sampler, seed)
-
-
-def seed_generator(sampler: object, seed: int) -> None:
-    """Give ``sampler`` a generator of its own, on the device of its last one: it draws its order there."""
-    device = getattr(getattr(sampler, "generator", None), "device", "cpu")
-    vars(sampler)["generator"] = torch.Generator(device).manual_seed(seed)
-
-
-def describe_fixed_order(reason: str) -> str:
-    """Return a warning that the nodes may train on the same data, because of ``reason``."""
-    return (
-        f"each node may read the same data in the same order, because {reason}. Give each node a different part of it. "
-        "To hide this warning, set own_order=False."
-    )
-
-
-def with_sampler(loader: DataLoader[T], sampler: object) -> DataLoader[T]:
-    """Return a copy of ``loader`` that uses ``sampler``."""
-    parts = {"sampler": sampler}
-    if loader.batch_sampler is not None:
-        batches = copy.copy(loader.batch_sampler)
-        vars(batches)["sampler"] = sampler
-        parts["batch_sampler"] = batches
-    return _copy_loader(loader, parts)
-
-
-def with_batches(loader: DataLoader[T], batches: object) -> DataLoader[T]:
-    """Return a copy of ``loader`` that uses the batch sampler ``batches``."""
-    return _copy_loader(loader, {"batch_sampler": batches})
-
-
-def _copy_loader(loader: DataLoader[T], parts: Mapping[str, object]) -> DataLoader[T]:
-    clone = copy.copy(loader)
-    clone._iterator = None
-    for name, part in parts.items():
-        # DataLoader forbids this after its construction, because its other fields wouldn't change with it.
-        object.__setattr__(clone, name, part)
-    return clone
-
-
-# -- batch size --------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)

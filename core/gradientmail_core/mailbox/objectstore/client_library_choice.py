@@ -5,17 +5,6 @@ from dataclasses import replace
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.objectstore.google_credentials import OBSTORE_KINDS, read_credentials_kind
-from gradientmail_core.mailbox.objectstore.location import (
-    MAX_CONCURRENCY,
-    S3_URL_PARSERS,
-    Backend,
-    RequestChecksums,
-    S3Location,
-    StoreUrl,
-    make_s3_location,
-    parse_s3_url,
-    parse_store_url,
-)
 from gradientmail_core.mailbox.objectstore.object_mailbox import ObjectMailbox, Transport
 from gradientmail_core.mailbox.objectstore.s3_credentials import (
     CredentialProvider,
@@ -23,11 +12,21 @@ from gradientmail_core.mailbox.objectstore.s3_credentials import (
     find_default_provider,
     read_configured_region,
 )
+from gradientmail_core.mailbox.urls import (
+    AZURE_SCHEMES,
+    GOOGLE_SCHEMES,
+    MAX_CONCURRENCY,
+    S3_URL_PARSERS,
+    Backend,
+    RequestChecksums,
+    S3Location,
+    StoreUrl,
+    check_url_settings,
+    make_s3_location,
+    parse_s3_url,
+    parse_store_url,
+)
 from gradientmail_core.user_text import read_variable
-
-_GOOGLE_SCHEMES = ("gs", "gcs")
-_AZURE_SCHEMES = ("az", "abfs", "abfss")
-_CLOUD_BACKENDS = ("auto", "obstore", "fsspec")
 
 
 class S3Mailbox(ObjectMailbox):
@@ -102,7 +101,7 @@ def open_object_store(url: str) -> ObjectMailbox:
         return S3Mailbox.from_location(parse_s3_url(url))
     if not parts.host:
         raise ConfigurationError(f"The {parts.scheme}:// URL has no bucket.", f"Write {parts.scheme}://bucket/prefix.")
-    _check_settings(parts)
+    check_url_settings(parts)
     prefix = "/".join(parts.path)
     plain_url = f"{parts.scheme}://{parts.host}/{prefix}".rstrip("/")
     return ObjectMailbox(_open_transport(parts), plain_url, prefix, max_concurrency=MAX_CONCURRENCY)
@@ -110,9 +109,9 @@ def open_object_store(url: str) -> ObjectMailbox:
 
 def _find_server_url(url: StoreUrl) -> str | None:
     """An address at which the store's servers respond, for reading their clock."""
-    if url.scheme in _GOOGLE_SCHEMES:
+    if url.scheme in GOOGLE_SCHEMES:
         return "https://storage.googleapis.com/"
-    if url.scheme in _AZURE_SCHEMES:
+    if url.scheme in AZURE_SCHEMES:
         account = _find_azure_account(url)
         return url.query.get("endpoint_url") or (f"https://{account}.blob.core.windows.net/" if account else None)
     return None
@@ -165,7 +164,7 @@ def _open_s3_transport(location: S3Location, credentials: CredentialSource) -> T
 def _open_transport(url: StoreUrl) -> Transport:
     """The client for any store but S3: obstore for Google and Azure if it is installed, else fsspec."""
     backend = url.query.get("backend", "auto")
-    is_google, is_azure = url.scheme in _GOOGLE_SCHEMES, url.scheme in _AZURE_SCHEMES
+    is_google, is_azure = url.scheme in GOOGLE_SCHEMES, url.scheme in AZURE_SCHEMES
     backend = _choose_google_backend(backend) if is_google else backend
     server_url = _find_server_url(url)
     if (is_google or is_azure) and backend in ("auto", "obstore") and _is_installed("obstore"):
@@ -183,22 +182,6 @@ def _open_transport(url: StoreUrl) -> Transport:
 
     settings: dict[str, object] = {} if is_google else make_azure_settings(url.query) if is_azure else dict(url.query)
     return FsspecTransport(open_file_system(url.scheme, **settings), url.scheme, url.host, server_url)
-
-
-def _check_settings(url: StoreUrl) -> None:
-    """Raise :class:`ConfigurationError` for unknown settings. Other fsspec file systems may have any setting."""
-    if url.scheme not in (*_AZURE_SCHEMES, *_GOOGLE_SCHEMES):
-        return
-    known = ("account", "endpoint_url", "backend") if url.scheme in _AZURE_SCHEMES else ("backend",)
-    if unknown := sorted(set(url.query) - set(known)):
-        raise ConfigurationError(
-            f"The {url.scheme}:// URL has unknown settings: {', '.join(unknown)}.",
-            f"Known settings: {', '.join(known)}.",
-        )
-    if url.query.get("backend", "auto") not in _CLOUD_BACKENDS:
-        raise ConfigurationError(
-            f"The {url.scheme}:// URL has an unknown backend.", f"Use one of {', '.join(_CLOUD_BACKENDS)}."
-        )
 
 
 def _is_installed(library: str) -> bool:

@@ -10,10 +10,10 @@ from botocore.exceptions import BotoCoreError, ClientError
 from botocore.parsers import ResponseParserError
 
 from gradientmail_core.mailbox.base import Entry
-from gradientmail_core.mailbox.objectstore.location import S3Location
 from gradientmail_core.mailbox.objectstore.s3_client import S3Response, SendS3Request, Untyped
 from gradientmail_core.mailbox.objectstore.server_clock import parse_clock_offset
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
+from gradientmail_core.mailbox.urls import S3Location
 
 _NOT_CONFIGURED_CODES = frozenset({"NoSuchLifecycleConfiguration", "ObjectLockConfigurationNotFoundError"})
 

@@ -26,9 +26,9 @@ from botocore.session import Session
 from botocore.utils import parse_timestamp
 
 from gradientmail_core.mailbox.daemon_threads import DaemonThreadPool
-from gradientmail_core.mailbox.objectstore.location import S3Location
 from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse, describe_network_fault
 from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource
+from gradientmail_core.mailbox.urls import S3Location
 
 Untyped: TypeAlias = Any  # botocore has no types
 S3Response: TypeAlias = dict[str, Untyped]

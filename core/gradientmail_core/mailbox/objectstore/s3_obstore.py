@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, TypeVar
 from obstore.store import ObjectStore, S3Store
 
 from gradientmail_core.mailbox.base import Body, Entry
-from gradientmail_core.mailbox.objectstore.location import S3Location
 from gradientmail_core.mailbox.objectstore.obstore import CLIENT_CONFIG, RETRY_CONFIG, ObstoreTransport
 from gradientmail_core.mailbox.objectstore.retryable_errors import WRONG_REGION_CODES, ErrorResponse
 from gradientmail_core.mailbox.objectstore.s3_bucket import (
@@ -25,6 +24,7 @@ from gradientmail_core.mailbox.objectstore.s3_bucket import (
 from gradientmail_core.mailbox.objectstore.s3_client import S3Client, parse_botocore_error
 from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource, read_configured_certificates
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
+from gradientmail_core.mailbox.urls import S3Location
 
 if TYPE_CHECKING:
     from obstore.store import S3Config, S3Credential, S3CredentialProvider

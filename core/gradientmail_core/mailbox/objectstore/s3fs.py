@@ -22,7 +22,6 @@ from botocore.handlers import add_expect_header
 from gradientmail_core import large_arrays
 from gradientmail_core.errors import PayloadTooLarge
 from gradientmail_core.mailbox.base import Body, Entry, as_bytes, check_size
-from gradientmail_core.mailbox.objectstore.location import S3Location
 from gradientmail_core.mailbox.objectstore.object_mailbox import choose_part_size
 from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse, describe_network_fault
 from gradientmail_core.mailbox.objectstore.s3_bucket import find_unfinished_uploads, list_pages, read_bucket_info
@@ -35,6 +34,7 @@ from gradientmail_core.mailbox.objectstore.s3_client import (
 )
 from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
+from gradientmail_core.mailbox.urls import S3Location
 
 T = TypeVar("T")
 Response: TypeAlias = Awaitable[S3Response]

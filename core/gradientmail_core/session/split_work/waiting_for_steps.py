@@ -5,7 +5,6 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Protocol, TypeVar
 
-from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.job_driver import JobShare
@@ -16,7 +15,6 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import JobSummary, NodeWaiting
 from gradientmail_core.protocol.job_records import Job, agree_on_order
 from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.split_work.time_alone import StepTimes, is_on_processor
@@ -30,25 +28,6 @@ class RunOnLoop(Protocol):
     """Runs a coroutine on the node's loop, and returns its result."""
 
     def __call__(self, work: Coroutine[object, None, T], /) -> T: ...
-
-
-def check_splitting(algorithm: Algorithm, role: str, ranks: int | None = None) -> None:
-    """Raise :class:`ConfigurationError` for settings that contradict ``split_work``."""
-    if not isinstance(algorithm, DiLoCo):
-        raise ConfigurationError(
-            "split_work needs commits that say which steps are done, and gossip has none.",
-            "Use DiLoCo, or leave split_work out.",
-        )
-    for name, value in (("global_batch_size", algorithm.global_batch_size), ("ranks", ranks)):
-        if value is not None:
-            raise ConfigurationError(
-                f"split_work and {name} both divide the data among the nodes.", f"Leave {name} out."
-            )
-    if role == "either":
-        raise ConfigurationError(
-            "With role='either', a node may pause while the others wait for its share of the job.",
-            "With split_work, use role='both' or 'learner'.",
-        )
 
 
 class SessionJob:

@@ -2,7 +2,6 @@
 
 import itertools
 import json
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -14,57 +13,17 @@ from torch.utils.data import (
     IterableDataset,
     RandomSampler,
     SequentialSampler,
-    WeightedRandomSampler,
 )
 
 from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     CommonOrder,
     ElasticBatchSampler,
-    count_samples,
     make_elastic,
-    seed_sampler,
     why_not_resizable,
-    with_own_sampler,
-    with_sampler,
 )
-from gradientmail_core.algorithms.batch_parts import BatchPart
+from gradientmail_core.adapters.data_loading.torch_sampler_seeding import seed_sampler, with_own_sampler
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
-
-
-@dataclass
-class Example:
-    features: torch.Tensor
-    label: int
-
-
-@pytest.mark.parametrize(
-    ("batch", "expected"),
-    [
-        (torch.zeros(5, 3), 5),
-        ([torch.zeros(4, 2), torch.zeros(4)], 4),
-        ((torch.tensor(3.0), torch.zeros(6, 1)), 6),
-        ({"input_ids": torch.zeros(3, 7), "labels": torch.zeros(3)}, 21),
-        ({"x": {"y": torch.zeros(2, 9)}}, 2),
-        ({"names": ["a", "b", "c"], "x": torch.zeros(3, 1)}, 3),
-        (Example(torch.zeros(8, 2), 1), 8),
-        (["a", "b", "c"], 3),
-        (torch.tensor(1.0), 1),
-        ("text", 1),
-        ({}, 1),
-        (None, 1),
-        (7, 1),
-    ],
-    ids=str,
-)
-def test_count_samples(batch, expected):
-    assert count_samples(batch) == expected
-
-
-def test_count_tokens_in_encoding():
-    class Encoding:
-        input_ids = torch.zeros(2, 6)
-
-    assert count_samples(Encoding()) == 12
 
 
 def seeded(loader, seed):
@@ -77,89 +36,12 @@ def order(loader, seed):
     return [int(index) for batch in seeded(loader, seed) for index in batch]
 
 
-SHUFFLED = {
-    "shuffle": lambda data: DataLoader(data, batch_size=4, shuffle=True),
-    "batch_sampler": lambda data: DataLoader(data, batch_sampler=BatchSampler(RandomSampler(data), 4, False)),
-    "weighted": lambda data: DataLoader(data, batch_size=4, sampler=WeightedRandomSampler([1.0] * 64, 64, False)),
-    "workers": lambda data: DataLoader(data, batch_size=4, shuffle=True, num_workers=1),
-    "processes": lambda data: DataLoader(data, batch_size=4, sampler=DistributedSampler(data, 1, 0)),
-    "single": lambda data: DataLoader(data, batch_size=None, sampler=RandomSampler(data), collate_fn=lambda row: [row]),
-    "generator": lambda data: DataLoader(data, batch_size=4, shuffle=True, generator=torch.Generator().manual_seed(3)),
-}
-
-
-@pytest.mark.parametrize("kind", SHUFFLED)
-def test_order_depends_on_the_seed(kind):
-    loader = SHUFFLED[kind](torch.arange(64))
-    first, second = order(loader, 1), order(loader, 2)
-    assert first != second
-    assert sorted(first) == sorted(second) == list(range(64))
-    assert order(loader, 1) == first
-
-
-def test_order_without_a_seed_is_the_stock_one():
-    loader = DataLoader(torch.arange(64), batch_size=4, shuffle=True)
-    torch.manual_seed(7)
-    stock = torch.cat(list(loader))
-    torch.manual_seed(7)
-    assert torch.equal(torch.cat(list(with_own_sampler(loader)[0])), stock)
-
-
-IN_ORDER = {
-    "sequential": lambda data: DataLoader(data, batch_size=4),
-    "processes": lambda data: DataLoader(data, batch_size=4, sampler=DistributedSampler(data, 1, 0, shuffle=False)),
-}
-
-
-@pytest.mark.parametrize("kind", IN_ORDER)
-def test_unshuffled_data_starts_at_another_place(kind):
-    loader = IN_ORDER[kind](torch.arange(64))
-    assert order(loader, 0) == list(range(64))
-    assert order(loader, 1 << 30) == [*range(32, 64), *range(32)]
-
-
-def test_next_epoch_has_another_order():
-    loader = seeded(DataLoader(torch.arange(64), batch_size=4, shuffle=True), 7)
-    first, second = ([int(index) for batch in loader for index in batch] for _ in range(2))
-    assert first != second
-    assert sorted(first) == sorted(second)
-
-
-def test_original_loader_is_unchanged():
-    loader = DataLoader(torch.arange(64), batch_size=4, shuffle=True, persistent_workers=True, num_workers=1)
-    before = dict(vars(loader)), dict(vars(loader.sampler)), dict(vars(loader.batch_sampler))
-    copied = seeded(loader, 7)
-    assert (dict(vars(loader)), dict(vars(loader.sampler)), dict(vars(loader.batch_sampler))) == before
-    assert copied is not loader
-    assert type(copied) is type(loader)
-    assert len(copied) == len(loader) == 16
-
-
 DATA: Any = torch.arange(8)
 
 
 class Endless(IterableDataset):
     def __iter__(self):
         return iter(torch.arange(8))
-
-
-@pytest.mark.parametrize(
-    "loader",
-    [
-        DataLoader(DATA, batch_sampler=[[0, 1], [2, 3]]),
-        DataLoader(Endless(), batch_size=2),
-        [DATA],
-    ],
-    ids=["batches", "iterable", "no_loader"],
-)
-def test_order_that_no_sampler_decides_is_kept(loader):
-    assert with_own_sampler(loader) == (loader, None)
-
-
-def test_sampler_can_be_replaced():
-    loader = DataLoader(torch.arange(8), batch_size=3, shuffle=True, drop_last=True)
-    replaced = with_sampler(loader, SequentialSampler(range(8)))
-    assert [batch.tolist() for batch in replaced] == [[0, 1, 2], [3, 4, 5]]
 
 
 # Sizes that change

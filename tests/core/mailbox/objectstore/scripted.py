@@ -11,8 +11,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qsl, urlsplit
 
 from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
-from gradientmail_core.mailbox.objectstore.location import Backend
 from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialProvider
+from gradientmail_core.mailbox.urls import Backend
 
 ACCESS, SECRET, TOKEN = "AKIASCRIPTEDACCESS", "scripted-secret-key", "scripted-session-token"
 SECRETS = (ACCESS, SECRET, TOKEN)

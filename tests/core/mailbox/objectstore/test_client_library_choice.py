@@ -35,7 +35,7 @@ from gradientmail_core.mailbox import (
     probe_store,
 )
 from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox, client_library_choice
-from gradientmail_core.mailbox.objectstore.location import Backend
+from gradientmail_core.mailbox.urls import Backend
 from tests.core.mailbox.objectstore.scripted import (
     SECRETS,
     Reply,

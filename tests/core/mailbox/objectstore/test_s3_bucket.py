@@ -11,11 +11,11 @@ from botocore.parsers import ResponseParserError
 
 from gradientmail_core.mailbox import Entry, open_mailbox
 from gradientmail_core.mailbox.objectstore import ObjectMailbox
-from gradientmail_core.mailbox.objectstore.location import Backend, S3Location
 from gradientmail_core.mailbox.objectstore.s3_bucket import find_unfinished_uploads, list_pages, read_bucket_info
 from gradientmail_core.mailbox.objectstore.s3_client import S3Client, SendS3Request
 from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
+from gradientmail_core.mailbox.urls import Backend, S3Location
 from tests.core.mailbox.objectstore.scripted import (
     Endpoint,
     Reply,

@@ -7,10 +7,10 @@ from botocore.exceptions import ClientError, EndpointConnectionError, NoCredenti
 from botocore.parsers import ResponseParserError
 from botocore.session import Session
 
-from gradientmail_core.mailbox.objectstore.location import S3Location
 from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse
 from gradientmail_core.mailbox.objectstore.s3_client import S3Client, configure_session, parse_botocore_error
 from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource
+from gradientmail_core.mailbox.urls import S3Location
 from tests.core.mailbox.objectstore.scripted import Reply, given_credentials, in_turn, listing_document, scripted
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradientmail_core.mailbox.objectstore.location import Backend
+from gradientmail_core.mailbox.urls import Backend
 from tests.core.mailbox.servers import S3Server, client
 
 FOREIGN_KEYS = ("foreign/a//b", "foreign/leases/", "foreign/ä", "foreign/a b", "foreign/.hidden", "foreign/\x01")

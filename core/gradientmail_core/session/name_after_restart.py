@@ -1,4 +1,4 @@
-"""The names of nodes: by default, when invited, and after resuming from a checkpoint.
+"""Whether a process that resumes from a checkpoint takes the name of the node that saved it.
 
 If a restarted node has the name of the checkpoint's node, the other nodes don't wait for the old process, and elastic
 batches continue where it stopped. But several nodes may resume from copies of one checkpoint, and each needs a name of
@@ -6,38 +6,13 @@ its own. So only one process uses the name again, on the machine that wrote the 
 """
 
 import os
-import re
-import secrets
-import socket
 import tempfile
 from pathlib import Path
 
 from gradientmail_core.adapters.file_locks import Claim, claim_file
-from gradientmail_core.mailbox.keyring import member_of, parse_invitation
-from gradientmail_core.protocol.keys import MAX_NODE_LENGTH
-from gradientmail_core.session.secret import resolve_secret
+from gradientmail_core.protocol.node_names import default_node
 
 _CLAIMS: dict[str, Claim] = {}
-
-
-def default_node() -> str:
-    """Return a new name for this process: its host's name and six random hex digits."""
-    host = re.sub(r"[^a-z0-9]+", "-", socket.gethostname().lower()).strip("-")[:40] or "node"
-    return f"{host}-{secrets.token_hex(3)}"
-
-
-def name_node(node: str, secret: str | os.PathLike[str] | None) -> tuple[str, bool]:
-    """Return the name of this node in the run, and whether it was invited.
-
-    The name of an invited node starts with that of the member, such as ``alice.gpu-1``.
-    """
-    invitation = parse_invitation(resolve_secret(secret, os.environ) or "")
-    if invitation is None:
-        return node, False
-    if member_of(node) != invitation.member:
-        rest = node[-(MAX_NODE_LENGTH - len(invitation.member) - 1) :].lstrip("._-")
-        node = f"{invitation.member}.{rest}"
-    return node, True
 
 
 def new_node_name() -> str:

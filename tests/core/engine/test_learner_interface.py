@@ -1,6 +1,6 @@
 import math
 
-from gradientmail_core.engine.leaving_mode import ABORTED, FINISHED, Leaving
+from gradientmail_core.engine.learner_interface import ABORTED, FINISHED, Leaving
 
 
 def test_only_a_finished_node_has_time():

@@ -1,0 +1,143 @@
+"""How nodes divide ``global_batch_size``: how many samples each one gets, and which ones.
+
+With ``share="speed"``, the aggregator of fragment 0 measures the speeds and writes the shares to its round records, so
+that all nodes agree. To ignore noise in the measurements, shares change only if nodes come or go, or if one is off by
+more than a tenth.
+
+All nodes read one order of the data. Its places are dealt to the nodes like cards, to each as many as it has samples in
+the global batch. So no two nodes train on the same sample, however far one is ahead of the other.
+"""
+
+import functools
+import math
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Literal, NamedTuple, TypeAlias
+
+from gradientmail_core.clock import smooth
+from gradientmail_core.protocol.records import BatchShare
+
+HYSTERESIS = 0.1
+
+SPEED_SMOOTHING = 0.3
+
+ShareRule: TypeAlias = Literal["equal", "speed"]
+
+DEFAULT_SHARE: ShareRule = "equal"
+
+
+def divide_batch(batch_size: int, speeds: Mapping[str, float]) -> dict[str, int]:
+    """Return each node's number of samples: at least one, and in proportion to its speed.
+
+    A node whose speed is unknown (0) counts as average. The shares add up to ``batch_size``, or to the number of nodes
+    if that is more.
+    """
+    known = [speed for speed in speeds.values() if speed > 0]
+    average = math.fsum(known) / len(known) if known else 1.0
+    rates = {node: speed if speed > 0 else average for node, speed in sorted(speeds.items())}
+    spare, total = max(batch_size - len(rates), 0), math.fsum(rates.values())
+    ideal = {node: spare * (rate / total) for node, rate in rates.items()}
+    parts = {node: int(part) for node, part in ideal.items()}
+    # Rounding down leaves some samples: they go to the nodes that lost most by it.
+    by_remainder = sorted(rates, key=lambda node: (parts[node] - ideal[node], node))
+    for node in by_remainder[: spare - sum(parts.values())]:
+        parts[node] += 1
+    return {node: 1 + part for node, part in parts.items()}
+
+
+def update_shares(
+    batch_size: int, previous: Sequence[BatchShare], measured: Mapping[str, float], live: Collection[str]
+) -> tuple[BatchShare, ...]:
+    """Return the shares of the ``live`` nodes after some speeds were ``measured`` in samples per second."""
+    speeds = {share.node: share.speed for share in previous}
+    for node, speed in measured.items():
+        speeds[node] = smooth(speeds.get(node) or None, speed, SPEED_SMOOTHING)
+    parts = divide_batch(batch_size, {node: speeds.get(node, 0.0) for node in live})
+    current = {share.node: share.samples for share in previous}
+    if current.keys() == parts.keys() and all(_is_close(current[node], part) for node, part in parts.items()):
+        parts = current
+    return tuple(BatchShare(node, parts[node], speeds.get(node, 0.0)) for node in sorted(parts))
+
+
+def _is_close(current: int, ideal: int) -> bool:
+    return abs(ideal - current) <= max(HYSTERESIS * current, 1.0)
+
+
+def current_shares(batch_size: int, shares: Sequence[BatchShare], live: Collection[str]) -> dict[str, int]:
+    """Return each live node's number of samples.
+
+    That is its share in the latest record. If other nodes are up than the record lists, or if its shares don't add up,
+    the batch is divided again by the speeds in the record.
+    """
+    recorded = {share.node: share.samples for share in shares}
+    if recorded.keys() == set(live) and sum(recorded.values()) == max(batch_size, len(recorded)):
+        return recorded
+    speeds = {share.node: share.speed for share in shares}
+    return divide_batch(batch_size, {node: speeds.get(node, 0.0) for node in live})
+
+
+class BatchPart(NamedTuple):
+    """A node's part of the global batch: the ``sizes`` of all parts, and the ``number`` of its own."""
+
+    sizes: tuple[int, ...]
+    number: int
+
+    @property
+    def size(self) -> int:
+        """The node's samples in each step."""
+        return self.sizes[self.number]
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the node trains alone."""
+        return len(self.sizes) == 1
+
+    def owns(self, place: int, pass_number: int) -> bool:
+        """Whether the node trains on the sample at ``place`` in a pass over the data.
+
+        The deal moves on with each pass, so that a node also gets other samples if the data isn't shuffled.
+        """
+        owners = _deal(self.sizes)
+        return owners[(place + pass_number) % len(owners)] == self.number
+
+    def size_of_batch(self, batch: int, pieces: int) -> int:
+        """Return the size of the batch with this number, if the part of each step is cut into so many ``pieces``.
+
+        The sizes take turns if they don't come out even: a node that always rounded up would run ahead in the data.
+        """
+        if self.is_whole:
+            return -(-self.size // pieces)
+        return max((batch + 1) * self.size // pieces - batch * self.size // pieces, 1)
+
+
+@functools.lru_cache(maxsize=8)
+def _deal(sizes: tuple[int, ...]) -> tuple[int, ...]:
+    """Return the owner of each place in a global batch. The places of each owner are evenly spread."""
+    turns = ((Fraction(2 * turn + 1, size), owner) for owner, size in enumerate(sizes) for turn in range(size))
+    return tuple(owner for _, owner in sorted(turns))
+
+
+@dataclass(frozen=True, slots=True)
+class Division:
+    """The samples of each node, from a step of the run on."""
+
+    first_step: int
+    shares: Mapping[str, int]
+
+    def part_of(self, node: str) -> BatchPart:
+        """Return the part of ``node``."""
+        nodes = sorted(self.shares)
+        return BatchPart(tuple(self.shares[name] for name in nodes), nodes.index(node))
+
+
+def advance_divisions(divisions: tuple[Division, ...], newest: Division, step: int) -> tuple[Division, ...]:
+    """Return the division that holds at a node's ``step``, followed by those that it has not reached yet.
+
+    A node that is behind keeps the old division up to the step of the change, because the others have trained their old
+    parts of those steps.
+    """
+    if not divisions or divisions[-1].shares != newest.shares:
+        divisions = (*divisions, newest)
+    reached = max((number for number, division in enumerate(divisions) if division.first_step <= step), default=0)
+    return divisions[reached:]

@@ -1,0 +1,35 @@
+"""In which formats the mailbox stores the merged parameters, the outer optimizer's state and rounding errors."""
+
+from typing import Literal, TypeAlias
+
+from gradientmail_core.algorithms.outer_optimizers import (
+    Isotropic,
+    OuterOptimizer,
+)
+
+Dtype: TypeAlias = Literal["F32", "F16", "BF16"]
+
+MomentumDtype: TypeAlias = Literal[Dtype, "INT4"]
+
+ResidualDtype: TypeAlias = Literal["F32", "BF16"]
+
+LARGE_MODEL_PARAMETERS = 4 * 10**6
+"""From here on, what a run stores beside the parameters is worth rounding."""
+
+DEFAULT_MASTER_DTYPE: Dtype = "F32"
+"""The format of the merged parameters. Rounding them would lose small updates."""
+
+
+def is_large_model(parameters: int) -> bool:
+    """Return whether a model with so many trained parameters counts as large."""
+    return parameters >= LARGE_MODEL_PARAMETERS
+
+
+def choose_residual_dtype(parameters: int) -> ResidualDtype:
+    """Return the format of rounding errors that are kept, for a model with so many trained parameters."""
+    return "BF16" if is_large_model(parameters) else "F32"
+
+
+def choose_momentum_dtype(parameters: int, outer: OuterOptimizer) -> MomentumDtype:
+    """Return the format of the ``outer`` optimizer's state. :class:`Isotropic` only takes a direction from it."""
+    return "INT4" if is_large_model(parameters) and isinstance(outer, Isotropic) else choose_residual_dtype(parameters)

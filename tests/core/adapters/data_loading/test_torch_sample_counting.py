@@ -1,0 +1,42 @@
+from dataclasses import dataclass
+
+import pytest
+import torch
+
+from gradientmail_core.adapters.data_loading.torch_sample_counting import count_samples
+
+
+@dataclass
+class Example:
+    features: torch.Tensor
+    label: int
+
+
+@pytest.mark.parametrize(
+    ("batch", "expected"),
+    [
+        (torch.zeros(5, 3), 5),
+        ([torch.zeros(4, 2), torch.zeros(4)], 4),
+        ((torch.tensor(3.0), torch.zeros(6, 1)), 6),
+        ({"input_ids": torch.zeros(3, 7), "labels": torch.zeros(3)}, 21),
+        ({"x": {"y": torch.zeros(2, 9)}}, 2),
+        ({"names": ["a", "b", "c"], "x": torch.zeros(3, 1)}, 3),
+        (Example(torch.zeros(8, 2), 1), 8),
+        (["a", "b", "c"], 3),
+        (torch.tensor(1.0), 1),
+        ("text", 1),
+        ({}, 1),
+        (None, 1),
+        (7, 1),
+    ],
+    ids=str,
+)
+def test_count_samples(batch, expected):
+    assert count_samples(batch) == expected
+
+
+def test_count_tokens_in_encoding():
+    class Encoding:
+        input_ids = torch.zeros(2, 6)
+
+    assert count_samples(Encoding()) == 12
