@@ -28,6 +28,7 @@ MUTABLE_DATACLASSES = {
 
 # Modules without a test file of their own, and where they are tested.
 TESTED_ELSEWHERE = {
+    f"{CORE}/session/state.py": "every test of a session uses it",
     f"{CORE}/session/progress_bar_metrics.py": "tests/core/session/test_session.py reads the metrics of real runs",
     f"{CORE}/algorithms/stored_precision.py": "tests/core/algorithms/test_diloco.py",
     f"{CORE}/adapters/mlx_selftest_models.py": "tests/core/cli/test_selftest_checks.py runs the checks with it",

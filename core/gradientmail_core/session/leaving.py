@@ -3,18 +3,29 @@
 import logging
 import math
 from collections.abc import Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
+from typing import Protocol
 
+from gradientmail_core.clock import SystemClock
+from gradientmail_core.engine.diverged_nodes import make_divergence_error
 from gradientmail_core.engine.learner_interface import ABORTED, FINISHED, Leaving
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, LEAVE_MARGIN_SECONDS
+from gradientmail_core.errors import GradientMailError, SessionFailed
 from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting, join_names
-from gradientmail_core.session.ctrl_c import INTERRUPTED_LEAVE_SECONDS
+from gradientmail_core.session.ctrl_c import INTERRUPTED_LEAVE_SECONDS, control_c_enabled, ends_by_control_c
+from gradientmail_core.session.end_summary import summarize
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.notebook_reruns import note_finished
+from gradientmail_core.session.program_end import can_close_at_exit
 from gradientmail_core.session.resuming import Resuming
-from gradientmail_core.session.sigterm import MAX_STEP_SHARE, TERMINATION
+from gradientmail_core.session.several_models_in_one_process import NewModelGuard
+from gradientmail_core.session.sigterm import MAX_STEP_SHARE, OPEN_SESSIONS, TERMINATION
+from gradientmail_core.session.split_work.trainer_interface import set_stride
+from gradientmail_core.session.spot_notices import WATCHER
+from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.wiring import Parts
+from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import backup_parameters
 
 logger = logging.getLogger("gradientmail")
@@ -129,3 +140,151 @@ def _aggregate_for_others(parts: Parts, joined: Joined, pause: Callable[[], Abst
     with pause():
         while parts.engine.dependent_nodes:
             joined.waiting.for_news(joined.learner)
+
+
+class _Session(Protocol):
+    """The session that leaves. Its own methods are called, because a subclass may extend them."""
+
+    def close(self) -> None: ...
+
+    def abort(self, reason: str) -> None: ...
+
+    def pause(self) -> AbstractContextManager[None]: ...
+
+    def _end_own_order(self) -> None: ...
+
+
+class Exit:
+    """Takes one session out of its run, in any of these ways, and then stops its threads."""
+
+    def __init__(
+        self,
+        session: _Session,
+        state: SessionState,
+        parts: Parts,
+        resuming: Resuming,
+        new_model: NewModelGuard,
+        clock: SystemClock,
+        close_timeout: float,
+    ) -> None:
+        self._session, self._state, self._parts = session, state, parts
+        self._resuming, self._new_model = resuming, new_model
+        self._clock, self._close_timeout = clock, close_timeout
+        self._leaving: Leaving | None = None
+        self._ends_on_sigterm = False
+
+    def watch_signals(self, grace: float) -> None:
+        """From now on, leave after SIGTERM, within ``grace`` seconds, and after the notice of a spot machine."""
+        self._ends_on_sigterm = OPEN_SESSIONS.begin()
+        TERMINATION.grace = grace
+        WATCHER.start()
+
+    def close(self, within: float | None) -> None:
+        """Leave after the last step; with ``within``, in at most so many seconds."""
+        if self._state.has_ended or self._state.joined is None:
+            self._state.has_ended = True
+            return
+        self.raise_failure()
+        is_terminated = TERMINATION.is_requested
+        self._leave(choose_for_close(self._clock.now(), within))
+        if is_terminated:
+            TERMINATION.exit()
+
+    def abort(self, reason: str, *, is_interrupted: bool) -> None:
+        """Leave at once. After SIGTERM, or if the program ``is_interrupted``, publish the last steps before."""
+        if self._state.has_ended or self._state.waiting is None:
+            self._state.has_ended = True
+            return
+        leaving = choose_for_abort(self._clock.now(), can_publish=self._can_publish, is_interrupted=is_interrupted)
+        if leaving.mode == "preempted":
+            self._leave(leaving)
+        elif leaving.mode == "interrupted":
+            # Whatever goes wrong now, the first KeyboardInterrupt ends the program.
+            with suppress(Exception, KeyboardInterrupt), control_c_enabled():
+                self._leave(leaving)
+        else:
+            self._leaving, self._state.has_ended = leaving, True
+            if self._state.joined is not None:
+                self._state.joined.patterns.stop()
+            try:
+                self._state.waiting.loop.run(self._parts.engine.abort(reason))
+            finally:
+                self._shut_down()
+
+    def _leave(self, leaving: Leaving) -> None:
+        assert self._state.joined is not None, "the run was joined"
+        self._leaving = leaving
+        try:
+            if leaving.is_hurried:
+                hurry(self._parts, self._state.joined, self._resuming, leaving, self._close_timeout)
+            else:
+                finish(self._parts, self._state.joined, self._close_timeout, self._session.pause)
+                self._new_model.finish()
+        except BaseException as error:
+            self._session.abort(f"{type(error).__name__} while closing")
+            raise
+        self._shut_down()
+
+    def estimate_notice(self) -> float:
+        """Return how many seconds the session needs after SIGTERM."""
+        return estimate_notice(self._parts, self._resuming)
+
+    @property
+    def _can_publish(self) -> bool:
+        """Whether the model holds what this node has trained, and the node can still publish it."""
+        return (
+            self._state.joined is not None
+            and self._parts.engine.failure is None
+            and not (self._leaving is not None and self._leaving.is_hurried)
+            and not (self._state.joined.waiting.is_model_torn or getattr(self._parts.model, "is_sharded", False))
+        )
+
+    def raise_failure(self) -> None:
+        """Raise :class:`SessionFailed` if the node has failed."""
+        failure = self._parts.engine.failure
+        if failure is None:
+            return
+        self._session.abort(f"{type(failure).__name__}: {failure}")
+        if isinstance(failure, GradientMailError):
+            raise SessionFailed(f"The session can't continue: {failure.cause}", failure.remedy) from failure
+        raise SessionFailed(
+            f"The session can't continue: {failure}", "This is a defect; please report it."
+        ) from failure
+
+    def fail_poisoned(self) -> None:
+        """Leave with an error, because the training has diverged."""
+        error = make_divergence_error(self._parts.host.node)
+        self._session.abort(error.cause)
+        raise error
+
+    def _shut_down(self) -> None:
+        self._state.has_ended = True
+        self._session._end_own_order()
+        if self._state.joined is not None:
+            TERMINATION.end_session(self.estimate_notice)
+            job = self._state.job if self._state.job is not None and self._state.job.is_open else None
+            if job is not None:
+                set_stride(1)  # a step may have begun
+                self._parts.host.emit(job.summarize())
+            is_complete = job is not None and job.share.is_complete
+            self._parts.host.emit(summarize(self._parts, self._state.joined.learner, is_job_complete=is_complete))
+        ends_on_sigterm, self._ends_on_sigterm = self._ends_on_sigterm, False
+        if ends_on_sigterm:
+            OPEN_SESSIONS.end()
+        if self._state.waiting is not None:
+            try:
+                self._state.waiting.loop.run(self._parts.host.mailbox.close())
+            finally:
+                self._state.waiting.loop.stop()
+        stop_threads()
+        self._clock.close()
+
+    def leave_at_exit(self) -> None:
+        """Leave the run when the program ends before :meth:`close`."""
+        if self._state.has_ended:
+            return
+        is_torn = self._state.waiting is not None and self._state.waiting.is_model_torn
+        if can_close_at_exit(self._parts.model, ends_on_sigterm=self._ends_on_sigterm, is_model_torn=is_torn):
+            self._session.close()
+        else:
+            self.abort("the program ended before close()", is_interrupted=ends_by_control_c())

@@ -3,7 +3,7 @@
 The node itself runs on a background thread with an event loop of its own, so a session also works in a notebook, which
 already runs a loop. Only the training thread touches the model.
 
-This file has the public methods and their order. The modules beside it do the work, and know nothing of the session.
+This file has the public methods and their order. The modules beside it do the work, and import nothing from it.
 """
 
 import logging
@@ -11,7 +11,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from types import TracebackType
 from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
 
@@ -21,16 +21,12 @@ from gradientmail_core.adapters.optimizer_step_hooks import call_after_steps
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.clock import SystemClock
-from gradientmail_core.engine.diverged_nodes import make_divergence_error
-from gradientmail_core.engine.learner_interface import Leaving
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
-from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, SessionFailed
+from gradientmail_core.errors import ConfigurationError, SessionClosed
 from gradientmail_core.events import (
     Callback,
     Event,
-    FragmentAligned,
-    WorkRepeated,
 )
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.patterns.shared_passes import SharedPasses
@@ -40,49 +36,39 @@ from gradientmail_core.protocol.node_names import check_node_id, default_node, n
 from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, create_node, with_budget
 from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
 from gradientmail_core.session.background_thread import BackgroundLoop, make_fork_error
-from gradientmail_core.session.ctrl_c import control_c_enabled, ends_by_control_c
 from gradientmail_core.session.deprecated import rename_variables
 from gradientmail_core.session.download_without_joining import resolve_mailbox
-from gradientmail_core.session.end_summary import summarize
 from gradientmail_core.session.environment_variables import find_ignored_variables, resolve_split_work
 from gradientmail_core.session.evaluation_weights import hold_merged_model
 from gradientmail_core.session.event_counts import SessionStatistics
-from gradientmail_core.session.joining import Joined, join_run
+from gradientmail_core.session.joining import join_run
 from gradientmail_core.session.leaving import (
+    Exit,
     choose_close_timeout,
-    choose_for_abort,
-    choose_for_close,
-    estimate_notice,
-    finish,
-    hurry,
 )
 from gradientmail_core.session.notebook_reruns import note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.pattern_requests import load_unit_number
-from gradientmail_core.session.program_end import call_after_fork, call_at_exit, can_close_at_exit
+from gradientmail_core.session.program_end import call_after_fork, call_at_exit
 from gradientmail_core.session.progress_bar_metrics import collect_metrics
 from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.same_batches_warning import SameBatches
 from gradientmail_core.session.several_models_in_one_process import NewModelGuard
-from gradientmail_core.session.sigterm import OPEN_SESSIONS, TERMINATION, read_grace
+from gradientmail_core.session.sigterm import TERMINATION, read_grace
 from gradientmail_core.session.split_work.conflicting_options import check_splitting
+from gradientmail_core.session.split_work.hint_if_off import SplitWorkHint
 from gradientmail_core.session.split_work.plain_loop import SplitData
-from gradientmail_core.session.split_work.trainer_interface import set_stride
 from gradientmail_core.session.split_work.waiting_for_steps import SessionJob, make_job
-from gradientmail_core.session.spot_notices import WATCHER
+from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts, make_host
 from gradientmail_core.sinks.console_messages import Reporter
-from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.units import parse_seconds
 
 T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
-
-LOSS_INTERVAL_SECONDS = 0.2
-"""Reading a loss waits for the GPU, which slows down steps that are much shorter than this."""
 
 
 class Session:
@@ -219,22 +205,18 @@ class Session:
         )
         self._parts = Parts(self._model, algorithm, self._host, self._engine, meter, statistics, is_invited)
         self._resuming = Resuming(self._parts, checkpointer, self.state_dict)
-        self._close_timeout = choose_close_timeout(close_timeout, lease_timeout)
         self._own_order, self._order = own_order, OwnOrder()
         self._new_model = NewModelGuard(self._model, node)
         self._same_batches: SameBatches | None = None
         self._ranks = ranks
-        self._sigterm, self._ends_on_sigterm = sigterm, False
+        self._sigterm = sigterm
         self._grace = read_grace(os.environ) if grace is None else parse_seconds(grace, "grace")
-        self._waiting: Waiting | None = None
-        self._joined: Joined | None = None
-        self._job: SessionJob | None = None
-        self._leaving: Leaving | None = None
-        self._may_repeat_work = not split_work and ranks is None and algorithm.global_batch_size is None
+        self._hint = SplitWorkHint(is_due=not split_work and ranks is None and algorithm.global_batch_size is None)
         self._pause_depth = 0
-        self._reads_loss_at = 0.0
-        self._ended = self._is_forked_copy = False
-        call_after_fork(self._end_forked_copy)
+        self._state = SessionState()
+        timeout = choose_close_timeout(close_timeout, lease_timeout)
+        self._exit = Exit(self, self._state, self._parts, self._resuming, self._new_model, self._clock, timeout)
+        call_after_fork(self._state.end_forked_copy)
 
     # -- joining and leaving -------------------------------------------------------------------------------
 
@@ -258,29 +240,29 @@ class Session:
         Raises :class:`SchemaMismatch` if the run has another model, :class:`RunMismatch` if it has other settings, and
         :class:`MailboxError` if the store can't be used.
         """
-        if self._ended or self._joined is not None:
+        if self._state.has_ended or self._state.joined is not None:
             raise SessionClosed("This session was already used.", "Make a new Session.")
         replace_earlier_sessions(self, self._model)
         started_at = time.monotonic()
-        self._waiting = Waiting(self._parts, BackgroundLoop(), self._raise_failure)
-        call_at_exit(self._leave_at_exit)
+        self._state.waiting = Waiting(self._parts, BackgroundLoop(), self._exit.raise_failure)
+        call_at_exit(self._exit.leave_at_exit)
         try:
-            self._ends_on_sigterm = self._sigterm and OPEN_SESSIONS.begin()
             if self._sigterm:
-                TERMINATION.grace = self._grace
-                WATCHER.start()
+                self._exit.watch_signals(self._grace)
             self._new_model.before_join()
-            self._joined = joined = join_run(self._parts, self._waiting, self._resuming, self._pause_and_wait)
+            self._state.joined = joined = join_run(
+                self._parts, self._state.waiting, self._resuming, self._pause_and_wait
+            )
             is_resumed = self._parts.statistics.has_resumed
             self._new_model.after_join(self._engine.run_id, self.mailbox_url, is_resumed=is_resumed)
-            TERMINATION.begin_session(self._estimate_notice)
+            TERMINATION.begin_session(self._exit.estimate_notice)
             if self._ranks is not None:
                 joined.patterns.take_rank(self._ranks)
             if self._host.splits_work:
-                self._job = make_job(self._parts, joined, self._run_for_job, self._wait_for_job, started_at)
+                self._state.job = make_job(self._parts, joined, self._run_for_job, self._wait_for_job, started_at)
             elif self._own_order:
                 self._order.begin(self.data_seed(0), is_resumed=is_resumed)
-                self._same_batches = SameBatches(self._model, self._engine, self._waiting.loop)
+                self._same_batches = SameBatches(self._model, self._engine, self._state.waiting.loop)
         except BaseException as error:
             self.abort(f"{type(error).__name__} while joining")
             raise
@@ -310,68 +292,14 @@ class Session:
         model then holds the newest merged parameters that this node received. If no other node can aggregate, this one
         first stays until the others have finished.
         """
-        if self._ended or self._joined is None:
-            self._ended = True
-            return
-        self._raise_failure()
-        is_terminated = TERMINATION.is_requested
-        self._leave(choose_for_close(self._clock.now(), within))
-        if is_terminated:
-            TERMINATION.exit()
+        self._exit.close(within)
 
     def abort(self, reason: str = "aborted") -> None:
         """Leave the run at once and publish nothing more. The model keeps this node's own parameters.
 
         If this is called because of Ctrl-C or SIGTERM, the node publishes its last steps before.
         """
-        self._abort(reason, is_interrupted=isinstance(sys.exception(), KeyboardInterrupt))
-
-    def _abort(self, reason: str, *, is_interrupted: bool) -> None:
-        if self._ended or self._waiting is None:
-            self._ended = True
-            return
-        leaving = choose_for_abort(self._clock.now(), can_publish=self._can_publish, is_interrupted=is_interrupted)
-        if leaving.mode == "preempted":
-            self._leave(leaving)
-        elif leaving.mode == "interrupted":
-            # Whatever goes wrong now, the first KeyboardInterrupt ends the program.
-            with suppress(Exception, KeyboardInterrupt), control_c_enabled():
-                self._leave(leaving)
-        else:
-            self._leaving, self._ended = leaving, True
-            if self._joined is not None:
-                self._joined.patterns.stop()
-            try:
-                self._waiting.loop.run(self._engine.abort(reason))
-            finally:
-                self._shut_down()
-
-    def _leave(self, leaving: Leaving) -> None:
-        assert self._joined is not None, "the run was joined"
-        self._leaving = leaving
-        try:
-            if leaving.is_hurried:
-                hurry(self._parts, self._joined, self._resuming, leaving, self._close_timeout)
-            else:
-                finish(self._parts, self._joined, self._close_timeout, self.pause)
-                self._new_model.finish()
-        except BaseException as error:
-            self.abort(f"{type(error).__name__} while closing")
-            raise
-        self._shut_down()
-
-    def _estimate_notice(self) -> float:
-        return estimate_notice(self._parts, self._resuming)
-
-    @property
-    def _can_publish(self) -> bool:
-        """Whether the model holds what this node has trained, and the node can still publish it."""
-        return (
-            self._joined is not None
-            and self._engine.failure is None
-            and not (self._leaving is not None and self._leaving.is_hurried)
-            and not (self._joined.waiting.is_model_torn or getattr(self._model, "is_sharded", False))
-        )
+        self._exit.abort(reason, is_interrupted=isinstance(sys.exception(), KeyboardInterrupt))
 
     # -- training ------------------------------------------------------------------------------------------
 
@@ -389,9 +317,10 @@ class Session:
         """
         if samples.__class__ is not int or samples < 0:
             samples = parse_sample_count(samples)
-        joined, engine = self._joined, self._engine
-        if joined is None or self._ended:
-            if self._is_forked_copy:
+        state, engine = self._state, self._engine
+        joined, job = state.joined, state.job
+        if joined is None or state.has_ended:
+            if state.is_forked_copy:
                 raise make_fork_error()
             raise SessionClosed("step() outside a joined session.", "Use it between join() and close().")
         if self._pause_depth:
@@ -407,23 +336,21 @@ class Session:
         self._order.note_step()
         if self._same_batches is not None:
             self._same_batches.note_step()
-        if self._job is not None:
-            self._job.count_step()
+        if job is not None:
+            job.count_step()
         waiting.is_model_torn = True
-        changed = (
-            learner.step(samples) if self._job is None else self._job.times.time_copies(lambda: learner.step(samples))
-        )
+        changed = learner.step(samples) if job is None else job.times.time_copies(lambda: learner.step(samples))
         waiting.is_model_torn = False
         self._resuming.load_pending()
         if engine.failure is not None:
-            self._raise_failure()
+            self._exit.raise_failure()
         if engine.is_elected_syncer:
             changed = waiting.while_syncer(learner) or changed
         if learner.blocked:
             changed = waiting.for_merges(learner, lambda: not learner.blocked)[0] or changed
             learner.reset_step_timer()
         if learner.poisoned:
-            self._fail_poisoned()
+            self._exit.fail_poisoned()
         self._resuming.save_if_due(waiting, learner.state.local_step)
         joined.patterns.check_rank()
         if TERMINATION.is_requested:
@@ -452,7 +379,7 @@ class Session:
 
         The node keeps aggregating for the others.
         """
-        joined = self._require_joined()
+        joined = self._state.require_joined()
         learner, loop = joined.learner, joined.waiting.loop
         self._pause_depth += 1
         if self._pause_depth == 1:
@@ -461,13 +388,13 @@ class Session:
             yield
         finally:
             self._pause_depth -= 1
-            if self._pause_depth == 0 and not self._ended:
+            if self._pause_depth == 0 and not self._state.has_ended:
                 learner.reset_step_timer()
                 loop.call_soon(self._engine.resume_training)
 
     @contextmanager
     def _pause_and_wait(self) -> Iterator[None]:
-        with self.pause(), self._require_joined().waiting.marked():
+        with self.pause(), self._state.require_joined().waiting.marked():
             yield
 
     @contextmanager
@@ -481,10 +408,10 @@ class Session:
         the first merge the model keeps its own parameters, and the context gives None. The session is paused meanwhile.
         After :meth:`close` the model holds the merged parameters anyway.
         """
-        if self._ended and self._joined is not None:
+        if self._state.has_ended and self._state.joined is not None:
             yield self.global_step
             return
-        with self.pause(), hold_merged_model(self._parts, self._require_joined()) as is_merged:
+        with self.pause(), hold_merged_model(self._parts, self._state.require_joined()) as is_merged:
             yield self.global_step if is_merged else None
 
     # -- checkpoints ---------------------------------------------------------------------------------------
@@ -494,7 +421,7 @@ class Session:
 
         It is small, unless error feedback is on: its residuals are as large as the trained parameters.
         """
-        joined = self._require_joined()
+        joined = self._state.require_joined()
         return {**joined.waiting.loop.run(self._engine.state_dict()), "data_order": joined.patterns.data_order}
 
     def load_state_dict(self, state: Mapping[str, object]) -> None:
@@ -503,7 +430,7 @@ class Session:
         Parts of the model that other nodes have merged since then start from the merged parameters. Raises
         :class:`ConfigurationError` if ``state`` is not what :meth:`state_dict` returned.
         """
-        if self._joined is not None or self._ended:
+        if self._state.joined is not None or self._state.has_ended:
             raise SessionClosed("load_state_dict() after join().", "Load the state first, then join.")
         self._resuming.load_own_checkpoint(state)
 
@@ -542,6 +469,11 @@ class Session:
         if self._own_order:
             shift_random_seeds(self.data_seed(0))
 
+    def _end_own_order(self) -> None:
+        self._order.end()
+        if self._same_batches is not None:
+            self._same_batches.close()
+
     @property
     def mailbox_url(self) -> str:
         """The address of the run."""
@@ -554,31 +486,29 @@ class Session:
 
     def _get_job(self) -> SessionJob:
         """Return this node's part in the shared job, for integrations. Loops use :meth:`split`."""
-        if self._job is None:
-            self._require_joined()
+        if self._state.job is None:
+            self._state.require_joined()
             raise ConfigurationError("This session doesn't share a job.", "Give Session(..., split_work=True).")
-        return self._job
+        return self._state.job
 
     def _run_for_job(self, work: Coroutine[object, None, T]) -> T:
         if not self.is_joined:
             work.close()
-        result = self._require_joined().waiting.run(work)
-        self._raise_failure()
+        result = self._state.require_joined().waiting.run(work)
+        self._exit.raise_failure()
         return result
 
     def _wait_for_job(self) -> None:
-        joined = self._require_joined()
+        joined = self._state.require_joined()
         if joined.learner.poisoned:
-            self._fail_poisoned()
+            self._exit.fail_poisoned()
         if TERMINATION.is_requested:
             self.close()
         joined.waiting.for_news(joined.learner)
 
     def _note_merge(self, event: Event) -> None:
-        """Say once how to finish sooner, if several nodes train and nothing divides the data among them."""
-        if self._may_repeat_work and isinstance(event, FragmentAligned) and event.participants > 1:
-            self._may_repeat_work = False
-            self._host.emit(WorkRepeated(event.participants))
+        if (hint := self._hint.check(event)) is not None:
+            self._host.emit(hint)
 
     def shared_queue(
         self,
@@ -598,28 +528,30 @@ class Session:
         before they are needed. A node claims ``block`` units at once; choose some minutes of training. Every queue of a
         run needs its own ``name``, for example one for each epoch.
         """
-        self._may_repeat_work = False
-        return self._require_joined().patterns.shared_queue(units, load, name=name, block=block, ahead=ahead)
+        self._hint.is_due = False
+        return self._state.require_joined().patterns.shared_queue(units, load, name=name, block=block, ahead=ahead)
 
     def shared_passes(self, units: int, *, name: str = "data", block: int = 1) -> SharedPasses:
         """Share ``units`` pieces of data among all nodes, epoch after epoch. Data loaders with workers use this.
 
         Nodes share with each other if they give the same ``units``, ``name`` and ``block``.
         """
-        self._may_repeat_work = False
-        return self._require_joined().patterns.shared_passes(units, name=f"{name}-{units}x{block}", block=block)
+        self._hint.is_due = False
+        return self._state.require_joined().patterns.shared_passes(units, name=f"{name}-{units}x{block}", block=block)
 
     def barrier(self, name: str, count: int, timeout: float | None = None) -> None:
         """Wait until ``count`` nodes, this one included, have called this with the same ``name``.
 
         Every barrier of a run needs its own name. Raises :class:`WaitTimeout` after ``timeout`` seconds.
         """
-        self._require_joined().patterns.barrier(name, count, timeout)
+        self._state.require_joined().patterns.barrier(name, count, timeout)
 
     @property
     def rank(self) -> int | None:
         """The part of the data that this node holds, from 0 to ``ranks`` - 1. None without ``ranks``."""
-        return self._joined.patterns.rank if self._joined is not None and not self._ended else None
+        return (
+            self._state.joined.patterns.rank if self._state.joined is not None and not self._state.has_ended else None
+        )
 
     def data_seed(self, seed: int) -> int:
         """Return a seed for shuffling this node's data, so that no two nodes read it in the same order.
@@ -629,7 +561,7 @@ class Session:
         The seeds depend only on ``seed`` and on the number of nodes, so a run can be repeated. A node that trains alone
         gets ``seed`` itself.
         """
-        joined = self._require_joined()
+        joined = self._state.require_joined()
         order = joined.waiting.run(joined.patterns.choose_data_order(self.global_step, self._resuming.data_order))
         return node_seed(order, seed)
 
@@ -637,7 +569,7 @@ class Session:
         """Take another rank after :class:`RankLost`. Waits until one is free."""
         if self._ranks is None:
             raise ConfigurationError("This session has no ranks.", "Give Session(..., ranks=N).")
-        return self._require_joined().patterns.take_rank(self._ranks)
+        return self._state.require_joined().patterns.take_rank(self._ranks)
 
     # -- status --------------------------------------------------------------------------------------------
 
@@ -646,10 +578,7 @@ class Session:
 
         A tensor is read only a few times a second, because that waits for the GPU.
         """
-        if (now := time.monotonic()) >= self._reads_loss_at:
-            self._reads_loss_at = now + LOSS_INTERVAL_SECONDS
-            read = getattr(loss, "item", None)  # float() warns about tensors with a gradient
-            self._host.loss.report(float(loss if read is None else read()))
+        self._host.loss.sample(loss, time.monotonic())
 
     @property
     def model(self) -> Model:
@@ -659,12 +588,12 @@ class Session:
     @property
     def is_joined(self) -> bool:
         """True between :meth:`join` and the end of the session."""
-        return self._joined is not None and not self._ended
+        return self._state.joined is not None and not self._state.has_ended
 
     @property
     def has_ended(self) -> bool:
         """True after :meth:`close`, :meth:`abort` or a failure."""
-        return self._ended
+        return self._state.has_ended
 
     @property
     def _was_alone(self) -> bool:
@@ -677,12 +606,12 @@ class Session:
 
         A signal handler may raise an exception then; the model is never half written at that moment.
         """
-        return self._waiting is not None and self._waiting.is_waiting
+        return self._state.waiting is not None and self._state.waiting.is_waiting
 
     @property
     def global_step(self) -> int:
         """Optimizer steps of the run so far, as far as this node knows."""
-        return self._joined.learner.state.global_step if self._joined is not None else 0
+        return self._state.joined.learner.state.global_step if self._state.joined is not None else 0
 
     @property
     def rounds_seen(self) -> int:
@@ -692,7 +621,7 @@ class Session:
     @property
     def versions(self) -> tuple[int, ...]:
         """For each fragment, the version of the merged parameters that the model has received last."""
-        return self._joined.learner.versions if self._joined is not None else ()
+        return self._state.joined.learner.versions if self._state.joined is not None else ()
 
     def expect_last_step(self, step: int | None) -> None:
         """Tell the session at which step training ends, or None if that is open.
@@ -718,7 +647,7 @@ class Session:
     @property
     def token_accounting(self) -> TokenAccounting:
         """Where this node's tokens (or samples) went: merged, still on their way, or dropped, and why."""
-        fragments = self._joined.learner.fragment_tokens if self._joined is not None else ()
+        fragments = self._state.joined.learner.fragment_tokens if self._state.joined is not None else ()
         totals = self._engine.run_view.node_totals
         return TokenAccounting(self.node, fragments, self._parts.statistics.decisions, totals.merged, totals.refused)
 
@@ -727,68 +656,4 @@ class Session:
 
         ``participants`` and ``cosine`` are those of the newest round that was written into the model.
         """
-        return collect_metrics(self._parts, self._joined.learner if self._joined is not None else None)
-
-    # -- failures and the end ------------------------------------------------------------------------------
-
-    def _raise_failure(self) -> None:
-        """Raise :class:`SessionFailed` if the node has failed."""
-        failure = self._engine.failure
-        if failure is None:
-            return
-        self.abort(f"{type(failure).__name__}: {failure}")
-        if isinstance(failure, GradientMailError):
-            raise SessionFailed(f"The session can't continue: {failure.cause}", failure.remedy) from failure
-        raise SessionFailed(
-            f"The session can't continue: {failure}", "This is a defect; please report it."
-        ) from failure
-
-    def _fail_poisoned(self) -> None:
-        error = make_divergence_error(self.node)
-        self.abort(error.cause)
-        raise error
-
-    def _shut_down(self) -> None:
-        self._ended = True
-        self._order.end()
-        if self._same_batches is not None:
-            self._same_batches.close()
-        if self._joined is not None:
-            TERMINATION.end_session(self._estimate_notice)
-            job = self._job if self._job is not None and self._job.is_open else None
-            if job is not None:
-                set_stride(1)  # a step may have begun
-                self._host.emit(job.summarize())
-            is_complete = job is not None and job.share.is_complete
-            self._host.emit(summarize(self._parts, self._joined.learner, is_job_complete=is_complete))
-        ends_on_sigterm, self._ends_on_sigterm = self._ends_on_sigterm, False
-        if ends_on_sigterm:
-            OPEN_SESSIONS.end()
-        if self._waiting is not None:
-            try:
-                self._waiting.loop.run(self._host.mailbox.close())
-            finally:
-                self._waiting.loop.stop()
-        stop_threads()
-        self._clock.close()
-
-    def _leave_at_exit(self) -> None:
-        """Leave the run when the program ends before :meth:`close`."""
-        if self._ended:
-            return
-        is_torn = self._waiting is not None and self._waiting.is_model_torn
-        if can_close_at_exit(self._model, ends_on_sigterm=self._ends_on_sigterm, is_model_torn=is_torn):
-            self.close()
-        else:
-            self._abort("the program ended before close()", is_interrupted=ends_by_control_c())
-
-    def _end_forked_copy(self) -> None:
-        # The threads of a session don't exist in a forked process, which would wait for them forever when it exits.
-        self._ended = self._is_forked_copy = True
-
-    def _require_joined(self) -> Joined:
-        if self._is_forked_copy:
-            raise make_fork_error()
-        if self._joined is None or self._ended:
-            raise SessionClosed("The session is not joined.", "Use this between join() and close().")
-        return self._joined
+        return collect_metrics(self._parts, self._state.joined.learner if self._state.joined is not None else None)

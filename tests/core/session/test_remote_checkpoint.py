@@ -81,8 +81,10 @@ def test_checkpoint_without_session_state_is_skipped(plain: dict[str, object]) -
     mailbox, messages = gm.MemoryMailbox(), list[str]()
     save_one_checkpoint(mailbox)
     with make_session(mailbox, CountingTrainer(), lambda event: None, "b") as other:
-        assert other._waiting is not None and other._engine is not None
-        other._waiting.loop.run(RemoteCheckpointStore(other._host, other._engine.run_id).save(SavedState({}, plain)))
+        assert other._state.waiting is not None and other._engine is not None
+        other._state.waiting.loop.run(
+            RemoteCheckpointStore(other._host, other._engine.run_id).save(SavedState({}, plain))
+        )
     trainer = CountingTrainer()
     with make_session(mailbox, trainer, lambda event: messages.append(str(event)), "b"):
         assert trainer.loaded is None

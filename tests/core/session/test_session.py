@@ -296,7 +296,7 @@ def test_program_that_ends_in_the_middle_of_a_step_leaves_at_once() -> None:
         for _ in range(2):
             session.step()
     started_at = time.monotonic()
-    session._leave_at_exit()
+    session._exit.leave_at_exit()
     assert time.monotonic() - started_at < 5 and not session.merged_tokens
 
 
@@ -520,9 +520,9 @@ class KillableSession(gm.Session):
     """A session that can end as after SIGKILL, without writing anything more."""
 
     def kill(self) -> None:
-        assert self._waiting is not None and self._engine is not None
-        self._waiting.loop.run(self._engine.stop())
-        self._shut_down()
+        assert self._state.waiting is not None and self._engine is not None
+        self._state.waiting.loop.run(self._engine.stop())
+        self._exit._shut_down()
 
 
 def save_checkpoint(session: gm.Session, module: torch.nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, Any]:
