@@ -27,6 +27,7 @@ from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.events import REFUSAL_EXPLANATIONS
 from gradientmail_core.mailbox.base import Body, list_all
 from gradientmail_core.mailbox.prices import S3
+from gradientmail_core.mailbox.urls import MAX_CONCURRENCY
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.create_once import get_payload
@@ -35,8 +36,8 @@ from gradientmail_core.protocol.records import Refusal
 from gradientmail_core.tensors.kernels import sum_of_squares
 
 LISTING = "/"  # names the listing among the requests; no node has this name
+
 LISTING_MIN_MISSING = int(S3.write / S3.read)  # a listing costs about as much as this many reads
-MAX_PARALLEL_DOWNLOADS = 16  # enough to hide the latency of small snapshots; large ones have a lower limit
 
 
 class SnapshotCollector:
@@ -281,7 +282,7 @@ class SnapshotRequests:
 
     def __init__(self) -> None:
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self.slots = asyncio.Semaphore(MAX_PARALLEL_DOWNLOADS)
+        self.slots = asyncio.Semaphore(MAX_CONCURRENCY)  # large snapshots have a lower limit
 
     def is_idle(self, name: str) -> bool:
         """Return whether no such request is running; raise the error of the last one if it failed."""

@@ -3,6 +3,7 @@
 The counters are a frozen value that the functions here update.
 """
 
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -21,8 +22,6 @@ from gradientmail_core.engine.token_accounting import (
 from gradientmail_core.events import TokensAccounted
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.tensors.error_feedback import RESET_REASONS
-
-NEVER = 2**62  # a step that no training reaches; unlike infinity, it is an integer
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +124,7 @@ def find_next_due_step(state: LearnerState) -> int:
         for counters in state.counters
         if counters.outstanding is None
     ]
-    return min(due_steps, default=NEVER)
+    return min(due_steps, default=sys.maxsize)
 
 
 def is_blocked(state: LearnerState, overlap_steps: int | None) -> bool:

@@ -3,6 +3,7 @@
 A step with nothing due costs an addition and two comparisons.
 """
 
+import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -19,7 +20,6 @@ from gradientmail_core.diloco.aligner import (
     AlignmentState,
 )
 from gradientmail_core.diloco.counters import (
-    NEVER,
     LearnerState,
     account_for_commit,
     compute_fragment_tokens,
@@ -62,7 +62,9 @@ from gradientmail_core.tensors.model_formats import ModelArray, read_fragment
 from gradientmail_core.tensors.schema import FragmentLayout
 
 STEP_TIMES_KEPT = 32  # their median ignores evaluations, and soon follows a change of speed
+
 LAGS_KEPT = 8  # fewer than step times, because merges are rarer
+
 WARMUP_STEPS = 5  # the first steps compile kernels and fill caches
 
 
@@ -130,7 +132,7 @@ class Learner:
         self._merged_at_start = [job_ledger.read_merged_steps(commit.latest) for commit in commits]
         self.job: JobLedger | None = None
         """Where the steps of a shared job are."""
-        self.steps_left = NEVER
+        self.steps_left = sys.maxsize
         """How many steps this node will probably still train."""
 
     # -- called by the engine ------------------------------------------------------------------------------
@@ -400,7 +402,7 @@ class Learner:
             for fragment, counters in enumerate(self.state.counters)
             if self.job is None or not self.job.is_complete(fragment)
         ]
-        return self.state.local_step > min(last_steps, default=NEVER)
+        return self.state.local_step > min(last_steps, default=sys.maxsize)
 
     @property
     def outstanding(self) -> tuple[int, ...]:

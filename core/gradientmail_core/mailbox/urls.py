@@ -51,6 +51,7 @@ RequestChecksums: TypeAlias = Literal["when_required", "when_supported"]
 Backend: TypeAlias = Literal["auto", "s3fs", "obstore"]
 
 MAX_CONCURRENCY = 16
+"""Requests at the same time, by default. So many hide the latency of small objects."""
 
 GOOGLE_SCHEMES = ("gs", "gcs")
 

@@ -1,5 +1,6 @@
 """Counting steps, taking snapshots and loading commits."""
 
+import sys
 import weakref
 from dataclasses import replace
 from typing import Any, get_args
@@ -15,7 +16,6 @@ from gradientmail_core.algorithms.diloco import Automatic
 from gradientmail_core.algorithms.due_steps import is_due
 from gradientmail_core.diloco.aligner import AlignmentPolicy, PreparedChange
 from gradientmail_core.diloco.counters import (
-    NEVER,
     LearnerState,
     OutstandingSnapshot,
     count_merged_tokens,
@@ -40,8 +40,11 @@ from gradientmail_core.tensors.model import FlatArray
 from tests.core.engine.parts import SETTINGS, make_latest_commit, make_next_record, make_run
 
 RUN = make_run()
+
 FOUR = make_run(replace(SETTINGS, fragments=4))
+
 FIRST_DUE = {0: 10, 1: 20}
+
 STEP_SECONDS = 0.5
 
 
@@ -226,7 +229,7 @@ def test_counters_stay_consistent(actions: list[str], in_flight: int) -> None:
 def test_next_due_step() -> None:
     assert find_next_due_step(train_until(3)) == 10
     assert find_next_due_step(mark_published(train_until(10), 0)) == 20
-    assert find_next_due_step(mark_published(mark_published(train_until(20), 0), 1)) == NEVER
+    assert find_next_due_step(mark_published(mark_published(train_until(20), 0), 1)) == sys.maxsize
     jumped = mark_aligned(train_until(10), next_commit(train_until(10), 0, newest_step=18))
     assert find_next_due_step(jumped) == 12, "fragment 1 is due at step 20 of a clock that is 8 ahead"
 
