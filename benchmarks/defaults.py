@@ -10,7 +10,7 @@ import json
 from itertools import product
 from pathlib import Path
 
-from gradientmail_core.sim.planning import PlanRequest, search_settings, simulate_default
+from gradientmail_core.sim.settings_search import PlanRequest, search_settings, simulate_default
 
 PARAMETERS = (124_000_000, 1_100_000_000, 7_000_000_000)
 MEGABITS = (50, 200, 1000)

@@ -14,7 +14,7 @@ from mlx.optimizers import MultiOptimizer, Optimizer
 from mlx_lm.tuner import trainer as stock
 
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import Ranks, StreamSource
-from gradientmail_core.algorithms.job_step_counter import Interval
+from gradientmail_core.algorithms.split_work_step_counter import Interval
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session import Session

@@ -20,6 +20,7 @@ from gradientmail_core import errors, events
 from gradientmail_core.cli.main import COMMANDS, build_app
 from gradientmail_core.session import deprecated, environment_variables
 from gradientmail_core.sinks.exported_metrics import METRICS
+from gradientmail_core.user_text import ENV_PREFIX
 
 LIST: Final = Path(__file__).resolve().parent.parent / "tests" / "released" / "public_names.txt"
 
@@ -134,7 +135,7 @@ def _list_commands() -> Iterator[str]:
 
 def _list_variables() -> Iterator[str]:
     yield from (
-        environment_variables.ENV_PREFIX + name.upper()
+        ENV_PREFIX + name.upper()
         for name in (*environment_variables._ENV_ARGUMENTS, *environment_variables._ENV_FIELDS)
     )
 

@@ -27,7 +27,7 @@ from benchmarks.finetune.speed_up import (
 )
 from gradientmail_core.mailbox.prices import OWN_STORE
 from gradientmail_core.sim.forecast import Forecast, forecast_job, make_steady_request
-from gradientmail_core.sim.planning import PlanRequest, simulate_default
+from gradientmail_core.sim.settings_search import PlanRequest, simulate_default
 
 TOLERANCE: Final = 0.2
 HEADER: Final = (

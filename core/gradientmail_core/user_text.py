@@ -8,12 +8,9 @@ from pathlib import Path
 from typing import Final
 
 _INVISIBLE = "[\\s\ufeff\u200b-\u200f\u2060]"  # white space, byte order marks, and marks from web pages
-
 _PADDING = re.compile(rf"\A{_INVISIBLE}+|{_INVISIBLE}+\Z")
-
 QUOTES = {'"': '"', "'": "'", "`": "`", "“": "”", "‘": "’", "„": "“"}
 """Closing quotation marks by their opening ones."""
-
 _BYTE_ORDER_MARKS = {  # that of UTF-32 starts with that of UTF-16
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",

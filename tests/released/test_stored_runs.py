@@ -19,7 +19,6 @@ from tests.released import program, stored_fields
 from tests.released.stored_runs import EXPORTS, RUNS, TAPE, export, migrate, read_objects, unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
-
 ROOT = Path(__file__).parents[2]
 
 

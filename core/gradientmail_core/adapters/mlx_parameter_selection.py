@@ -16,7 +16,6 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
 
 TreePath: TypeAlias = tuple[str | int, ...]
-
 Tree: TypeAlias = Any
 """Nested modules, dictionaries and lists of arrays, for which MLX has no type."""
 

@@ -60,14 +60,12 @@ from gradientmail_core.units import parse_budget
 Automatic: TypeAlias = Literal["auto"]
 
 AUTOMATIC: Final = "auto"
-
 MAX_JOINER_RAMP = 100
 """After so many rounds, no node counts as new."""
 
 DEFAULT_OUTER = Isotropic()
 
 _ALIASES = {"delta_dtype": "delta_codec", "commit_dtype": "commit_codec", "mixing": "alignment"}
-
 _PARSERS = {"outer": parse_outer_optimizer, "merge": parse_merge, "partition": parse_partition}
 
 

@@ -2,9 +2,7 @@
 
 MAX_FRAGMENT_ELEMENTS = 64 * 2**20
 """A node holds a few fragments in memory at a time, so this bounds what it adds to a large model."""
-
 MAX_AUTOMATIC_FRAGMENTS = 100
-
 FRAGMENTS_BY_SIZE = ((4, 2**20), (8, 3 * 10**6))
 """Up to so many fragments, if each has so many parameters. A merge travels four times, so one of four fragments arrives
 after as long as the whole model needs for one way. Smaller fragments would only multiply the requests."""

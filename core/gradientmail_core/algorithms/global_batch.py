@@ -19,7 +19,6 @@ from gradientmail_core.clock import smooth
 from gradientmail_core.protocol.records import BatchShare
 
 HYSTERESIS = 0.1
-
 SPEED_SMOOTHING = 0.3
 
 ShareRule: TypeAlias = Literal["equal", "speed"]

@@ -8,9 +8,7 @@ from gradientmail_core.algorithms.outer_optimizers import (
 )
 
 Dtype: TypeAlias = Literal["F32", "F16", "BF16"]
-
 MomentumDtype: TypeAlias = Literal[Dtype, "INT4"]
-
 ResidualDtype: TypeAlias = Literal["F32", "BF16"]
 
 LARGE_MODEL_PARAMETERS = 4 * 10**6

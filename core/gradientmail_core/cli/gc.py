@@ -13,6 +13,8 @@ from gradientmail_core.cli.shared_options import DEFAULT_LEASE, Duration, JsonFi
 from gradientmail_core.errors import MailboxError, RunMismatch
 from gradientmail_core.inspect.gc_rules import (
     CHECKPOINT_RETENTION_SECONDS,
+    DEFAULT_MIN_AGE_SECONDS,
+    MIN_UPLOAD_AGE_SECONDS,
     delete_garbage,
     find_garbage,
     read_mailbox,
@@ -20,8 +22,6 @@ from gradientmail_core.inspect.gc_rules import (
 from gradientmail_core.mailbox.store_info import SupportsUnfinishedWrites, UnfinishedWrites
 from gradientmail_core.session.command_timeouts import Connection, run_connected
 
-DEFAULT_MIN_AGE_SECONDS = 3600.0
-MIN_UPLOAD_AGE_SECONDS = 86_400.0  # while a node is alive, which may still be uploading
 UPLOADS = "unfinished uploads"
 UNRECOGNIZED_SHOWN = 5
 

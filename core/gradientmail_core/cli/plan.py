@@ -31,7 +31,7 @@ from gradientmail_core.mailbox.doctor_checks import (
 )
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
 from gradientmail_core.sim.forecast import Forecast, forecast_job, make_steady_request
-from gradientmail_core.sim.planning import (
+from gradientmail_core.sim.settings_search import (
     CHOSEN,
     INTERVAL_TOLERANCE,
     LEAST_USEFUL_SHARE,

@@ -27,9 +27,9 @@ from gradientmail_core.cli.shared_options import (
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.prices import S3
 from gradientmail_core.sim.fleet import Fleet, FleetResult, draw_crashes, run_fleet
-from gradientmail_core.sim.planning import PRESETS, make_fleet, make_preset
 from gradientmail_core.sim.random_runs import RunResult
 from gradientmail_core.sim.search import Progress, explain_seed, search
+from gradientmail_core.sim.settings_search import PRESETS, make_fleet, make_preset
 from gradientmail_core.sim.shrinking import MAX_RUNS
 
 VIOLATION_EXIT_CODE = 1

@@ -21,7 +21,7 @@ from gradientmail_core.errors import DirectoryNotFound, RunNotFound
 from gradientmail_core.events import count_of
 from gradientmail_core.inspect.history import HistoryReader
 from gradientmail_core.inspect.report import RunReport, describe_history
-from gradientmail_core.inspect.status import NodeStatus, RoundStatus, RunStatus, format_age, read_status
+from gradientmail_core.inspect.status_data import NodeStatus, RoundStatus, RunStatus, format_age, read_status
 from gradientmail_core.session.command_timeouts import Connection, run_connected
 from gradientmail_core.session.migration.tape_view import read_any_layout, view_tape_run
 

@@ -14,7 +14,6 @@ from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.algorithms.merge_interval import count_busy_seconds, lone_interval
 from gradientmail_core.clock import smooth
-from gradientmail_core.diloco.background_uploads import FullCopies
 from gradientmail_core.diloco.collected_snapshots import CollectedSnapshots
 from gradientmail_core.diloco.collector import SnapshotCollector
 from gradientmail_core.diloco.commit_builder import (
@@ -28,6 +27,7 @@ from gradientmail_core.diloco.commit_builder import (
 from gradientmail_core.diloco.early_uploads import PublishPrompter
 from gradientmail_core.diloco.estimates import estimate_newest_step, median_step_seconds, update_estimates
 from gradientmail_core.diloco.fragment_state import FragmentState
+from gradientmail_core.diloco.full_copy_upload import FullCopies
 from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.outlier_updates import refuse_all, without_outliers
 from gradientmail_core.diloco.round_polling import Lookout

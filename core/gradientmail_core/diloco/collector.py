@@ -36,7 +36,6 @@ from gradientmail_core.protocol.records import Refusal
 from gradientmail_core.tensors.kernels import sum_of_squares
 
 LISTING = "/"  # names the listing among the requests; no node has this name
-
 LISTING_MIN_MISSING = int(S3.write / S3.read)  # a listing costs about as much as this many reads
 
 

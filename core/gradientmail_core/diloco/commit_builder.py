@@ -24,10 +24,10 @@ from gradientmail_core.algorithms.stored_precision import ResidualDtype
 from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot, CollectedSnapshots
 from gradientmail_core.diloco.commit_reader import apply_change, digest_result
 from gradientmail_core.diloco.estimates import measure_speeds
-from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_weights import compute_merge_weights
 from gradientmail_core.diloco.outlier_updates import find_usual_norm
+from gradientmail_core.diloco.split_work_ledger import read_merged_steps
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.records import (
@@ -252,7 +252,7 @@ async def write_sections(
     """Write the payloads of the version after ``latest`` in parallel; return what the record says of them.
 
     Where changes are committed, all parameters are written too if ``full`` is set or it is their turn (``full_every``).
-    With ``commit_codec="auto"``, that turn and the outer state are left to ``background_uploads``.
+    With ``commit_codec="auto"``, that turn and the outer state are left to ``full_copy_upload``.
     """
     settings, layout, outer_state = run.settings, run.layouts[latest.fragment], result.outer_state
     put = partial(put_section, host.mailbox, host.clock, uploader=host.uploader, compression=settings.compression)

@@ -20,8 +20,6 @@ from gradientmail_core.diloco.commit_reader import load_latest_commits
 from gradientmail_core.diloco.counters import count_merged_tokens
 from gradientmail_core.diloco.finishing_together import FinalModel
 from gradientmail_core.diloco.fragment import Fragment
-from gradientmail_core.diloco.job_claims import JobClaims
-from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.merge_warnings import MergeWarnings
@@ -34,6 +32,8 @@ from gradientmail_core.diloco.saved_counters import (
     read_merged_tokens,
     resume_from,
 )
+from gradientmail_core.diloco.split_work_claims import JobClaims
+from gradientmail_core.diloco.split_work_ledger import read_merged_steps
 from gradientmail_core.engine.initial_model_transfer import BaseUploader, find_held_parts, list_held_parts
 from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase

@@ -43,7 +43,6 @@ class Leaving:
 
 
 FINISHED: Final = Leaving("finished")
-
 ABORTED: Final = Leaving("aborted", -math.inf)
 
 

@@ -20,7 +20,6 @@ from gradientmail_core.protocol.keys import NodeState
 Role: TypeAlias = Literal["both", "learner", "either", "syncer"]
 
 NON_AGGREGATING_STATES: frozenset[NodeState] = frozenset({"l", "v", "p"})
-
 _LEARNER_STATES: dict[NodeState, NodeState] = {"t": "l", "w": "v", "e": "p"}
 
 DEFAULT_ROLE: Role = "both"

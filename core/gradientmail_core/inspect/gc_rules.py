@@ -57,15 +57,12 @@ from gradientmail_core.protocol.pattern_records import parse_unit_key
 GarbageKind: TypeAlias = Literal[
     "payloads", "snapshots", "shares", "claims", "heartbeats", "hints", "unit claims", "test objects", "checkpoints"
 ]
-
 GarbageItem: TypeAlias = tuple[GarbageKind, Entry]
 
 CREATION, UNITS = "creation/", "units/"
 
 MAX_PARALLEL_DELETES = 16
-
 CHECKPOINT_RETENTION_SECONDS = 30 * 86_400.0
-
 DELETION_ORDER: tuple[GarbageKind, ...] = (
     "shares",
     "claims",
@@ -77,6 +74,9 @@ DELETION_ORDER: tuple[GarbageKind, ...] = (
     "snapshots",
     "payloads",
 )
+
+DEFAULT_MIN_AGE_SECONDS = 3600.0
+MIN_UPLOAD_AGE_SECONDS = 86_400.0  # while a node is alive, which may still be uploading
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,33 +24,23 @@ from gradientmail_core.mailbox.store_workarounds import SingleWriterMailbox
 from gradientmail_core.mailbox.urls import AZURE_SCHEMES, GOOGLE_SCHEMES
 
 Grade: TypeAlias = Literal["ok", "warning", "failed", "unknown"]
-
 Verdict: TypeAlias = Literal["suitable", "limited", "unsuitable"]
 """Whether every run works on a store, only runs with some settings, or none."""
 
 CHECK_TIMEOUT_SECONDS = 120.0
-
 CLEANUP_TIMEOUT_SECONDS = 60.0
-
 DOCTOR_PREFIX = "doctor/"
-
 _RETRY_POLICY = RetryPolicy(report_after=0.0, connect_timeout=CONNECT_SECONDS)
 
 
 REPEATS = 10
-
 MAX_LISTING_DELAY_SECONDS = 10.0
-
 SLOW_SECONDS = 1.0
-
 MAX_CLOCK_SKEW_SECONDS = 60.0
-
 LARGE_BODIES = 4
 
 PERMISSIONS, CREATE_ONCE, DELETES, CLOCK, RULES = "permissions", "create-once", "deletes", "clock", "rules"
-
 READ_AFTER_WRITE, LIST_AFTER_WRITE = "read-after-write", "list-after-write"
-
 LATENCY, THROUGHPUT = "latency", "throughput"
 
 _SEVERITY: Final = {"atomic": 0, "racy": 1, "none": 2}

@@ -10,7 +10,6 @@ from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.mailbox.urls import clean_address, find_scheme, parse_file_url, warn_of_bucket_name
 
 _memory_mailboxes: dict[str, MemoryMailbox] = {}
-
 _memory_lock = threading.Lock()
 
 

@@ -46,34 +46,22 @@ from gradientmail_core.mailbox.signing_and_encryption import (
 )
 
 PROTECTION: Final = "protection.json"
-
 COPIES: Final = "copies/"
-
 STAGES: Final = "stage-"
 """Starts the folders of runs that continue this one. They have keys of their own."""
 
 INLINE_BYTES = 2**16
-
 MAX_PROTECTION_BYTES = 1024
-
 MAX_CREATED_BYTES = 2**20
-
 MAX_PERMANENT_BYTES = 2**26
-
 MAX_REPORTS = 1000
-
 MAX_CHECKED_COPIES = 1000
-
 CHECK_COPY_SECONDS = 5.0
-
 REFRESH_SECONDS = 10.0
-
 SEARCH_SECONDS = 30.0
 
 _STORED_NAME: Final = re.compile(rf"(.+)\.([0-9a-f]{{{NAME_TAG_DIGITS}}})([0-9a-f]{{{NAME_TAG_DIGITS}}})?\Z")
-
 _HEX: Final = re.compile(r"[0-9a-f]{64}\Z")
-
 _NO_KEY: Final = re.compile(r"(?!)()")
 
 

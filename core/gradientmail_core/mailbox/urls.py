@@ -37,26 +37,20 @@ from gradientmail_core.user_text import QUOTES, clean_text, read_variable
 logger = logging.getLogger("gradientmail")
 
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
-
 _MISTYPED_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:|(?:s3|r2|gs|az|hf)//")
-
 # A dollar sign within a name, as in "a$b", is more likely a part of the name than a variable.
 _VARIABLE = re.compile(r"\$\{.*?\}|\$\(.*?\)|\{\{.*?\}\}|\$[A-Z_]\w+|(?<![^/])\$[A-Za-z_]\w*|%[A-Z]*[G-Z_][A-Z_]*%")
-
 _FREE_PREFIX = re.compile(r"(?:gs|gcs|az|abfss?)://[^/]*/([^?]*)")
 """These stores accept any prefix, so a run may be stored under the name of a variable."""
 
 RequestChecksums: TypeAlias = Literal["when_required", "when_supported"]
-
 Backend: TypeAlias = Literal["auto", "s3fs", "obstore"]
 
 MAX_CONCURRENCY = 16
 """Requests at the same time, by default. So many hide the latency of small objects."""
 
 GOOGLE_SCHEMES = ("gs", "gcs")
-
 AZURE_SCHEMES = ("az", "abfs", "abfss")
-
 _CLOUD_BACKENDS = ("auto", "obstore", "fsspec")
 
 

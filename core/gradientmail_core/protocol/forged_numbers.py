@@ -20,11 +20,8 @@ MAX_ROUND_GAP = 10**6
 """How far apart the gossip rounds can be that are stored at the same time. Old ones are deleted after a few rounds."""
 
 DELAY_GROWTH = 4
-
 ESTIMATE_GROWTH = 10.0
-
 TOKENS_FACTOR = 2
-
 STEPS_FACTOR = 4
 
 DEFAULT_TOKENS_PER_STEP_MAX = 2**24

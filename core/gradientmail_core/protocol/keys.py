@@ -34,29 +34,17 @@ from typing import Literal, TypeAlias, cast
 from gradientmail_core.protocol.node_names import NODE_PATTERN
 
 MANIFEST = "manifest.json"
-
 LIVE = "live/"
-
 HEARTBEATS = "live/heartbeats/"
-
 SNAPSHOTS = "live/deltas/"
-
 BLOBS = "blobs/"
-
 BASE = "base/"
-
 COMMITS = "commits/"
-
 MEMBERS = "live/members/"
-
 SYNCERS = "syncer/"
-
 JOB = "job/"
-
 ROUNDS_PER_DIRECTORY = 10_000
-
 MAX_ROUND = 10**10
-
 MAX_CLAIMS = MAX_FRAGMENTS = 1000  # keys have three digits for them
 
 NodeState: TypeAlias = Literal["j", "t", "w", "e", "l", "v", "p", "s", "d", "x"]
@@ -73,23 +61,15 @@ NodeState: TypeAlias = Literal["j", "t", "w", "e", "l", "v", "p", "s", "d", "x"]
 """
 
 _PAYLOAD = re.compile(rf"blobs/\d{{10}}/{NODE_PATTERN}-[0-9a-f]{{64}}\.(safetensors(\.zst)?|json)\Z", re.ASCII)
-
 _HEARTBEAT = re.compile(
     rf"live/heartbeats/({NODE_PATTERN})/(\d{{10}})-([jtwelvpsdx])(0|[1-9]\d{{0,14}})-([0-9a-f]{{16}})\Z", re.ASCII
 )
-
 _COMMIT_HINT = re.compile(r"live/latest/(\d{3})/(\d{10})\Z", re.ASCII)
-
 _MISSING_PAYLOAD = re.compile(r"live/missing/(\d{10})\Z", re.ASCII)
-
 _CLAIM = re.compile(r"live/claims/(\d{10})/(\d{3})\Z", re.ASCII)
-
 _COMMIT = re.compile(r"commits/\d{6}/(\d{10})-\d+\Z", re.ASCII)
-
 _BLOB = re.compile(r"blobs/(\d{10})/")
-
 _SYNCER = re.compile(r"syncer/(\d{6})\Z", re.ASCII)
-
 _SNAPSHOT = re.compile(rf"live/deltas/(\d{{10}})/({NODE_PATTERN})\Z", re.ASCII)
 
 

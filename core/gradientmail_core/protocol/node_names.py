@@ -10,9 +10,7 @@ from gradientmail_core.mailbox.keyring import member_of, parse_invitation
 from gradientmail_core.mailbox.secret import resolve_secret
 
 MAX_NODE_LENGTH = 64
-
 NODE_PATTERN = rf"[a-z0-9](?:[a-z0-9._-]{{0,{MAX_NODE_LENGTH - 2}}}[a-z0-9])?"
-
 _NODE_ID = re.compile(NODE_PATTERN + r"\Z")
 
 

@@ -18,7 +18,6 @@ MIN_COMPRESSED_BYTES = 2**16
 """``"auto"`` doesn't compress smaller payloads: their upload takes as long as the request's latency."""
 
 MIN_MEASURED_BYTES = 2**18
-
 OWN_STORE_SPEED = 1e9
 """The speed to expect of a directory or a server of one's own (bytes per second), until it was measured."""
 

@@ -31,7 +31,6 @@ _ENV_FIELDS: Final = (
     "global_batch_size",
     "max_cost",
 )
-
 _ENV_ARGUMENTS: Final = (
     "mailbox",
     "node",

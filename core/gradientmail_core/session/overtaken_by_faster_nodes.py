@@ -5,7 +5,6 @@ from typing import Final
 
 END_CHECK_STEPS: Final = 8
 """Between merges, a node looks for the run's end only every so many steps: its processes have to communicate for it."""
-
 LAST_STEPS_SECONDS: Final = 2.0
 """A node that needs no longer than this for its remaining steps makes them, although the run has reached its end."""
 

@@ -39,7 +39,6 @@ RESET_DISTANCE: Final = 0.99
 
 _TRAINED: dict[str, tuple[Samples, Samples]] = {}
 """The weights before and after the finished trainings of this process, by run."""
-
 _EXEMPT: "weakref.WeakSet[Model]" = weakref.WeakSet()
 
 

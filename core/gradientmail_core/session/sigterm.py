@@ -28,12 +28,9 @@ from gradientmail_core.units import parse_seconds
 
 GRACE_SECONDS: Final = 25.0
 """Kubernetes, Slurm, Google and Azure kill a process 30 seconds after they have warned it; it needs some to exit."""
-
 GRACE_VARIABLE: Final = "GRADIENTMAIL_GRACE"
-
 MIN_SECONDS_LEFT: Final = 1.0
 """A process that has outlived its notice still tries to publish."""
-
 MAX_STEP_SHARE: Final = 0.4
 """The part of the grace period in which the current step must end. Leaving gets the larger part."""
 

@@ -10,7 +10,13 @@ from typing import Final
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
 from gradientmail_core.sim.job_timing import time_job
-from gradientmail_core.sim.planning import BYTES_MERGED, MAX_SIMULATED_FRAGMENTS, Estimate, PlanRequest, make_fleet
+from gradientmail_core.sim.settings_search import (
+    BYTES_MERGED,
+    MAX_SIMULATED_FRAGMENTS,
+    Estimate,
+    PlanRequest,
+    make_fleet,
+)
 from gradientmail_core.units import SECONDS_PER_DAY
 
 MAX_NODES, MAX_NODE_FRAGMENTS = 16, 64

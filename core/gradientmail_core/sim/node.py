@@ -11,12 +11,12 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.job_step_counter import choose_position
+from gradientmail_core.algorithms.split_work_step_counter import choose_position
 from gradientmail_core.diloco.aligner import AlignmentPolicy
-from gradientmail_core.diloco.job_driver import JobShare
 from gradientmail_core.diloco.learner import STEP_TIMES_KEPT, Learner
 from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.diloco.split_work_driver import JobShare
 from gradientmail_core.engine.learner_interface import Leaving
 from gradientmail_core.engine.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.engine.roles import Role

@@ -17,7 +17,6 @@ from gradientmail_core.algorithms.global_batch import (
 from gradientmail_core.protocol.records import BatchShare
 
 NAMES = st.text("abcdef", min_size=1, max_size=3)
-
 SPEEDS = st.dictionaries(NAMES, st.just(0.0) | st.floats(1e-3, 1e6), min_size=1, max_size=8)
 
 SIZES = st.lists(st.integers(1, 9), min_size=1, max_size=5).map(tuple)

@@ -9,7 +9,7 @@ import pytest
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.records import Estimates
 from gradientmail_core.sim.job_timing import _JobRun
-from gradientmail_core.sim.planning import make_fleet
+from gradientmail_core.sim.settings_search import make_fleet
 from gradientmail_core.sim.virtual_time import run_virtually
 
 

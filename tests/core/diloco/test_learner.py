@@ -40,11 +40,8 @@ from gradientmail_core.tensors.model import FlatArray
 from tests.core.engine.parts import SETTINGS, make_latest_commit, make_next_record, make_run
 
 RUN = make_run()
-
 FOUR = make_run(replace(SETTINGS, fragments=4))
-
 FIRST_DUE = {0: 10, 1: 20}
-
 STEP_SECONDS = 0.5
 
 

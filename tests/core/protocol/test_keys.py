@@ -21,9 +21,7 @@ from gradientmail_core.protocol.keys import (
 )
 
 NODES = st.from_regex(r"[a-z0-9]([a-z0-9._-]{0,62}[a-z0-9])?", fullmatch=True)
-
 ROUNDS = st.integers(0, 10**10 - 1)
-
 HEARTBEATS = st.builds(
     HeartbeatKey,
     node=NODES,
@@ -32,14 +30,12 @@ HEARTBEATS = st.builds(
     step=st.integers(0, 10**15 - 1),
     incarnation=st.from_regex(r"[0-9a-f]{16}", fullmatch=True),
 )
-
 LIVE: st.SearchStrategy[LiveKey] = (
     HEARTBEATS
     | st.builds(CommitHintKey, st.integers(0, 999), ROUNDS)
     | st.builds(ClaimKey, ROUNDS, st.integers(0, 999))
     | st.builds(SnapshotKey, ROUNDS, NODES)
 )
-
 SIMILAR_TEXTS = st.from_regex(
     r"live/(heartbeats|latest|claims|deltas)/[a-z0-9٠-٣_.]{1,12}/[0-9٠-٣]{1,11}(-[tx]\d{0,3}-[0-9a-f]{16})?"
 )

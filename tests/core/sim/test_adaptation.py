@@ -9,7 +9,7 @@ import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.sim.fleet import FleetResult, FleetRun
-from gradientmail_core.sim.planning import PlanRequest, make_steady_fleet
+from gradientmail_core.sim.settings_search import PlanRequest, make_steady_fleet
 from gradientmail_core.sim.store import SimulatedStore
 from gradientmail_core.sim.virtual_time import VirtualLoop, run_virtually
 

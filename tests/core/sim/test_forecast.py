@@ -6,7 +6,7 @@ import pytest
 
 from gradientmail_core.sim import forecast
 from gradientmail_core.sim.forecast import forecast_job, make_steady_request
-from gradientmail_core.sim.planning import PlanRequest, simulate_default
+from gradientmail_core.sim.settings_search import PlanRequest, simulate_default
 
 ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000)
 

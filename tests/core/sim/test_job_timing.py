@@ -9,7 +9,7 @@ from gradientmail_core.diloco.commit_builder import AggregationResult
 from gradientmail_core.sim import computing
 from gradientmail_core.sim.computing import PASS_SECONDS, ComputingClock
 from gradientmail_core.sim.job_timing import time_job
-from gradientmail_core.sim.planning import make_fleet
+from gradientmail_core.sim.settings_search import make_fleet
 from gradientmail_core.sim.virtual_time import run_virtually
 
 

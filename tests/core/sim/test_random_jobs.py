@@ -1,7 +1,7 @@
 import pytest
 
-from gradientmail_core.diloco import job_ledger
-from gradientmail_core.diloco.job_driver import JobShare
+from gradientmail_core.diloco import split_work_ledger
+from gradientmail_core.diloco.split_work_driver import JobShare
 from gradientmail_core.sim.search import run_seed
 
 
@@ -33,11 +33,11 @@ def test_many_jobs_survive_faults():
 
 
 def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
-    add_commit = job_ledger.add_commit
+    add_commit = split_work_ledger.add_commit
     monkeypatch.setattr(
-        job_ledger, "add_commit", lambda *both, **_: add_commit(*both, keeps_published=True, keeps_rest=True)
+        split_work_ledger, "add_commit", lambda *both, **_: add_commit(*both, keeps_published=True, keeps_rest=True)
     )
-    monkeypatch.setattr(job_ledger, "drop_unmerged", lambda ledger: ledger)
+    monkeypatch.setattr(split_work_ledger, "drop_unmerged", lambda ledger: ledger)
     assert any("lacks the steps" in text for seed in range(30) for text in run_seed(seed, "split_work").violations)
 
 

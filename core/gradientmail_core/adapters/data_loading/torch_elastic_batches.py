@@ -21,7 +21,6 @@ from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 
 T = TypeVar("T")
-
 BatchSizeFn: TypeAlias = Callable[[], int]
 """Returns the size of the next batch of a process. It is called once for each batch."""
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol, TypeVar, cast
 
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import BatchSource, Json, StepBatches
-from gradientmail_core.algorithms.job_step_counter import Interval, choose_position
+from gradientmail_core.algorithms.split_work_step_counter import Interval, choose_position
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet

@@ -7,9 +7,9 @@ from typing import Protocol, TypeVar
 
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
 from gradientmail_core.clock import SystemClock
-from gradientmail_core.diloco.job_driver import JobShare
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.diloco.split_work_driver import JobShare
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import JobSummary, NodeWaiting

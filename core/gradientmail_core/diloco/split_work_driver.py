@@ -3,10 +3,10 @@
 from collections.abc import Callable
 from dataclasses import replace
 
-from gradientmail_core.diloco.job_claims import JobClaims
-from gradientmail_core.diloco.job_ledger import JobLedger, add_trained
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.diloco.split_work_claims import JobClaims
+from gradientmail_core.diloco.split_work_ledger import JobLedger, add_trained
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 

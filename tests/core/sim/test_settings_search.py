@@ -12,7 +12,7 @@ from gradientmail_core.events import BudgetTooSmall, RareMerges
 from gradientmail_core.mailbox.prices import R2, S3, Prices
 from gradientmail_core.sim.fleet import run_fleet
 from gradientmail_core.sim.node import SimulatedNode
-from gradientmail_core.sim.planning import (
+from gradientmail_core.sim.settings_search import (
     PlanRequest,
     make_code,
     make_fleet,

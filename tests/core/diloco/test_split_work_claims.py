@@ -2,7 +2,7 @@ import asyncio
 
 import pytest
 
-from gradientmail_core.diloco.job_claims import LATE_COMMIT_SECONDS
+from gradientmail_core.diloco.split_work_claims import LATE_COMMIT_SECONDS
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import JobStepsFreed
 from gradientmail_core.protocol.job_records import Job

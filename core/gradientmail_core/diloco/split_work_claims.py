@@ -10,11 +10,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from statistics import median
 
-from gradientmail_core.algorithms import job_claim_sizes
+from gradientmail_core.algorithms import split_work_claim_sizes
 from gradientmail_core.clock import smooth
-from gradientmail_core.diloco.job_ledger import intersect, read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.learner import STEP_TIMES_KEPT
+from gradientmail_core.diloco.split_work_ledger import intersect, read_merged_steps
 from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
@@ -121,7 +121,9 @@ class JobClaims:
         if step is not None:
             self._reserve -= StepSet.between(step, step + 1)
             self._taken += 1
-            if len(self._reserve) <= job_claim_sizes.count_steps_ahead(self.step_seconds, self._claim_seconds or 0.0):
+            if len(self._reserve) <= split_work_claim_sizes.count_steps_ahead(
+                self.step_seconds, self._claim_seconds or 0.0
+            ):
                 self._claim_if_useful()
         return step
 
@@ -137,10 +139,12 @@ class JobClaims:
 
     def estimate_rest(self) -> tuple[int, float]:
         """Return how many steps all nodes still have to train, and this node's share of them."""
-        assignment = job_claim_sizes.release(self._assignment, self._find_merged(), ())
+        assignment = split_work_claim_sizes.release(self._assignment, self._find_merged(), ())
         own, (active, gone) = self._describe_own(assignment), self._split_holders(assignment)
-        share = job_claim_sizes.compute_share(own, active)
-        others = job_claim_sizes.count_untrained(len(assignment.free) + sum(len(one.steps) for one in gone), active)
+        share = split_work_claim_sizes.compute_share(own, active)
+        others = split_work_claim_sizes.count_untrained(
+            len(assignment.free) + sum(len(one.steps) for one in gone), active
+        )
         trained_since = (self.trained - self._trained_at_read) * (1 / share - 1)
         return own.untrained + round(max(others - trained_since, 0.0)), share
 
@@ -187,9 +191,9 @@ class JobClaims:
             if (rounds := self._last_rounds.get(holder.process)) is not None
             and all(open_rounds[fragment] > round for fragment, round in rounds.items())
         ]
-        assignment = job_claim_sizes.release(self._assignment, self._find_merged(), freed)
+        assignment = split_work_claim_sizes.release(self._assignment, self._find_merged(), freed)
         own = self._describe_own(assignment)
-        count = job_claim_sizes.choose_claim_size(
+        count = split_work_claim_sizes.choose_claim_size(
             own,
             self._split_holders(assignment)[0],
             free=len(assignment.free),
@@ -197,7 +201,7 @@ class JobClaims:
             trained=self.trained,
             claim_seconds=self._claim_seconds or 0.0,
         )
-        return job_claim_sizes.claim(assignment, own, count) if count else None
+        return split_work_claim_sizes.claim(assignment, own, count) if count else None
 
     async def _read(self) -> None:
         self._assignments, found = await find_newer_assignment(self._host.mailbox, self._run.id, self._assignments)

@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 from gradientmail_core.cli.status import format_status
-from gradientmail_core.inspect.status import FragmentStatus, NodeStatus, RunStatus, format_age, read_status
+from gradientmail_core.inspect.status_data import FragmentStatus, NodeStatus, RunStatus, format_age, read_status
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.keys import NodeState
 from gradientmail_core.sim.node import wait_until_done
@@ -88,7 +88,9 @@ def test_summaries() -> None:
 async def test_status_shows_what_merges_cost(store: InspectedStore, monkeypatch: pytest.MonkeyPatch) -> None:
     await wait_until_done([store.node(name, steps=100, min_nodes=2) for name in "ab"])
     assert "$" not in "".join(format_status(await get_status(store)))
-    monkeypatch.setattr("gradientmail_core.inspect.status.find_prices", lambda url: Prices("Shop", egress_byte=1.0))
+    monkeypatch.setattr(
+        "gradientmail_core.inspect.status_data.find_prices", lambda url: Prices("Shop", egress_byte=1.0)
+    )
     status = await get_status(store)
     merges = sum(fragment.version for fragment in status.fragments) / len(status.fragments)
     assert status.dollars == pytest.approx(merges * status.parameters * (2 + 4))  # a delta and a commit
