@@ -16,7 +16,8 @@ from types import TracebackType
 from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
-from gradientmail_core.adapters.data_loading.order_per_node import OwnOrder, node_seed, shift_random_seeds
+from gradientmail_core.adapters.data_loading.node_seeds import node_seed, shift_random_seeds
+from gradientmail_core.adapters.data_loading.order_per_node import OwnOrder
 from gradientmail_core.adapters.optimizer_step_hooks import call_after_steps
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.global_batch import BatchPart

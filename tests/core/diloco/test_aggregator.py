@@ -12,7 +12,6 @@ from gradientmail_core.algorithms.outer_optimizers import SGD, Nesterov
 from gradientmail_core.diloco.collector import (
     LISTING,
     LISTING_MIN_MISSING,
-    MAX_PARALLEL_DOWNLOADS,
     SnapshotRequests,
     choose_requests,
 )
@@ -21,6 +20,7 @@ from gradientmail_core.diloco.takeover_timeout import MIN_OVERDUE_SECONDS
 from gradientmail_core.events import CommitRaceLost, RoundCommitted
 from gradientmail_core.mailbox import MeteredMailbox
 from gradientmail_core.mailbox.base import Body
+from gradientmail_core.mailbox.urls import MAX_CONCURRENCY
 from gradientmail_core.protocol.committed_payloads import get_section, put_section
 from gradientmail_core.protocol.keys import CommitHintKey, SnapshotKey, blob_key, commit_key
 from gradientmail_core.protocol.records import Estimates, RoundRecord, Section
@@ -29,6 +29,7 @@ from gradientmail_core.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Bench, Place, make_next_record
 
 PLAIN = replace(SETTINGS, merge=WeightedMean(), outer=SGD(lr=1.0), grace_seconds=3.0)
+
 MOMENTUM = replace(PLAIN, outer=Nesterov(lr=1.0, momentum=0.5, warmup=0.0, inner_memory=0.0))
 
 
@@ -510,4 +511,4 @@ async def test_parallel_downloads_are_limited(loop: VirtualLoop) -> None:
     for node in NODES:
         requests.start(node, download())
     await asyncio.sleep(10.0)
-    assert most_running == MAX_PARALLEL_DOWNLOADS and not requests.running()
+    assert most_running == MAX_CONCURRENCY and not requests.running()

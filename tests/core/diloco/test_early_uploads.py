@@ -7,7 +7,14 @@ from gradientmail_core.diloco.messages import LearnerLink, PublishRequest, Round
 from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.protocol.keys import SnapshotKey
 from gradientmail_core.protocol.records import Estimates
-from tests.core.engine.parts import TIMEOUTS, Bench
+from gradientmail_core.sim.virtual_time import VirtualLoop
+from tests.core.engine.parts import TIMEOUTS, Bench, Place
+
+
+@pytest.fixture
+def bench(loop: VirtualLoop, place: Place) -> Bench:
+    """Node ``a``, which aggregates the rounds of fragment 0."""
+    return loop.run_until_complete(Bench.create(place))
 
 
 @pytest.fixture

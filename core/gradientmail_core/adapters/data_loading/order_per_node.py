@@ -5,12 +5,10 @@ joining changes no generator. A ``DataLoader`` that shuffles gets another order.
 global generators themselves, these are seeded again, after the first step.
 """
 
-import hashlib
-import random
 import sys
 import threading
 
-import numpy as np
+from gradientmail_core.adapters.data_loading.node_seeds import shift_random_seeds
 
 _of_thread = threading.local()
 
@@ -52,28 +50,3 @@ class OwnOrder:
 def _find_order() -> OwnOrder | None:
     order: OwnOrder | None = getattr(_of_thread, "order", None)
     return order if order is not None and order.seed else None
-
-
-def node_seed(order: int, seed: int) -> int:
-    """Return ``seed`` for order 0, and for each other order of the data another seed from 0 to 2³¹−1."""
-    if order == 0:
-        return seed
-    digest = hashlib.sha256(f"{order}/{seed}".encode()).digest()
-    return int.from_bytes(digest[:4], "little") & 0x7FFFFFFF
-
-
-def shift_random_seeds(offset: int) -> None:
-    """Seed the global random generators of Python, NumPy, PyTorch and MLX again, ``offset`` after the program's seed.
-
-    Only frameworks that are already imported are seeded. An offset of 0 changes nothing.
-    """
-    if not offset:
-        return
-    torch, mlx = sys.modules.get("torch"), sys.modules.get("mlx.core")
-    seed = (offset + (torch.initial_seed() if torch is not None else 0)) & 0x7FFFFFFF
-    random.seed(seed)
-    np.random.seed(seed)
-    if torch is not None:
-        torch.manual_seed(seed)
-    if mlx is not None:
-        mlx.random.seed(seed)

@@ -16,7 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 from torch.utils.data._utils.fetch import _MapDatasetFetcher
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from gradientmail_core.adapters.data_loading.order_per_node import node_seed
+from gradientmail_core.adapters.data_loading.node_seeds import node_seed
 
 _MAX_SHUFFLED: Final = 1 << 24
 """Samples that are shuffled at once. Their numbers take about 600 MB, as in PyTorch's own sampler."""

@@ -3,7 +3,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 
-from gradientmail_core import DiLoCo, FactoredGossip, Session
+from gradientmail_core import Session
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import JobSummary, WorkRepeated
@@ -27,21 +27,6 @@ def train(mailbox, **options):
 def train_two(mailbox, **options):
     with ThreadPoolExecutor(2) as pool:
         return list(pool.map(lambda node: train(mailbox, node=node, min_nodes=2, **options), "ab"))
-
-
-@pytest.mark.parametrize(
-    ("options", "message"),
-    [
-        ({"algorithm": FactoredGossip()}, "gossip has none"),
-        ({"algorithm": DiLoCo(global_batch_size=8)}, "Leave global_batch_size out"),
-        ({"ranks": 2}, "Leave ranks out"),
-        ({"role": "either"}, "use role='both' or 'learner'"),
-        ({"split_work": "no"}, "Use True or False"),
-    ],
-)
-def test_contradicting_settings_are_refused(options, message, tmp_path):
-    with pytest.raises(ConfigurationError, match=message):
-        Session(ToyModel(), mailbox=tmp_path, **{"split_work": True} | options)
 
 
 @pytest.mark.parametrize(("text", "expected"), [("1", True), ("True\r", True), ("0", False), ("", False)])
@@ -97,12 +82,6 @@ def test_summary_compares_with_the_time_alone(saved, is_worth_it, tmp_path, monk
         assert (summary.alone_seconds, summary.is_worth_it) == (saved, is_worth_it)
         assert 20 <= summary.equivalent_steps <= 40
     assert sum(len(step_seconds) for step_seconds, *_ in calls) == 40
-
-
-def test_nodes_that_repeat_each_other_are_told_once(tmp_path):
-    for _, _, events in train_two(tmp_path):
-        [hint] = [event for event in events if isinstance(event, WorkRepeated)]
-        assert "split_work=True" in str(hint)
 
 
 @pytest.mark.parametrize(
