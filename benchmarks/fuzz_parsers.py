@@ -26,12 +26,12 @@ import numpy as np
 from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip
 from gradientmail_core.diloco.latest_commit import make_initial_commit
+from gradientmail_core.diloco.rejected_updates import check_snapshot
 from gradientmail_core.diloco.saved_counters import parse_checkpoint, resume_from
-from gradientmail_core.diloco.snapshots import check_snapshot
 from gradientmail_core.engine.run import Run
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import MemoryMailbox
-from gradientmail_core.mailbox.keyring import Invitation, parse_invitation
+from gradientmail_core.mailbox.invitations_and_keys import Invitation, parse_invitation
 from gradientmail_core.mailbox.signing_and_encryption import expand_key, seal, unseal
 from gradientmail_core.protocol.committed_payloads import parse_section
 from gradientmail_core.protocol.forged_numbers import Schedule, limit_record
@@ -44,7 +44,7 @@ from gradientmail_core.protocol.gossip_records import (
     parse_roster,
     parse_share,
 )
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts, parse_framework
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts, parse_framework
 from gradientmail_core.protocol.keys import parse_blob_round, parse_live_key, parse_syncer_key
 from gradientmail_core.protocol.pattern_records import UnitRecord, parse_rank_key, parse_unit_key, parse_unit_record
 from gradientmail_core.protocol.records import (

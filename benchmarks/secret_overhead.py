@@ -28,7 +28,7 @@ import numpy as np
 import gradientmail_core as gm
 from gradientmail_core.events import FragmentAligned
 from gradientmail_core.mailbox import MemoryMailbox, protected
-from gradientmail_core.mailbox.keyring import Keyring
+from gradientmail_core.mailbox.invitations_and_keys import Keyring
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Schema, TensorSpec
 

@@ -25,7 +25,7 @@ from gradientmail_core.cli.live_view import render_report
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.inspect.history import HistoryReader
 from gradientmail_core.inspect.report import RunReport, describe_history
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.command_timeouts import Connection, run_connected
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -31,10 +31,11 @@ from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_reinitialized import sample_weights
 from gradientmail_core.algorithms.global_batch import BatchPart
+from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
@@ -130,7 +131,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         split_work: bool | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
-        min_nodes: int = 1,
+        min_nodes: int = DEFAULT_MIN_NODES,
         syncer: str | None = None,
         role: str | None = None,
         secret: str | os.PathLike[str] | None = None,

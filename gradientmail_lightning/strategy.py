@@ -33,10 +33,11 @@ from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.adapters.torch_reinitialized import sample_weights
 from gradientmail_core.algorithms.global_batch import BatchPart
+from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.environment_variables import (
@@ -132,7 +133,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         split_work: bool | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
-        min_nodes: int = 1,
+        min_nodes: int = DEFAULT_MIN_NODES,
         syncer: str | None = None,
         role: str | None = None,
         secret: str | os.PathLike[str] | None = None,

@@ -21,12 +21,13 @@ from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.adapters.mlx_checkpoint import MlxCheckpoint
 from gradientmail_core.adapters.mlx_distributed import MlxProcesses
 from gradientmail_core.adapters.mlx_reinitialized import sample_weights
+from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import (
     Callback,
 )
 from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
@@ -37,6 +38,7 @@ from gradientmail_core.session.reused_mailbox import check_steps_left
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_mlx.callback import DataOptions, NodeCallback, expect_iterations, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
+from gradientmail_mlx.late_join import skip_to_run
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.split_work import Schedules, TrainerJob
 
@@ -58,7 +60,7 @@ def train(
     algorithm: Algorithm | None = None,
     max_cost: float | str | None = None,
     node: str | None = None,
-    min_nodes: int = 1,
+    min_nodes: int = DEFAULT_MIN_NODES,
     syncer: str | None = None,
     role: str | None = None,
     secret: str | os.PathLike[str] | None = None,
@@ -188,7 +190,7 @@ def train(
             if position is not None and position.is_restored:
                 done = position.iterations
             elif stages is None or not stages.is_further:
-                done = _skip_to_run(node_session, args, schedules)
+                done = skip_to_run(node_session, args, schedules)
             if position is not None:
                 position.iterations = done
             expect_iterations(node_session, args, done)
@@ -227,18 +229,6 @@ def train(
         raise
     finally:
         sigterm.restore_default_sigterm()
-
-
-def _skip_to_run(node: NodeSession[Session], args: stock.TrainingArgs, schedules: Schedules) -> int:
-    """If other nodes are in the middle of this training, move the schedules to their step; return its iterations."""
-    step = node.run_on_leader(lambda session: session.global_step if session.metrics()["live_nodes"] > 1 else 0)
-    steps = args.iters // args.grad_accumulation_steps
-    if not 0 < step < steps:
-        return 0
-    schedules.move_to(step)
-    if node.is_leader:
-        print(f"GradientMail: continuing at step {step} of {steps}, where the run is.", flush=True)
-    return step * args.grad_accumulation_steps
 
 
 def _make_processes(model: MlxModel) -> NodeProcesses:

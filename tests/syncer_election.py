@@ -17,7 +17,7 @@ import gradientmail_core as gm
 from gradientmail_core.events import RoundCommitted, RunCreated, RunJoined, SyncerRoleChanged
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_schema
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.syncer import run_syncer
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.sim.stored_run import read_manifest

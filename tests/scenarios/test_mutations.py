@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.due_steps import first_due_after
-from gradientmail_core.diloco import aggregator, commit_builder, follower, snapshots
+from gradientmail_core.diloco import aggregator, commit_builder, follower, rejected_updates
 from gradientmail_core.diloco.aggregator import Aggregator
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.old_version_cleanup import GarbageCollector
@@ -22,7 +22,7 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.mailbox import Body, CreateOutcome, MemoryMailbox
 from gradientmail_core.protocol import commit_log
 from gradientmail_core.protocol.create_once import AlreadyExists, Created, CreateResult, create_once
-from gradientmail_core.protocol.heartbeat_liveness import KnownNodes
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import KnownNodes
 from gradientmail_core.protocol.keys import HeartbeatKey, commit_key, parse_blob_round
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.sim.random_runs import RunResult, run_scenario
@@ -140,12 +140,12 @@ def take_unlisted_nodes_as_left(patch: pytest.MonkeyPatch) -> None:
 
 def merge_refused_snapshots(patch: pytest.MonkeyPatch) -> None:
     """Every snapshot with a trained step is merged."""
-    reason = snapshots._find_refusal_reason
+    reason = rejected_updates._find_refusal_reason
 
     def lenient(record: Any, payload: Any, node: str, latest: LatestCommit) -> Any:
         return reason(record, payload, node, latest) if record.steps == 0 else None
 
-    patch.setattr(snapshots, "_find_refusal_reason", lenient)
+    patch.setattr(rejected_updates, "_find_refusal_reason", lenient)
 
 
 def delete_payloads_while_nodes_join(patch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from gradientmail_core.diloco.node import Node
 from gradientmail_core.events import CommitSkipped
 from gradientmail_core.mailbox import MemoryMailbox, MeteredMailbox
 from gradientmail_core.mailbox.request_counter import Usage
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import CommitHintKey
 from gradientmail_core.sim.node import SimulatedNode, ToyModel
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore

@@ -1,11 +1,11 @@
 """The class :class:`DiLoCo`: its settings, their checks, and the presets of the papers.
 
-Each default is defined beside the rule that uses it, and imported here.
+Defaults are imported from the modules with the rules that use them.
 """
 
 import math
 from collections.abc import Mapping
-from dataclasses import InitVar, dataclass, field, fields, replace
+from dataclasses import InitVar, dataclass, fields, replace
 from typing import Final, Literal, Self, TypeAlias, get_args
 
 from gradientmail_core.algorithms.alignment import (
@@ -22,12 +22,12 @@ from gradientmail_core.algorithms.fragment_count import MIN_IN_FLIGHT, choose_fr
 from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, FULL_EVERY
 from gradientmail_core.algorithms.global_batch import DEFAULT_SHARE, ShareRule
 from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL, choose_budget
-from gradientmail_core.algorithms.merge import Merge, Rda, WeightedMean, parse_merge
+from gradientmail_core.algorithms.merge import DEFAULT_MERGE, Merge, Rda, WeightedMean, parse_merge
 from gradientmail_core.algorithms.merge_interval import SHORTEST_INTERVAL, choose_interval
 from gradientmail_core.algorithms.merge_memory import DEFAULT_MERGE_MEMORY
 from gradientmail_core.algorithms.outer_optimizers import (
+    DEFAULT_OUTER,
     SGD,
-    Isotropic,
     Nesterov,
     OuterOptimizer,
     parse_outer_optimizer,
@@ -58,12 +58,10 @@ from gradientmail_core.tensors.schema import Schema
 from gradientmail_core.units import parse_budget
 
 Automatic: TypeAlias = Literal["auto"]
-
 AUTOMATIC: Final = "auto"
 MAX_JOINER_RAMP = 100
 """After so many rounds, no node counts as new."""
 
-DEFAULT_OUTER = Isotropic()
 
 _ALIASES = {"delta_dtype": "delta_codec", "commit_dtype": "commit_codec", "mixing": "alignment"}
 _PARSERS = {"outer": parse_outer_optimizer, "merge": parse_merge, "partition": parse_partition}
@@ -162,7 +160,7 @@ class DiLoCo(RemembersArguments):
     joiner_ramp: int = 0
     tokens_per_step_max: int = DEFAULT_TOKENS_PER_STEP_MAX
     max_cost: float | str | None = None
-    merge: Merge = field(default_factory=WeightedMean)
+    merge: Merge = DEFAULT_MERGE
     outer: OuterOptimizer = DEFAULT_OUTER
     partition: Partition = DEFAULT_PARTITION
     overlap_steps: int | Automatic | None = AUTOMATIC

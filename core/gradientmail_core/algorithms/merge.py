@@ -230,3 +230,6 @@ def _merge_sorted(
     measured = measure_contributions(contributions, layout)
     delta, cosine = sorted_mean(measured, _clip_factors(measured, clip), trim, out)
     return MergeResult(delta, cosine, measured.norms_in_order_of(contributions))
+
+
+DEFAULT_MERGE = WeightedMean()

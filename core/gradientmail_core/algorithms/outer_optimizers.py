@@ -625,3 +625,7 @@ def _check_momentum(lr: float, momentum: float, warmup: float, exponent: float) 
     _check_rate(lr, exponent)
     check_range("momentum", momentum, 0.0, _BELOW_ONE)
     check_range("warmup", warmup, 0.0)
+
+
+DEFAULT_OUTER = Isotropic()
+"""The outer optimizer of ``DiLoCo()``."""

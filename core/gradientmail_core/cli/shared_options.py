@@ -7,7 +7,7 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 from cyclopts import Parameter, Token
 
 from gradientmail_core.cli.number_formatting import format_bandwidth, format_count, format_duration
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.units import parse_bandwidth, parse_count, parse_seconds
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from cyclopts import Parameter
 
 from gradientmail_core.cli.shared_options import DEFAULT_LEASE, LeaseTimeout, Url
 from gradientmail_core.mailbox import open_mailbox
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.node_names import check_node_id, default_node
 from gradientmail_core.session.syncer import run_syncer
 

@@ -29,7 +29,7 @@ from gradientmail_core.diloco.estimates import estimate_newest_step, median_step
 from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.diloco.full_copy_upload import FullCopies
 from gradientmail_core.diloco.merge_cost import Pace
-from gradientmail_core.diloco.outlier_updates import refuse_all, without_outliers
+from gradientmail_core.diloco.rejected_updates import refuse_all, without_outliers
 from gradientmail_core.diloco.round_polling import Lookout
 from gradientmail_core.diloco.straggler_grace import compute_grace
 from gradientmail_core.engine.aggregator_election import choose_next_aggregator, choose_single_aggregator

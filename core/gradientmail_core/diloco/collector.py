@@ -19,9 +19,14 @@ from gradientmail_core.diloco.early_uploads import PublishPrompter
 from gradientmail_core.diloco.estimates import median_step_seconds
 from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.diloco.learner import WARMUP_STEPS
-from gradientmail_core.diloco.outlier_updates import WARMUP_VERSIONS, select_for_quorum
+from gradientmail_core.diloco.rejected_updates import (
+    UNVERIFIABLE_REASONS,
+    WARMUP_VERSIONS,
+    check_snapshot,
+    select_for_quorum,
+)
 from gradientmail_core.diloco.round_polling import Lookout, snapshots_due_at
-from gradientmail_core.diloco.snapshots import UNVERIFIABLE_REASONS, check_snapshot, max_snapshot_bytes
+from gradientmail_core.diloco.snapshots import max_snapshot_bytes
 from gradientmail_core.diloco.straggler_grace import MIN_GRACE_SECONDS, compute_merge_time
 from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.events import REFUSAL_EXPLANATIONS

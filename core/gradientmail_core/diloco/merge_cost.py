@@ -9,7 +9,7 @@ from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.max_cost import RESERVE, space_merges
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.mailbox.prices import Prices
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import Section
 from gradientmail_core.units import SECONDS_PER_DAY
 

@@ -7,7 +7,7 @@ from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.merge_weights import count_per_step, find_mixed_units
-from gradientmail_core.diloco.outlier_updates import WARMUP_VERSIONS
+from gradientmail_core.diloco.rejected_updates import WARMUP_VERSIONS
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import BudgetLimitsMerges, BudgetTooSmall, IdenticalData, MixedUnits, RareMerges
 from gradientmail_core.protocol.records import RoundRecord

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Protocol, TypeVar
 
 from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot
-from gradientmail_core.diloco.outlier_updates import USUAL_FACTOR
+from gradientmail_core.diloco.rejected_updates import USUAL_FACTOR
 from gradientmail_core.protocol.forged_numbers import limit_training
 
 MIXED_UNITS_RATIO = 100.0  # a sample has hundreds of tokens, and batch sizes differ by less

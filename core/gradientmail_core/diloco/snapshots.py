@@ -1,33 +1,24 @@
-"""Snapshots: what a node trained on one fragment, encoded for the store and checked by the aggregator.
+"""Snapshots: what a node trained on one fragment, encoded for the store.
 
 A snapshot is a single object, so it appears in the store completely or not at all. Its payload is the delta, which is
 the fragment's last committed parameters minus the trained ones (also called pseudo-gradient or outer gradient); its
 record is part of the payload's metadata.
 """
 
-import hmac
 from collections.abc import Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
-
-import numpy as np
 
 from gradientmail_core.algorithms.default_codec import EXACT, FORMATS
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
-from gradientmail_core.algorithms.merge import fragment_norm
-from gradientmail_core.algorithms.merge_memory import Spool
-from gradientmail_core.algorithms.reduction import encoded_squares
 from gradientmail_core.diloco.aligner import subtract_part
-from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.messages import Snapshot
-from gradientmail_core.engine.run import Host, Run, Signer
+from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.protocol.records import Refusal, RefusalReason, SnapshotRecord, digest, parse_snapshot
-from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.protocol.records import SnapshotRecord, digest
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import get_codec
-from gradientmail_core.tensors.encoded_fragment import EncodedFragment, InMemoryFragment
 from gradientmail_core.tensors.error_feedback import (
     ErrorFeedback,
     FeedbackEncoder,
@@ -42,21 +33,13 @@ from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import copy_as_fp32
 from gradientmail_core.tensors.payload import (
     Body,
-    Malformed,
-    Payload,
     encode_payload,
-    is_complete,
     max_payload_bytes,
-    parse_payload,
-    read_metadata,
 )
 from gradientmail_core.tensors.schema import FragmentLayout
-from gradientmail_core.tensors.zstd_compression import decompress_if_needed
 
 SNAPSHOT_METADATA = "gradientmail"  # the metadata field that holds the record
 SIGNATURE_METADATA = "signature"
-UNVERIFIABLE_REASONS: frozenset[RefusalReason] = frozenset({"corrupt", "schema", "run", "unsigned"})
-"""Refusals that only an altered or forged snapshot can cause if the run has a secret."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,9 +115,6 @@ def encode_snapshot(
     return EncodedSnapshot(digest(record_text), body, host.clock.now(), residual, trained, codec.name)
 
 
-# -- checking ----------------------------------------------------------------------------------------------
-
-
 def list_delta_codecs(settings: DiLoCo) -> tuple[str, ...]:
     """Return the formats that a run's deltas may have, the largest last."""
     return FORMATS if settings.delta_codec == AUTOMATIC else (settings.delta_codec,)
@@ -148,95 +128,6 @@ def max_snapshot_bytes(layout: FragmentLayout, settings: DiLoCo) -> int:
 def _name_codec(run: Run) -> str:
     """Return the name under which a residual is kept. With ``"auto"``, it outlasts changes of the format."""
     return AUTOMATIC if run.settings.delta_codec == AUTOMATIC else get_codec(run.settings.delta_codec).name
-
-
-def _find_codec(plain: Body, run: Run) -> str:
-    """Return the format that a snapshot's record names, if the run allows it. Otherwise one that it does allow."""
-    codecs = list_delta_codecs(run.settings)
-    metadata = read_metadata(plain) if len(codecs) > 1 else {}
-    record = None if isinstance(metadata, Malformed) else parse_snapshot(metadata.get(SNAPSHOT_METADATA, ""), run.id)
-    return record.codec if isinstance(record, SnapshotRecord) and record.codec in codecs else codecs[-1]
-
-
-def check_snapshot(
-    body: Body, node: str, latest: LatestCommit, run: Run, spool: Spool | None = None, signer: Signer | None = None
-) -> AcceptedSnapshot | Refusal:
-    """Check a snapshot of ``node`` for the round after ``latest``: accept it for merging, or say why not.
-
-    The accepted delta stays encoded, in ``spool`` if one is given. The result depends only on the arguments, so every
-    aggregator decides alike.
-    """
-    layout = run.layouts[latest.fragment]
-    plain = decompress_if_needed(body, max_snapshot_bytes(layout, run.settings))
-    if isinstance(plain, Malformed):
-        return Refusal(node, "", "", "corrupt")
-    codec = wire_codec(layout, _find_codec(plain, run))
-    payload = parse_payload(plain, layout, codec)
-    if isinstance(payload, Malformed):
-        return _refuse_malformed(plain, node, run)
-    text = payload.metadata.get(SNAPSHOT_METADATA, "")
-    if signer is not None and not _is_signed(payload, node, text, signer):
-        return Refusal(node, "", "", "unsigned")
-    record = parse_snapshot(text, run.id)
-    if isinstance(record, Rejected):
-        return Refusal(node, "", "", "run")
-    reason = _find_refusal_reason(record, payload, node, latest)
-    delta = InMemoryFragment(codec, payload.parts)
-    squares = np.zeros(0) if reason else encoded_squares(delta, layout)
-    norm = fragment_norm(squares)
-    if reason is None and not np.isfinite(norm):
-        reason = "nonfinite"
-    if reason is not None:
-        return Refusal(node, record.incarnation, digest(text), reason)
-    record = _limit_claims(replace(record, codec=codec.name), latest, run)
-    return AcceptedSnapshot(record, digest(text), _spool_delta(delta, spool), norm, tuple(squares.tolist()))
-
-
-def _is_signed(payload: Payload, node: str, text: str, signer: Signer) -> bool:
-    signature = signer.sign(node, text)
-    return signature != "" and hmac.compare_digest(
-        payload.metadata.get(SIGNATURE_METADATA, "").encode(), signature.encode()
-    )
-
-
-def _refuse_malformed(plain: Body, node: str, run: Run) -> Refusal:
-    """Refuse a payload that doesn't fit the fragment, with the snapshot's digest if its record can be read."""
-    metadata = read_metadata(plain)
-    reason: RefusalReason = "schema" if is_complete(plain) else "corrupt"
-    text = "" if isinstance(metadata, Malformed) else metadata.get(SNAPSHOT_METADATA, "")
-    record = parse_snapshot(text, run.id)
-    if isinstance(record, Rejected) or record.node != node:
-        return Refusal(node, "", "", reason)
-    return Refusal(node, record.incarnation, digest(text), reason)
-
-
-def _find_refusal_reason(
-    record: SnapshotRecord, payload: Payload, node: str, latest: LatestCommit
-) -> RefusalReason | None:
-    if record.node != node or record.round != latest.next_round:
-        return "run"
-    if record.data != payload.sha256:
-        return "corrupt"
-    if record.base != latest.digest:
-        return "stale"
-    return "zero_steps" if record.steps == 0 else None
-
-
-def _limit_claims(record: SnapshotRecord, latest: LatestCommit, run: Run) -> SnapshotRecord:
-    """Reduce the tokens and the step in a record to the most that are possible."""
-    tokens = min(record.tokens, record.steps * run.settings.tokens_per_step_max)
-    most_trained = latest.newest_step + record.steps + run.settings.longest_interval
-    return replace(record, tokens=tokens, run_step=min(record.run_step, most_trained, latest.schedule.latest_step()))
-
-
-def _spool_delta(delta: InMemoryFragment, spool: Spool | None) -> EncodedFragment:
-    if spool is None:
-        return delta
-    try:
-        return spool.store(delta)
-    except OSError as error:  # the disk is full: keep it in memory
-        spool.warn_disk_full(error)
-        return delta
 
 
 # -- error feedback ----------------------------------------------------------------------------------------

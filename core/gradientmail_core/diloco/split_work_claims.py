@@ -23,7 +23,7 @@ from gradientmail_core.events import JobStepsFreed, suggest_url
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import find_latest_commit
 from gradientmail_core.protocol.create_once import Created, create_once
-from gradientmail_core.protocol.heartbeat_liveness import PAUSED_STATES
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import PAUSED_STATES
 from gradientmail_core.protocol.job_records import (
     Assignment,
     Holder,

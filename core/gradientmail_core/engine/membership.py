@@ -7,7 +7,7 @@ from gradientmail_core.engine.aggregator_election import rendezvous_order
 from gradientmail_core.engine.roles import NON_AGGREGATING_STATES
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import NodeAppeared, NodeGone
-from gradientmail_core.protocol.heartbeat_liveness import (
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
     AGGREGATING_STATES,
     LEARNING_STATES,
     PAUSED_STATES,

@@ -8,6 +8,8 @@ from gradientmail_core.events import NodeWaiting, count_of, join_names
 from gradientmail_core.polling import PAUSED, REPORTS
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
 
+DEFAULT_MIN_NODES = 1
+"""The first node trains at once, because others can join at any time."""
 REFUSED_WAIT_SECONDS = 20.0
 """How long others wait for a node that couldn't join. A launcher restarts it in that time; a person can join later."""
 

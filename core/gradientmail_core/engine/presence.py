@@ -11,7 +11,7 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.forged_numbers import MAX_HEARTBEAT_GAP
-from gradientmail_core.protocol.heartbeat_liveness import encode_heartbeat, without_impossible
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import encode_heartbeat, without_impossible
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, LiveKey, NodeState, parse_live_key
 
 HEARTBEATS_KEPT = 2  # a listing that misses the newest one still shows the node

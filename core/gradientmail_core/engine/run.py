@@ -10,7 +10,7 @@ from gradientmail_core.engine.reported_loss import TrainingLoss
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.tensors.schema import FragmentLayout

@@ -22,7 +22,7 @@ from gradientmail_core.polling import PAID, PAUSED
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.description_record import description_key
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema
-from gradientmail_core.protocol.heartbeat_liveness import KnownNodes, is_alive, observe_heartbeats
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import KnownNodes, is_alive, observe_heartbeats
 from gradientmail_core.protocol.keys import MANIFEST, creation_key
 from gradientmail_core.protocol.records import (
     DESCRIBED_FORMAT,

@@ -10,7 +10,7 @@ Two syncers do no harm: they share the work, and commits decide every round as a
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
-from gradientmail_core.protocol.heartbeat_liveness import is_alive
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import is_alive
 from gradientmail_core.protocol.keys import SYNCERS, NodeState, parse_syncer_key, syncer_key
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES, Claim, parse_claim
 

@@ -26,7 +26,7 @@ from gradientmail_core.protocol.gossip_records import (
     parse_gossip_key,
     parse_roster,
 )
-from gradientmail_core.protocol.heartbeat_liveness import is_alive
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import is_alive
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.protocol.strict_json import Rejected
 

@@ -39,7 +39,7 @@ from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
 from gradientmail_core.mailbox.doctor_checks import DOCTOR_PREFIX
 from gradientmail_core.protocol.gossip_records import GOSSIP, GossipKey, MeanKey, parse_gossip_key
-from gradientmail_core.protocol.heartbeat_liveness import MAX_JOINING_LEASES
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import MAX_JOINING_LEASES
 from gradientmail_core.protocol.keys import (
     BLOBS,
     HEARTBEATS,

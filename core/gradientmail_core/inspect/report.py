@@ -12,7 +12,7 @@ from gradientmail_core.inspect.history import Merge, RunHistory
 from gradientmail_core.inspect.run_reader import NodeActivity, find_node_activity
 from gradientmail_core.inspect.status_data import DATA_UNIT, count_merged_steps, format_age, name_data_unit
 from gradientmail_core.mailbox.prices import Prices, find_prices
-from gradientmail_core.protocol.heartbeat_liveness import TRAINING_STATES
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import TRAINING_STATES
 from gradientmail_core.protocol.keys import NodeState, SnapshotKey, parse_blob_round, parse_live_key
 from gradientmail_core.tensors.schema import FragmentLayout
 

@@ -18,7 +18,7 @@ from gradientmail_core.inspect.run_reader import (
 )
 from gradientmail_core.mailbox.prices import Prices, find_prices
 from gradientmail_core.protocol.create_once import bounded_get
-from gradientmail_core.protocol.heartbeat_liveness import (
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
     LEARNING_STATES,
     MAX_HEARTBEAT_BYTES,
     TRAINING_STATES,

@@ -1,8 +1,8 @@
 """A mailbox whose objects are signed, and encrypted if asked for, with a secret that the nodes of a run share.
 
 ``protection.json`` holds the run's salt, from which the keys are derived together with the secret. So objects of
-another run are not valid here, even if it has the same secret. :mod:`gradientmail_core.mailbox.keyring` says who has
-which keys, and :mod:`gradientmail_core.mailbox.signing_and_encryption` describes the formats.
+another run are not valid here, even if it has the same secret. :mod:`gradientmail_core.mailbox.invitations_and_keys`
+says who has which keys, and :mod:`gradientmail_core.mailbox.signing_and_encryption` describes the formats.
 
 An object that was altered doesn't exist for nodes, and they report it. Objects that are never deleted have a copy, from
 which they are restored. Payloads are not signed here unless they are encrypted: signed records name their digests.
@@ -23,7 +23,7 @@ from gradientmail_core.clock import Clock
 from gradientmail_core.errors import ConfigurationError, MailboxUnavailable, PayloadTooLarge, RunMismatch
 from gradientmail_core.events import ObjectIgnored
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, check_size
-from gradientmail_core.mailbox.keyring import (
+from gradientmail_core.mailbox.invitations_and_keys import (
     SIGNATURE_BYTES,
     Invitation,
     Keyring,

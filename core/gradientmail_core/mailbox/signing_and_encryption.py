@@ -11,7 +11,7 @@
   from 0, and that of the last frame is marked, so frames can't be reordered, left out or moved to another object.
 
 The tags of names are HMAC-SHA256, cut to 64 bits; those of contents have 256 bits. Encryption is AES-256-GCM.
-:mod:`gradientmail_core.mailbox.keyring` says who has which keys.
+:mod:`gradientmail_core.mailbox.invitations_and_keys` says who has which keys.
 """
 
 import hmac

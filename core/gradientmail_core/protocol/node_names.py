@@ -6,7 +6,7 @@ import secrets
 import socket
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.mailbox.keyring import member_of, parse_invitation
+from gradientmail_core.mailbox.invitations_and_keys import member_of, parse_invitation
 from gradientmail_core.mailbox.secret import resolve_secret
 
 MAX_NODE_LENGTH = 64

@@ -19,7 +19,7 @@ from gradientmail_core.events import Callback, combine_callbacks, log_event
 from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.fragment_plan import manifest_schema
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.node_names import name_node
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.algorithm_dispatch import download_parameters

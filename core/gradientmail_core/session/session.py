@@ -22,6 +22,7 @@ from gradientmail_core.adapters.optimizer_step_hooks import call_after_steps
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, SessionClosed
@@ -32,7 +33,7 @@ from gradientmail_core.events import (
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
-from gradientmail_core.protocol.heartbeat_liveness import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
 from gradientmail_core.protocol.node_names import check_node_id, default_node, name_node
 from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, create_node, with_budget
 from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
@@ -147,7 +148,7 @@ class Session:
         algorithm: Algorithm | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
-        min_nodes: int = 1,
+        min_nodes: int = DEFAULT_MIN_NODES,
         syncer: str | None = None,
         lease_timeout: float = LEASE_TIMEOUT,
         progress_timeout: float = PROGRESS_TIMEOUT,

@@ -15,7 +15,7 @@ from gradientmail_core.events import Callback, NodeWaiting, log_event
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.fragment_plan import manifest_schema
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.training_thread import next_report
 from gradientmail_core.session.wiring import make_host
 

@@ -16,7 +16,7 @@ from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, find_prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader
 from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.session.event_counts import SessionStatistics

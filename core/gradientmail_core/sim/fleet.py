@@ -22,7 +22,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import BASE, MANIFEST, parse_blob_round, parse_commit_round
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.saved_state import SavedState

@@ -18,7 +18,7 @@ from gradientmail_core.gossip.learner import GossipLearner, OuterStep
 from gradientmail_core.gossip.node import GossipNode
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.model import FlatArray

@@ -26,7 +26,7 @@ from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.virtual_time import VirtualClock

@@ -27,7 +27,7 @@ from gradientmail_core.gossip.garbage_collection import find_kept_means
 from gradientmail_core.gossip.roster import ROUNDS_PER_GLOBAL_MEAN, GossipListing
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.gossip_records import GOSSIP, MeanKey, RosterKey, ShareKey, parse_gossip_key, parse_mean
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.records import Manifest, parse_manifest
 from gradientmail_core.protocol.strict_json import Rejected

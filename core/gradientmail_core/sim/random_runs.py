@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from gradientmail_core.events import Event
 from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.cluster import SimulatedCluster
 from gradientmail_core.sim.computing import ComputingClock

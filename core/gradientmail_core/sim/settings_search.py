@@ -15,7 +15,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, choose_interval
 from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet
 from gradientmail_core.sim.store import NetworkConditions
 from gradientmail_core.units import SECONDS_PER_DAY

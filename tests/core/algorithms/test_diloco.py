@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from gradientmail_core.algorithms.alignment import Blend, Carry, Eager, Overwrite
-from gradientmail_core.algorithms.diloco import DEFAULT_OUTER, DiLoCo, parse_diloco
+from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.algorithms.merge import Rda, WeightedMean, parse_merge
-from gradientmail_core.algorithms.outer_optimizers import SGD, Nesterov, parse_outer_optimizer
+from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER, SGD, Nesterov, parse_outer_optimizer
 from gradientmail_core.algorithms.partition import ByBytes, Strided, parse_partition
 from gradientmail_core.algorithms.setting_conflicts import NODE_SETTINGS, settings_difference
 from gradientmail_core.errors import ConfigurationError

@@ -6,7 +6,7 @@ import pytest
 
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import ConfigurationError, RunMismatch
-from gradientmail_core.mailbox.keyring import parse_invitation
+from gradientmail_core.mailbox.invitations_and_keys import parse_invitation
 from tests.core.cli.runs import train
 
 

@@ -29,7 +29,6 @@ from gradientmail_core.sim.virtual_time import VirtualLoop
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Bench, Place, make_next_record
 
 PLAIN = replace(SETTINGS, merge=WeightedMean(), outer=SGD(lr=1.0), grace_seconds=3.0)
-
 MOMENTUM = replace(PLAIN, outer=Nesterov(lr=1.0, momentum=0.5, warmup=0.0, inner_memory=0.0))
 
 

@@ -19,8 +19,8 @@ from gradientmail_core.algorithms.alignment import (
     KeptWork,
     Overwrite,
 )
-from gradientmail_core.algorithms.diloco import DEFAULT_OUTER, DiLoCo
-from gradientmail_core.algorithms.outer_optimizers import SGD
+from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER, SGD
 from gradientmail_core.algorithms.partition import ByBytes
 from gradientmail_core.diloco.aligner import MAX_REBASES, Aligner, AlignmentPolicy, MergeOutcome, compute_delta
 from gradientmail_core.sim.node import ToyModel

@@ -24,7 +24,7 @@ from gradientmail_core.diloco.estimates import (
     update_estimates,
 )
 from gradientmail_core.diloco.merge_weights import compute_merge_weights, find_mixed_units
-from gradientmail_core.diloco.outlier_updates import select_for_quorum, without_outliers
+from gradientmail_core.diloco.rejected_updates import select_for_quorum, without_outliers
 from gradientmail_core.diloco.straggler_grace import MIN_GRACE_SECONDS, compute_grace, compute_merge_time
 from gradientmail_core.protocol.records import Estimates, Refusal, SnapshotRecord
 from gradientmail_core.tensors.codecs import get_codec

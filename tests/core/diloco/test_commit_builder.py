@@ -22,7 +22,7 @@ from gradientmail_core.diloco.commit_builder import (
     write_sections,
 )
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.snapshots import check_snapshot
+from gradientmail_core.diloco.rejected_updates import check_snapshot
 from gradientmail_core.protocol.committed_payloads import get_section
 from gradientmail_core.protocol.records import Estimates, Refusal, RoundRecord, SnapshotRecord, parse_round
 from gradientmail_core.protocol.strict_json import MAX_COUNT, Rejected

@@ -3,7 +3,7 @@ import pytest
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import R2, S3, find_prices
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import Estimates
 
 

@@ -32,7 +32,7 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.base import Body
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, SnapshotKey, parse_live_key
 from gradientmail_core.sim.node import SimulatedNode, ToyModel, wait_until_done
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore

@@ -26,7 +26,7 @@ from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.commit_log import CommittedRound, commit_round, read_round
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState, SnapshotKey, blob_key
 from gradientmail_core.protocol.records import Estimates, Manifest, Participant, RoundRecord, Section
 from gradientmail_core.sim.node import SimulatedNode, ToyModel

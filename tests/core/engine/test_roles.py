@@ -2,7 +2,7 @@ import pytest
 
 from gradientmail_core.engine.roles import NON_AGGREGATING_STATES, check_role, check_training_role, lease_state_for
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.heartbeat_liveness import (
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
     KnownNodes,
     Timeouts,
     live_aggregators,

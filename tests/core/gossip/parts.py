@@ -19,7 +19,7 @@ from gradientmail_core.gossip.context import GossipContext, GossipRun
 from gradientmail_core.gossip.shares import make_initial_mean
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.gossip_records import Member, RosterRecord
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
 from gradientmail_core.sim.gossip_node import NoisyQuadratic, SimulatedGossipNode
 from gradientmail_core.sim.node import ToyModel

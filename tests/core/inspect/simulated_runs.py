@@ -10,7 +10,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.inspect.gc_rules import Garbage, delete_garbage, find_garbage, read_mailbox
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.base import Mailbox
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.gossip_node import SimulatedGossipNode
 from gradientmail_core.sim.node import SimulatedNode
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore

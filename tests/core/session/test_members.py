@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core.errors import ConfigurationError, RunMismatch
-from gradientmail_core.protocol.heartbeat_liveness import encode_heartbeat
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import encode_heartbeat
 from gradientmail_core.protocol.keys import HeartbeatKey
 from gradientmail_core.session.command_timeouts import Connection, run_connected
 from gradientmail_core.session.members import expel, invite

@@ -2,7 +2,7 @@ import asyncio
 
 from gradientmail_core.events import RoundCommitted, SessionEnded
 from gradientmail_core.mailbox import MemoryMailbox
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.session.syncer import run_syncer
 from gradientmail_core.sim.node import wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log

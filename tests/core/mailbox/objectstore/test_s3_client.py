@@ -1,4 +1,4 @@
-"""botocore as both S3 backends use it; test_backends.py covers credentials, retries and errors over HTTP."""
+"""botocore as both S3 backends use it; test_client_library_choice.py covers credentials, retries and errors."""
 
 from datetime import UTC, datetime
 

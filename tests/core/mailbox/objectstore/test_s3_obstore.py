@@ -1,4 +1,4 @@
-"""Listings through botocore; test_backends.py and test_s3_bucket.py cover the rest of this backend."""
+"""Listings through botocore; test_client_library_choice.py and test_s3_bucket.py cover the rest of this backend."""
 
 import pytest
 

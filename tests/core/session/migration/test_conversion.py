@@ -12,7 +12,7 @@ from gradientmail_core.diloco.commit_reader import load_latest_commits
 from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_lookup import find_run
-from gradientmail_core.protocol.heartbeat_liveness import Timeouts
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.session.migration.conversion import convert_run
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion

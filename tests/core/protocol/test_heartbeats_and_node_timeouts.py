@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gradientmail_core.protocol.heartbeat_liveness import (
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
     KnownNodes,
     Timeouts,
     is_alive,

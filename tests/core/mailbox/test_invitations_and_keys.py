@@ -2,7 +2,7 @@
 
 import pytest
 
-from gradientmail_core.mailbox.keyring import derive_keyring, is_member_name, member_of, open_invitation
+from gradientmail_core.mailbox.invitations_and_keys import derive_keyring, is_member_name, member_of, open_invitation
 
 OWNER = derive_keyring("correct horse battery", b"salt", encrypted=True)
 
