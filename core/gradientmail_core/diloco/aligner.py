@@ -30,6 +30,7 @@ from gradientmail_core.algorithms.alignment import (
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import Nesterov, OuterOptimizer
 from gradientmail_core.mapped_files import count_faults
+from gradientmail_core.tensors.batchnorm_buffers import limit_buffer
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codec_float import round_to_bf16
 from gradientmail_core.tensors.kernels import for_blocks, scratch
@@ -168,7 +169,7 @@ class Aligner:
         """Whether :meth:`prepare_change` may return something."""
         keeps_work = self._policy.rebase or isinstance(self._policy.alignment, Carry | Adaptive)
         is_supported = isinstance(self._model, AddableModel) and not isinstance(self._policy.alignment, Eager)
-        return keeps_work and is_supported and not self._buffers  # statistics are replaced
+        return keeps_work and is_supported and not self._buffers  # their change depends on the model
 
     def prepare_change(self, parameters: FlatArray, *, merged: bool) -> PreparedChange | None:
         """Compute what :meth:`apply_commit` will probably add to the model. Any thread may call this.
@@ -269,12 +270,12 @@ class Aligner:
             if anchor is not None:
                 part = widen(anchor, start, stop, scratch("alignment anchor", local.size, np.float32))
             arrived = ArrivedCommit(commit[start:stop], local, base, part, merged)
+            inside = [span for span in self._buffers if span.start < stop and start < span.stop]
+            places = [slice(max(span.start - start, 0), span.stop - start) for span in inside]
+            own = [local[place].copy() for place in places]
             kept = align(alignment, arrived, local, rebase=rebase, state=mode)
-            # Statistics are taken as they were committed: a variance plus a local change could be negative.
-            for span in self._buffers:
-                if span.start < stop and start < span.stop:
-                    first, last = max(span.start, start), min(span.stop, stop)
-                    local[first - start : last - start] = commit[first:last]
+            for place, values in zip(places, own, strict=True):
+                limit_buffer(local[place], values, commit[start:stop][place])
 
         edit_model(self._model, self._layout, change)
         return kept

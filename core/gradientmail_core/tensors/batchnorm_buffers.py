@@ -1,10 +1,13 @@
-"""Which buffers are merged, such as the statistics of a BatchNorm.
+"""Which buffers are merged, such as the statistics of a BatchNorm, and what a node keeps of its own.
 
 A merged buffer is the nodes' mean, without an outer optimizer, and no codec rounds it (see ``codec_buffers``).
 """
 
 from typing import Final, Literal, TypeAlias
 
+import numpy as np
+
+from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import Schema
 
 BufferMode: TypeAlias = Literal["statistics", "mean", "local"]
@@ -19,3 +22,13 @@ def keeps_statistics_local(run_schema: Schema, schema: Schema) -> bool:
     """Return True if the run merges no buffers, and the model only adds those that are merged by default."""
     others = Schema.of(t for t in schema.tensors if t.role != "buffer" or not t.name.endswith(RUNNING_STATISTICS))
     return others.digest == run_schema.digest and all(tensor.role != "buffer" for tensor in others.tensors)
+
+
+def limit_buffer(aligned: FlatArray, own: FlatArray, committed: FlatArray) -> None:
+    """Keep a buffer that was ``aligned`` like parameters between the node's ``own`` values and the ``committed`` ones.
+
+    A variance plus a change could be negative. The committed values alone would lack the steps that were trained during
+    each merge, so statistics would follow the weights too slowly, and spoil the model's predictions.
+    """
+    np.fmax(aligned, np.fmin(own, committed), out=aligned)
+    np.fmin(aligned, np.fmax(own, committed), out=aligned)

@@ -169,7 +169,7 @@ def test_eager_prediction_is_undone_without_merge() -> None:
 
 @pytest.mark.parametrize("rebase", [False, True])
 @pytest.mark.parametrize("alignment", [Overwrite(), Blend(0.5), Carry(), Adaptive(), Eager()])
-def test_buffers_are_taken_as_committed(alignment: Alignment, rebase: bool) -> None:
+def test_buffers_stay_between_the_own_and_the_committed_values(alignment: Alignment, rebase: bool) -> None:
     """The local variance fell by 40 since the snapshot. With the run's mean of 10, carrying that would give -30."""
     pieces = (replace(LAYOUT.pieces[0], role="buffer"), *LAYOUT.pieces[1:])
     layout, count = replace(LAYOUT, pieces=pieces), pieces[0].elements
@@ -178,13 +178,36 @@ def test_buffers_are_taken_as_committed(alignment: Alignment, rebase: bool) -> N
     values = np.empty(layout.size, np.float32)
     for version, merged in enumerate((True, True, False)):
         model.read(layout, values)
-        aligner.record_snapshot(values, version)
+        before = values[:count].copy()
+        aligner.record_snapshot(values.copy(), version)
         model.read(layout, values)
-        assert (values[:count] == (50.0 if version == 0 else 10.0)).all(), "statistics are not predicted"
-        model.poison(10.0 if version == 0 else 0.5)
+        assert (values[:count] == before).all(), "statistics are not predicted"
+        own = 10.0 if version == 0 else 0.5
+        model.poison(own)
         aligner.apply_commit(full(10.0), merged=merged, cosine=0.9, outcome=MergeOutcome((), full(100.0), 0.5, 2))
         model.read(layout, values)
-        assert (values[:count] == 10.0).all()
+        assert (own <= values[:count]).all() and (values[:count] <= 10.0).all()
+
+
+def test_statistics_follow_the_data_as_fast_as_on_one_machine() -> None:
+    """Half of the steps are trained while a merge is on its way."""
+    layout = replace(LAYOUT, pieces=tuple(replace(piece, role="buffer") for piece in LAYOUT.pieces))
+    model, values = ToyModel(), np.empty(layout.size, np.float32)
+    aligner = Aligner(model, layout, full(100.0), AlignmentPolicy(Carry()))
+
+    def train_three_steps() -> FlatArray:
+        model.read(layout, values)
+        model.write(layout, values * np.float32(0.9**3))
+        model.read(layout, values)
+        return values.copy()
+
+    for version in range(10):
+        snapshot = train_three_steps()
+        aligner.record_snapshot(snapshot.copy(), version)
+        train_three_steps()
+        aligner.apply_commit(snapshot, merged=True, cosine=None)
+    model.read(layout, values)
+    assert values == pytest.approx(100 * 0.9**60, rel=1e-3)
 
 
 def test_roll_back_drops_work() -> None:
