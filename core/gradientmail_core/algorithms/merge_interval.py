@@ -8,8 +8,8 @@ LONGEST_INTERVAL = 500
 """Published studies found little loss up to this number of steps."""
 LAG_FACTOR = 1.25
 """A fragment can't be published again before its commit has arrived, and that time varies."""
-LINK_SHARE = 0.5
-"""Merges may occupy a connection for this part of the time. The rest is for full copies, and keeps queues short."""
+LINK_SHARE = 0.75
+"""Merges may occupy a connection for this part of the time. The rest is for full copies. If queues form, merges lag."""
 MERGING_SHARE = 0.2
 """Merging may take this part of the time. A machine that trains on its processor loses about half as much."""
 
@@ -24,6 +24,15 @@ def choose_interval(step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) 
     """
     needed = math.ceil(max(LAG_FACTOR * lag_steps, busy_steps))
     return min(max(step // 100, needed, SHORTEST_INTERVAL), LONGEST_INTERVAL)
+
+
+def avoid_the_end(due_step: int, last_step: int | None, lag_steps: float) -> int:
+    """Return ``due_step``, or a step after the training's last one if the commit might not arrive before that.
+
+    The last snapshots would have to wait for such a commit, and then need a round of their own.
+    """
+    margin = round(lag_steps) + 1  # nodes don't end at the same step
+    return due_step if last_step is None or abs(due_step - last_step) > margin else last_step + margin + 1
 
 
 def count_busy_seconds(transfer_seconds: float, merge_seconds: float) -> float:

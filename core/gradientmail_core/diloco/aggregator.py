@@ -134,6 +134,7 @@ class Aggregator:
             live_learners=self._run_view.nodes.live_learners(),
             least_seconds=least_seconds,
             busy_seconds=busy_seconds,
+            last_step=self._run_view.last_step if self._run.splits_work else None,
         )
         stored = await store_participants(self._host.mailbox, record)
         commit = await commit_round(self._host.mailbox, clock, stored)

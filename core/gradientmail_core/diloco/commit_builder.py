@@ -18,6 +18,7 @@ from gradientmail_core.algorithms.default_codec import find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.global_batch import update_shares
 from gradientmail_core.algorithms.merge import Contribution, MergeResult, Rda, WeightedMean
+from gradientmail_core.algorithms.merge_interval import avoid_the_end
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge, round_trip
 from gradientmail_core.algorithms.reduction import piece_squares
 from gradientmail_core.algorithms.stored_precision import ResidualDtype
@@ -308,17 +309,27 @@ def make_round_record(
     live_learners: Collection[str] = (),
     least_seconds: float = 0.0,
     busy_seconds: float = 0.0,
+    last_step: int | None = None,
 ) -> RoundRecord:
     """Return the record that commits the round after ``latest``.
 
     ``newest_step`` is the furthest step on the run's clock that was trained, and ``expected_step`` the furthest one
     that participants have probably reached by now. ``aggregator`` is the node that aggregates the next round, which is
-    due in ``least_seconds`` at the earliest. For ``busy_seconds`` see :meth:`DiLoCo.choose_due_step`.
+    due in ``least_seconds`` at the earliest. For ``busy_seconds`` see :meth:`DiLoCo.choose_due_step`. A shared
+    job probably ends at ``last_step``.
     """
     newest_step = min(newest_step, latest.schedule.latest_step())
     # Merged a little early, the round still counts as the one that was due. Nodes that leave may end it long before.
     is_early = latest.due_step - newest_step > (latest.due_step - latest.newest_step) // 2 and bool(collected.accepted)
     reached_step = max(newest_step, expected_step)
+    due_step = run.settings.choose_due_step(
+        reached_step if is_early else max(reached_step, latest.due_step),
+        latest.fragment,
+        estimates,
+        least_seconds,
+        busy_seconds,
+        max(reached_step - round(estimates.lag_steps), min(latest.due_step, reached_step)),
+    )
     weights = _compute_weights(run, latest, collected.accepted)
     participants = tuple(
         Participant(
@@ -339,14 +350,7 @@ def make_round_record(
         nonce=host.new_nonce(),
         prev=latest.digest,
         step=min(latest.due_step, newest_step) if collected.accepted else latest.due_step,  # it may be merged early
-        next_step=run.settings.choose_due_step(
-            reached_step if is_early else max(reached_step, latest.due_step),
-            latest.fragment,
-            estimates,
-            least_seconds,
-            busy_seconds,
-            max(reached_step - round(estimates.lag_steps), min(latest.due_step, reached_step)),
-        ),
+        next_step=due_step if run.settings.sync_every else avoid_the_end(due_step, last_step, estimates.lag_steps),
         newest_step=newest_step,
         reached_step=reached_step,
         aggregator=aggregator,
