@@ -16,6 +16,8 @@ CLAIM_SECONDS = 20.0
 """Training in one claim. So a claim costs as many requests as a heartbeat, and outlasts short outages."""
 CLAIMS_PER_JOB = 50
 """Fewest claims of a node. Others know only roughly how far it is in one, so the schedule is off by up to 1 %."""
+FIRST_STEPS = 5
+"""Nodes that start together race for their claims. So many steps bridge that, and even a slow node soon ends them."""
 LATENCY_MARGIN = 2.0
 """A node claims so many times as early as a claim usually takes, because it may lose the race to another node."""
 
@@ -41,8 +43,9 @@ def choose_claim_size(
     own: Holder, others: Sequence[Holder], *, free: int, steps: int, trained: int, claim_seconds: float
 ) -> int:
     """Return how many of the ``free`` steps of a job of so many ``steps`` a node claims that has ``trained`` some."""
+    first = min(max(steps // CLAIMS_PER_JOB, 2), FIRST_STEPS)  # a trainer asks for a second step before it trains one
     if not free or own.step_seconds <= 0:
-        return min(free, max(2 - own.untrained, 1))  # a trainer asks for its second step before it trains the first
+        return min(free, max(first - own.untrained, 1))
     share = compute_share(own, others)
     # In the time of this node's next step, the others may train all that is left.
     if share * (count_untrained(free, others) + own.untrained) < (own.untrained + 1) / 2 and any(
@@ -50,9 +53,11 @@ def choose_claim_size(
     ):
         return 0
     by_time = max(CLAIM_SECONDS, len(others)) / own.step_seconds  # many nodes claim more rarely, to collide less
-    size = min(by_time, share * steps / CLAIMS_PER_JOB, share * free / 2)
+    # Only one claim succeeds at a time. If claims lasted shorter than one of each node takes, they would queue up.
+    by_turns = (len(others) + 1) * claim_seconds / own.step_seconds
+    size = min(max(min(by_time, share * steps / CLAIMS_PER_JOB), by_turns), share * free / 2)
     # Training shouldn't wait for claims. But the first steps say little about the speed.
-    size = min(max(size, count_steps_ahead(own.step_seconds, claim_seconds) + 1), trained)
+    size = min(max(size, count_steps_ahead(own.step_seconds, claim_seconds) + 1), max(trained, first))
     return min(max(math.floor(size), 1), free)
 
 

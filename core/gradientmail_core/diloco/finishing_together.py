@@ -1,5 +1,6 @@
 """Loads the newest commits when a node leaves, so that nodes that finish together end on the same model."""
 
+import asyncio
 import contextlib
 import math
 from collections.abc import Mapping, Sequence
@@ -40,13 +41,19 @@ class FinalModel:
 
         async def load(fragments: Sequence[Fragment]) -> None:
             for fragment in fragments:
-                while await fragment.adopt_next_commit():
+                while fragment not in newest and await fragment.adopt_next_commit():
                     pass
                 await fragment.state.restore_lost_memory()
 
         with contextlib.suppress(DeadlineExceeded), surviving():
+            newest = await self._host.clock.within(patience, self._find_newest())
             for fragments in [self._fragments] if self._is_hurried else [[one] for one in self._fragments]:
                 await self._host.clock.within(patience, load(fragments))
+
+    async def _find_newest(self) -> list[Fragment]:
+        """Return the fragments that have no further commit. Usually that is all of them, so they ask together."""
+        found = await asyncio.gather(*(fragment.find_next_commit() for fragment in self._fragments))
+        return [fragment for fragment, commit in zip(self._fragments, found, strict=True) if commit is None]
 
     async def load_last_commits(self, patience: float) -> None:
         """Load what nodes commit that finish at the same time, for as long as they make progress."""

@@ -155,10 +155,14 @@ class Fragment:
                     outcome = await self._follower.follow()
                 await self._adopt_commit(outcome)
 
+    async def find_next_commit(self) -> CommittedRound | None:
+        """Ask once for the commit of the open round."""
+        found = await read_round(self._host.mailbox, self._run.id, self.state.round.number)
+        return found if isinstance(found, CommittedRound) else None
+
     async def adopt_next_commit(self) -> bool:
         """Ask once for the next commit and adopt it; return whether there was one."""
-        found = await read_round(self._host.mailbox, self._run.id, self.state.round.number)
-        if not isinstance(found, CommittedRound):
+        if (found := await self.find_next_commit()) is None:
             return False
         await self._adopt_commit(RoundOutcome(found, self._host.clock.now()))
         return True

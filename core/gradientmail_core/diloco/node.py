@@ -41,8 +41,9 @@ from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_creation import create_run
 from gradientmail_core.engine.run_lookup import FoundRun
-from gradientmail_core.engine.run_opening import accept_model, check_split_work, open_run, report_adopted
+from gradientmail_core.engine.run_opening import accept_model, open_run, report_adopted
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.engine.same_job import check_split_work
 from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create_on
 from gradientmail_core.engine.syncer_election import SyncerElection
@@ -62,6 +63,7 @@ from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.mapped_files import surviving
 from gradientmail_core.polling import PAID, PAUSED
 from gradientmail_core.protocol.keys import LIVE
+from gradientmail_core.protocol.parallel_transfers import run_together
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout, Schema
 
@@ -124,10 +126,9 @@ class Node(NodeBase[Learner]):
             frozen = await accept_model(self._host, found, schema, frozen, model)
             self._run = run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
             report_adopted(self._host, found, settings, run.settings, schema)
-            await self._apply_store_capabilities(run)
+            await run_together(self._apply_store_capabilities(run), self._heartbeats.list_nodes())
             check_split_work(self._host, run, self._role)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
-            await self._heartbeats.list_nodes()
             own = parameters if run.manifest.base and tuple(layouts) == run.layouts else ()
             if found.is_own:
                 held = list_held_parts(run.manifest, run.layouts, own)
@@ -489,8 +490,7 @@ class Node(NodeBase[Learner]):
         )
         await final.catch_up(patience)
         await self._replace_lost_base(patience)
-        for fragment in self.fragments:
-            await self._within(patience, fragment.write_hint())
+        await asyncio.gather(*(self._within(patience, fragment.write_hint()) for fragment in self.fragments))
         await self._heartbeats.send("x")
         if not self._leaving.is_hurried and not self._has_finished_job:
             await final.load_last_commits(patience)

@@ -18,8 +18,9 @@ from gradientmail_core.diloco.split_work_ledger import intersect, read_merged_st
 from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.engine.same_job import check_continues
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.events import JobStepsFreed, suggest_url
+from gradientmail_core.events import JobStepsFreed
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.commit_log import find_latest_commit
 from gradientmail_core.protocol.create_once import Created, create_once
@@ -93,22 +94,12 @@ class JobClaims:
             await self._read()
         while (found := self._assignment).job != job or not found.nonce:
             if found.nonce:
-                self._check_continues(found.job, job)
+                check_continues(found.job, job, self._host.mailbox.url, is_trained=bool(self._split_holders(found)[0]))
             known = found.earlier if found.nonce else earlier & StepSet.between(0, job.steps)
             added = StepSet.between(found.job.steps, job.steps) - known
             await self._write(replace(found, job=job, earlier=known, free=found.free | added))
         self._run_view.job_steps = found.wanted
         return found.wanted
-
-    def _check_continues(self, found: Job, job: Job) -> None:
-        is_longer = job.steps > found.steps and replace(job, steps=found.steps) == found
-        if not is_longer or self._split_holders(self._assignment)[0]:
-            url = self._host.mailbox.url
-            raise RunMismatch(
-                f"This script trains {job}, but the run at {url} shares {found}.",
-                "Use the same data, length of training and total batch size (with all GPUs and accumulation) on every "
-                f"machine. For a new run, use another mailbox, for example {suggest_url(url)}.",
-            )
 
     # -- steps -----------------------------------------------------------------------------------------------
 
@@ -121,9 +112,7 @@ class JobClaims:
         if step is not None:
             self._reserve -= StepSet.between(step, step + 1)
             self._taken += 1
-            if len(self._reserve) <= split_work_claim_sizes.count_steps_ahead(
-                self.step_seconds, self._claim_seconds or 0.0
-            ):
+            if self._needs_steps or 0 < self.trained < split_work_claim_sizes.FIRST_STEPS:  # to learn of the others
                 self._claim_if_useful()
         return step
 
@@ -147,6 +136,11 @@ class JobClaims:
         )
         trained_since = (self.trained - self._trained_at_read) * (1 / share - 1)
         return own.untrained + round(max(others - trained_since, 0.0)), share
+
+    @property
+    def _needs_steps(self) -> bool:
+        ahead = split_work_claim_sizes.count_steps_ahead(self.step_seconds, self._claim_seconds or 0.0)
+        return len(self._keep_own()) <= ahead
 
     def _keep_own(self) -> StepSet:
         """Drop steps from the reserve that were merged or given to another node, and return the rest."""
@@ -174,7 +168,7 @@ class JobClaims:
         started_at = self._host.clock.now()
         await self._read()
         await self._find_last_rounds()
-        while (planned := self._plan_claim()) is not None:
+        while self._needs_steps and (planned := self._plan_claim()) is not None:
             before = self._assignment
             if await self._write(planned):
                 self._reserve |= self._describe_own(planned).steps - self._describe_own(before).steps

@@ -14,6 +14,11 @@ REFUSED_WAIT_SECONDS = 20.0
 """How long others wait for a node that couldn't join. A launcher restarts it in that time; a person can join later."""
 
 
+def must_wait(min_nodes: int, *, run_has_commits: bool) -> bool:
+    """Return whether a node waits for others. In a run that has merged something, it is a late one, and doesn't."""
+    return min_nodes > 1 and not run_has_commits
+
+
 async def wait_for_nodes(
     run_view: RunView, heartbeats: Heartbeats, count: int, earlier: frozenset[str] | None = None
 ) -> None:

@@ -14,7 +14,7 @@ from typing import Generic, Protocol, TypeVar
 from gradientmail_core.algorithms.global_batch import BatchPart, Division, advance_divisions
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.learner_interface import FINISHED, LearnerInterface, Leaving
-from gradientmail_core.engine.min_nodes import wait_for_nodes
+from gradientmail_core.engine.min_nodes import must_wait, wait_for_nodes
 from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
@@ -26,6 +26,7 @@ from gradientmail_core.events import SessionEnded
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.keys import HEARTBEATS
+from gradientmail_core.protocol.parallel_transfers import run_together
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout, Schema
 
@@ -90,9 +91,12 @@ class NodeBase(ABC, Generic[L]):
 
     async def find_run(self) -> FoundRun | None:
         """Send the first heartbeat and look for the run; None if there is none yet."""
-        self._heartbeats.continue_from(await list_lease_keys(self._host))
+
+        async def continue_heartbeats() -> None:
+            self._heartbeats.continue_from(await list_lease_keys(self._host))
+
         try:
-            found = await find_run(self._host)
+            _, found = await run_together(continue_heartbeats(), find_run(self._host))
         except RunMismatch:
             self._may_write = False
             raise
@@ -118,7 +122,7 @@ class NodeBase(ABC, Generic[L]):
 
     async def wait_for_nodes(self) -> None:
         """Wait until ``min_nodes`` nodes are there. A run that has already merged something doesn't wait."""
-        if self._min_nodes > 1 and not self._run_has_commits:
+        if must_wait(self._min_nodes, run_has_commits=self._run_has_commits):
             await wait_for_nodes(self.run_view, self._heartbeats, self._min_nodes)
         await self._heartbeats.send("t")
         if self.batch_share is not None:

@@ -165,8 +165,8 @@ async def _wait_for_manifest(host: Host, creator: str, incarnation: str | None =
     nodes = KnownNodes()
     started_at = list_at = host.clock.now()
     while True:
-        if await read_manifest(host) is not None:
-            return await find_run(host)
+        if (body := await read_manifest(host)) is not None:
+            return open_manifest(host, body)
         now = host.clock.now()
         if now >= list_at:
             nodes = observe_heartbeats(nodes, await list_lease_keys(host), now, host.timeouts)

@@ -5,15 +5,18 @@ from typing import TypeVar
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.setting_conflicts import settings_difference
 from gradientmail_core.algorithms.settings_json import AlgorithmSettings
-from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_lookup import FoundRun
-from gradientmail_core.engine.same_model import MAX_LINES, JoiningModel, check_same_model
-from gradientmail_core.errors import ConfigurationError, MailboxUnsupported, RunMismatch, SchemaMismatch
+from gradientmail_core.engine.same_model import (
+    JoiningModel,
+    check_same_fingerprint,
+    check_same_model,
+    check_same_tensors,
+    has_same_tensors,
+)
+from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import SettingsAdopted
-from gradientmail_core.protocol.fragment_plan import manifest_schema
-from gradientmail_core.tensors.batchnorm_buffers import keeps_statistics_local
-from gradientmail_core.tensors.schema import Schema, schema_difference
+from gradientmail_core.tensors.schema import Schema
 
 S = TypeVar("S", bound=AlgorithmSettings)
 
@@ -29,24 +32,9 @@ def check_same_run(found: FoundRun, settings: S, schema: Schema, frozen: str | N
     ``frozen`` is the fingerprint of the parameters that are not trained. Raises :class:`SchemaMismatch` or
     :class:`RunMismatch`, which list the differences.
     """
-    run_schema = manifest_schema(found.manifest)
-    if run_schema.digest != schema.digest and not keeps_statistics_local(run_schema, schema):
-        lines = schema_difference(schema, run_schema)
-        hidden = len(lines) - MAX_LINES
-        more = f"\n  and {hidden} more" if hidden > 0 else ""
-        raise SchemaMismatch(
-            f"The trainable tensors of this model differ from those of the run at {url}:\n  "
-            + "\n  ".join(lines[:MAX_LINES])
-            + more
-            + "\n",
-            "Build the same model on every node. For a new run, use another mailbox.",
-        )
+    check_same_tensors(found.manifest, schema, url)
     settings = _adopt_settings(found, settings, url)
-    if found.manifest.frozen_fingerprint != frozen:
-        raise RunMismatch(
-            f"The frozen parameters of this model differ from those of the run at {url}.",
-            "Load the same base model on every node.",
-        )
+    check_same_fingerprint(found.manifest, frozen, url)
     return settings
 
 
@@ -57,8 +45,7 @@ async def accept_model(
 
     That is the run's if the model is accepted. Raises :class:`RunMismatch` if it isn't.
     """
-    run_schema = manifest_schema(found.manifest)
-    if model is None or (run_schema.digest != schema.digest and not keeps_statistics_local(run_schema, schema)):
+    if model is None or not has_same_tensors(found.manifest, schema):
         return frozen
     await check_same_model(host, found.manifest, model, frozen)
     return found.manifest.frozen_fingerprint
@@ -96,18 +83,3 @@ def report_adopted(
         adopted.append("buffers='local'")
     if adopted:
         host.emit(SettingsAdopted(tuple(adopted)))
-
-
-def check_split_work(host: Host, run: Run, role: Role) -> None:
-    """Raise unless this node and the run agree on whether they share a job, and the store allows it."""
-    url = host.mailbox.url
-    if role != "syncer" and run.splits_work != host.splits_work:
-        raise RunMismatch(
-            f"split_work is {host.splits_work} here, and {run.splits_work} in the run at {url}.",
-            "Use the same value on every node. For a new run, use another mailbox.",
-        )
-    if run.splits_work and run.manifest.create_guarantee == "none":
-        raise MailboxUnsupported(
-            f"split_work needs a store with conditional writes, and {url} has none.",
-            "Use another store (check it with gradientmail doctor), or leave split_work out.",
-        )

@@ -10,7 +10,7 @@ import numpy as np
 
 from gradientmail_core.algorithms.setting_conflicts import MAX_SHOWN_CHARACTERS
 from gradientmail_core.engine.run import Host
-from gradientmail_core.errors import RunMismatch
+from gradientmail_core.errors import RunMismatch, SchemaMismatch
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.description_record import (
     MAX_DESCRIPTION_BYTES,
@@ -19,7 +19,10 @@ from gradientmail_core.protocol.description_record import (
     description_key,
     parse_description,
 )
+from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.records import Manifest
+from gradientmail_core.tensors.batchnorm_buffers import keeps_statistics_local
+from gradientmail_core.tensors.schema import Schema, schema_difference
 
 logger = logging.getLogger("gradientmail")
 
@@ -55,6 +58,36 @@ class Difference:
     text: str
     cause: str
     is_fatal: bool
+
+
+def has_same_tensors(manifest: Manifest, schema: Schema) -> bool:
+    """Return whether the trainable tensors have the names and shapes of the run's."""
+    run_schema = manifest_schema(manifest)
+    return run_schema.digest == schema.digest or keeps_statistics_local(run_schema, schema)
+
+
+def check_same_tensors(manifest: Manifest, schema: Schema, url: str) -> None:
+    """Raise :class:`SchemaMismatch`, with the differences, unless the model :func:`has_same_tensors`."""
+    if not has_same_tensors(manifest, schema):
+        lines = schema_difference(schema, manifest_schema(manifest))
+        hidden = len(lines) - MAX_LINES
+        more = f"\n  and {hidden} more" if hidden > 0 else ""
+        raise SchemaMismatch(
+            f"The trainable tensors of this model differ from those of the run at {url}:\n  "
+            + "\n  ".join(lines[:MAX_LINES])
+            + more
+            + "\n",
+            "Build the same model on every node. For a new run, use another mailbox.",
+        )
+
+
+def check_same_fingerprint(manifest: Manifest, frozen: str | None, url: str) -> None:
+    """Raise :class:`RunMismatch` unless the parameters that aren't trained have the run's fingerprint."""
+    if manifest.frozen_fingerprint != frozen:
+        raise RunMismatch(
+            f"The frozen parameters of this model differ from those of the run at {url}.",
+            "Load the same base model on every node.",
+        )
 
 
 async def check_same_model(host: Host, manifest: Manifest, own: JoiningModel, fingerprint: str | None) -> None:

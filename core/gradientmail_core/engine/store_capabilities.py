@@ -26,6 +26,7 @@ from gradientmail_core.mailbox import (
 )
 from gradientmail_core.mailbox.base import CreateOutcome
 from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX, caches_missing_keys
+from gradientmail_core.protocol.parallel_transfers import run_together
 from gradientmail_core.protocol.records import Manifest
 
 REMEDY = (
@@ -45,22 +46,25 @@ class StoreCapabilities:
 
 async def probe_capabilities(host: Host) -> StoreCapabilities:
     """Measure the store. Raises :class:`MailboxUnsupported` if a create can overwrite an existing object."""
-    result = await _probe_with_retries(host)
+    result, needs_listing = await _probe_with_retries(host)
     if result.create_guarantee == "none":
         raise MailboxUnsupported(f"{host.mailbox.url} has no conditional writes: {result.reason}", REMEDY)
-    return StoreCapabilities(
-        result.create_guarantee, await caches_missing_keys(host.mailbox, _probe_key(host, "absence"))
-    )
+    return StoreCapabilities(result.create_guarantee, needs_listing)
 
 
-async def _probe_with_retries(host: Host) -> ProbeResult:
+async def _probe_with_retries(host: Host) -> tuple[ProbeResult, bool]:
     """Return the first probe that comes to a result. Raises the error of the last attempt if none does."""
     for attempt in range(MIN_FAILED_READS - 1):
         try:
-            return await probe_store(host.mailbox, key=_probe_key(host, f"race-{attempt}"))
+            return await _probe(host, f"-{attempt}")
         except MailboxUnavailable:
             await host.clock.sleep(1.0)
-    return await probe_store(host.mailbox, key=_probe_key(host, "race"))
+    return await _probe(host, "")
+
+
+async def _probe(host: Host, suffix: str) -> tuple[ProbeResult, bool]:
+    race, absence = _probe_key(host, f"race{suffix}"), _probe_key(host, f"absence{suffix}")
+    return await run_together(probe_store(host.mailbox, key=race), caches_missing_keys(host.mailbox, absence))
 
 
 def _probe_key(host: Host, purpose: str) -> str:

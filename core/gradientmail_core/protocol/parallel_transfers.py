@@ -23,3 +23,13 @@ async def transfer_each(items: Iterable[T], transfer: Callable[[T], Awaitable[U]
             return await transfer(item)
 
     return await asyncio.gather(*map(run, items))
+
+
+async def run_together(first: Awaitable[T], second: Awaitable[U]) -> tuple[T, U]:
+    """Return both results. If one fails, the other still ends before the error is raised; of two, the first one's."""
+    one, other = await asyncio.gather(first, second, return_exceptions=True)
+    if isinstance(one, BaseException):
+        raise one
+    if isinstance(other, BaseException):
+        raise other
+    return one, other

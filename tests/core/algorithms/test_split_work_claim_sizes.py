@@ -24,13 +24,19 @@ def test_claims_are_limited_by_time_by_the_job_and_by_its_rest():
 
 
 def test_first_claims_are_small():
-    assert (size(own_seconds=0.0, trained=0), size(trained=2)) == (2, 2)
+    assert (size(own_seconds=0.0, trained=0), size(trained=2)) == (5, 5)
+    assert size(own_seconds=0.0, trained=0, steps=100) == 2
     busy = holder("a", 0.0, StepSet.between(0, 2))
     assert choose_claim_size(busy, [], free=100, steps=100, trained=0, claim_seconds=0.1) == 1
 
 
 def test_quick_steps_outlast_a_claim():
     assert size(0.01, 0.01, steps=500, claim_seconds=0.2) == 41
+
+
+def test_claims_of_many_nodes_leave_each_its_turn():
+    others = [holder(name, 0.1) for name in "bcdefgh"]
+    assert choose_claim_size(holder("a", 0.1), others, free=900, steps=1000, trained=50, claim_seconds=0.2) == 16
 
 
 def test_slow_node_leaves_the_last_steps_to_the_fast_one():

@@ -465,7 +465,8 @@ async def test_nodes_with_slow_connections_end_on_one_model(place: Place, fragme
 
 
 async def test_leaving_node_does_not_wait_for_due_steps(place: Place) -> None:
-    settings = replace(QUICK, sync_every=10_000, fragments=2)
+    grace = 1.5 * TIMEOUTS.heartbeat_interval  # each node notices the leaving one with its next listing
+    settings = replace(QUICK, sync_every=10_000, fragments=2, grace_seconds=grace)
     nodes = [place.launch(name, settings=settings, steps=10**6, min_nodes=3) for name in ("a", "b")]
     leaves = place.launch("c", settings=settings, steps=100, min_nodes=3)
     await wait_until_done([leaves])
