@@ -46,7 +46,7 @@ def compile_in_place() -> None:
 
 
 class CompileLoops(BuildHookInterface[Any]):
-    """Adds the libraries to a wheel."""
+    """Adds the libraries to a wheel. It still installs anywhere: a machine that can't load them uses numpy."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if version == "editable":
@@ -55,7 +55,6 @@ class CompileLoops(BuildHookInterface[Any]):
         self._folder = tempfile.TemporaryDirectory()
         for library in compile_loops(Path(self._folder.name)):
             build_data["force_include"][str(library)] = f"{PACKAGE}/{library.name}"
-            build_data.update(pure_python=False, infer_tag=True)
 
 
 if __name__ == "__main__":

@@ -47,7 +47,7 @@ def test_wheel_has_the_compiled_loops_of_this_platform(wheel: Path) -> None:
         files = {Path(name).name for name in archive.namelist() if name.startswith("gradientmail_core/tensors/")}
     libraries = {path.name for path in (ROOT / "core").rglob("*.so")}
     assert {name for name in files if name.endswith((".c", ".so"))} == {"compiled_loops.c", *libraries}
-    assert wheel.name.endswith("-any.whl") == (not libraries)
+    assert wheel.name.endswith("-py3-none-any.whl"), "a wheel from a laptop must install in a container"
 
 
 @pytest.mark.parametrize("compiler", ["false", "no-such-compiler"])

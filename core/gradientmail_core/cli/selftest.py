@@ -21,6 +21,7 @@ from gradientmail_core.cli import selftest_checks
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.shared_options import JsonFile, convert_with
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.units import parse_count
 
 CHECK_SECONDS = 300.0
@@ -62,6 +63,7 @@ def check_machine(
     system = (
         f"gradientmail {version('gradientmail-trainers')}, Python {platform.python_version()}, {platform.platform()}"
     )
+    system += ", with compiled loops" if compiled_loops.LIBRARY else ", without compiled loops (merges take longer)"
     console.print(f"{system}\n")
     results = [_show(check_disk(parameters or SMALL_MODEL))]
     for name in devices:

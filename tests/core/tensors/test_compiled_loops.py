@@ -2,6 +2,7 @@
 
 import platform
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -58,6 +59,13 @@ def test_a_library_of_another_source_is_not_loaded(tmp_path, monkeypatch):
         shutil.copy(path, tmp_path)
     (tmp_path / "compiled_loops.c").write_bytes(compiled_loops.SOURCE.read_bytes() + b"\n")
     monkeypatch.setattr(compiled_loops, "SOURCE", tmp_path / "compiled_loops.c")
+    assert not any(map(compiled_loops.load, compiled_loops.INSTRUCTION_SETS))
+
+
+def test_a_library_of_another_system_is_not_loaded(tmp_path, monkeypatch):
+    for path in compiled_loops.SOURCE.parent.glob("compiled_loops*.so"):
+        (tmp_path / path.name).write_bytes(b"MZ" + bytes(1000))
+    monkeypatch.setattr(compiled_loops, "SOURCE", Path(shutil.copy(compiled_loops.SOURCE, tmp_path)))
     assert not any(map(compiled_loops.load, compiled_loops.INSTRUCTION_SETS))
 
 

@@ -1,0 +1,80 @@
+"""Measures how often two real nodes merge a model over a slow link, and how long they take to join and to leave.
+
+    python -m benchmarks.merge_rhythm [--millions 24] [--step-seconds 0.5] [--steps-per-bit 1] [--steps 160]
+
+Each node is a process with its own link to an S3 server. A step adds noise to the parameters, and sleeps for the rest
+of its time, as if a GPU worked. Keep the machine idle.
+"""
+
+import argparse
+import contextlib
+import multiprocessing
+import os
+import time
+from collections import defaultdict
+from concurrent.futures import ProcessPoolExecutor
+from itertools import pairwise
+from statistics import fmean
+
+import torch
+
+from benchmarks.finetune.link import throttle
+from gradientmail_core import Session
+from gradientmail_core.events import FragmentAligned
+from tests.core.mailbox import servers
+
+NODES, WIDTH = 2, 1000
+START_SECONDS = 15.0  # until both processes have imported PyTorch
+
+
+def train(options: argparse.Namespace, endpoint: str, start_at: float) -> tuple[list[int], float]:
+    """Return the node's steps from each merge of a fragment to its next, and the seconds that weren't steps."""
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(options.millions)))
+    noise = torch.randn(2 * WIDTH, WIDTH, generator=torch.Generator().manual_seed(os.getpid()))
+    merged_at, steps = defaultdict[int, list[int]](lambda: [0]), 0
+
+    def note(event: object) -> None:
+        if isinstance(event, FragmentAligned) and event.merged and event.participants == NODES:
+            merged_at[event.fragment].append(steps)
+
+    time.sleep(start_at - time.time())
+    started_at, url = time.monotonic(), f"s3://{servers.BUCKET}/rhythm?endpoint_url={endpoint}"
+    with Session(model, mailbox=url, split_work=True, min_nodes=NODES, callbacks=[note]) as session:
+        for batch in session.split(torch.utils.data.DataLoader(range(options.steps)), epochs=1):  # type: ignore[arg-type]
+            ends_at = time.monotonic() + options.step_seconds
+            for layer, parameter in enumerate(model.parameters()):
+                parameter.data.add_(noise[(int(batch) * 31 + layer) % WIDTH :][:WIDTH], alpha=1e-4)
+            time.sleep(max(ends_at - time.monotonic(), 0.0))
+            steps += 1
+            session.step()
+    gaps = [later - earlier for merges in merged_at.values() for earlier, later in pairwise(merges)]
+    return gaps, time.monotonic() - started_at - steps * options.step_seconds
+
+
+def main() -> None:
+    """Run the benchmark."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--millions", type=int, default=24)
+    parser.add_argument("--step-seconds", type=float, default=0.5)
+    parser.add_argument("--steps-per-bit", type=float, default=1.0)
+    parser.add_argument("--steps", type=int, default=160, help="of both nodes together")
+    options = parser.parse_args()
+    bit_seconds = options.steps_per_bit * options.step_seconds
+    os.environ.update(servers.environment(), AWS_EC2_METADATA_DISABLED="true")
+    with contextlib.ExitStack() as stack:
+        server, rate = stack.enter_context(servers.seaweedfs()), options.millions * WIDTH**2 / bit_seconds
+        links = [stack.enter_context(throttle(server.endpoint_url, rate)) for _ in range(NODES)]
+        pool = stack.enter_context(ProcessPoolExecutor(NODES, multiprocessing.get_context("spawn")))
+        start_at = time.time() + START_SECONDS
+        for result in [pool.submit(train, options, link, start_at) for link in links]:
+            gaps, seconds = result.result()
+            print(
+                f"merged every {fmean(gaps):.1f} steps, at most {max(gaps)}; joining, leaving and all waits took "
+                f"{seconds:.1f} s, as long as {seconds / bit_seconds:.1f} bits for each parameter"
+            )
+
+
+if __name__ == "__main__":
+    main()
