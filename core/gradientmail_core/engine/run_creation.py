@@ -16,7 +16,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run, list_lease_keys, open_manifest, read_manifest
 from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import StoreCapabilities, adapt_mailbox, probe_capabilities
-from gradientmail_core.errors import MailboxError, RunMismatch
+from gradientmail_core.errors import ConfigurationError, MailboxError, RunMismatch
 from gradientmail_core.events import NodeWaiting, RunCreated
 from gradientmail_core.polling import PAID, PAUSED
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
@@ -34,6 +34,7 @@ from gradientmail_core.protocol.records import (
     parse_claim,
 )
 from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.tensors.kernels import is_finite
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Schema
 
@@ -55,6 +56,7 @@ async def create_run(
     """
     if syncer not in (None, host.node):
         return await _wait_for_syncer(host, syncer)
+    _check_finite(layouts, parameters)
     run_id = f"{host.random.getrandbits(128):032x}"
     if syncer is not None:
         capabilities = StoreCapabilities("none", needs_listing=False)
@@ -75,6 +77,17 @@ async def create_run(
             if found is not None:
                 return found
         number += 1
+
+
+def _check_finite(layouts: Sequence[FragmentLayout], parameters: Sequence[FlatArray]) -> None:
+    """Raise :class:`ConfigurationError` for initial parameters that would spoil every node that joins."""
+    for layout, values in zip(layouts, parameters, strict=True):
+        for piece in () if is_finite(values) else layout.pieces:
+            if not is_finite(values[piece.offset : piece.offset + piece.elements]):
+                raise ConfigurationError(
+                    f"{piece.name} contains infinity or NaN before the first step, so no run can begin with it.",
+                    "Check that the model's weights were loaded or initialized.",
+                )
 
 
 def _is_from_earlier_process(claim: Claim, host: Host) -> bool:

@@ -94,7 +94,7 @@ class SimulatedCluster(ABC):
             case SlowTrainer(node=node, seconds=seconds, factor=factor):
                 await self._slow_trainer(node, seconds, factor)
             case PoisonModel(node=node, value=value):
-                if node in self.nodes and not self.nodes[node].has_left:
+                if node in self.nodes and self.nodes[node].started_at is not None and not self.nodes[node].has_left:
                     self.nodes[node].model.poison(value)
             case _:
                 assert_never(fault)

@@ -99,7 +99,7 @@ class SlowTrainer:
 
 @dataclass(frozen=True, slots=True)
 class PoisonModel:
-    """Set all parameters of a node to ``value``, such as NaN."""
+    """Set all parameters of a node that trains to ``value``, such as NaN."""
 
     at: float
     node: int

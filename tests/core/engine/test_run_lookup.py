@@ -13,7 +13,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_creation import create_run
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.engine.run_opening import open_run
-from gradientmail_core.errors import RunMismatch, SchemaMismatch
+from gradientmail_core.errors import ConfigurationError, RunMismatch, SchemaMismatch
 from gradientmail_core.events import NodeWaiting, RunCreated
 from gradientmail_core.mailbox import Faults, FaultyMailbox, RetryingMailbox
 from gradientmail_core.mailbox.base import Body, CreateOutcome
@@ -263,3 +263,11 @@ async def test_other_settings_are_refused_by_name(place: Place) -> None:
         open_run(found, replace(SETTINGS, quorum_size=2), ToyModel().schema, None, "memory://run")
     with pytest.raises(RunMismatch, match="frozen parameters"):
         open_run(found, SETTINGS, ToyModel().schema, "0" * 64, "memory://run")
+
+
+@pytest.mark.parametrize("fill", [np.nan, -np.inf])
+async def test_model_that_is_not_finite_leaves_the_run_to_another_node(place: Place, fill: float) -> None:
+    with pytest.raises(ConfigurationError, match="contains infinity or NaN before the first step"):
+        await create(place.host(), fill)
+    assert [entry async for entry in place.mailbox.list("")] == []
+    assert (await create(place.host())).is_own
