@@ -8,9 +8,9 @@ remove the callbacks: they can search for a learning rate without joining the ru
 import signal
 from typing import TYPE_CHECKING, Protocol
 
-from gradientmail_core.session.sigterm import TERMINATION
 from gradientmail_lightning import checkpoint_keys
 from gradientmail_lightning.checkpoint_directories import CheckpointDirectories
+from gradientmail_lightning.sigterm import outlive_other_processes, share_sigterm
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -49,8 +49,8 @@ class FitHandler(Protocol):
         """The validation or the test is over, and nothing was saved yet."""
         ...
 
-    def leave_run(self, within: float | None = None) -> None:
-        """The last training step is over, or the process will be ended after so many seconds."""
+    def leave_run(self) -> None:
+        """The last training step is over."""
         ...
 
     def end_training(self, trainer: "Trainer") -> None:
@@ -86,6 +86,7 @@ class SessionHooks:
         """Look at the trainer before it chooses directories and restores a checkpoint."""
         self._directories.find_undecided(trainer)
         if stage == "fit":
+            share_sigterm(trainer)
             self._handler.set_up_training(trainer)
 
     def teardown(self, trainer: "Trainer", pl_module: "LightningModule", stage: str) -> None:
@@ -139,12 +140,12 @@ class SessionHooks:
         self._handler.end_evaluation()
 
     def on_exception(self, trainer: "Trainer", pl_module: "LightningModule", exception: BaseException) -> None:
-        """Leave the run at once. If the process was told to end after this batch, publish the last steps before."""
-        if isinstance(exception, SystemExit) and exception.code is None and trainer.received_sigterm:
-            # Lightning would end the process with code 0, as if it had finished.
-            exception.code = 128 + signal.SIGTERM
-            if trainer.world_size == 1:  # several processes can't wait for each other any more
-                self._handler.leave_run(within=TERMINATION.seconds_left)
+        """Leave the run at once. After Ctrl-C or SIGTERM, the first process publishes the last steps before."""
+        if trainer.received_sigterm:
+            outlive_other_processes(trainer)
+            if isinstance(exception, SystemExit) and exception.code is None:
+                # Lightning would end the process with code 0, as if it had finished.
+                exception.code = 128 + signal.SIGTERM
         self._handler.abort_run(f"{type(exception).__name__}: {exception}".removesuffix(": "))
         self._directories.release()
 

@@ -12,7 +12,7 @@ several optimizers step in one batch, as in a GAN, that is one step.
 import logging
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeAlias, cast
 
@@ -62,7 +62,7 @@ from gradientmail_lightning.hooks import SessionHooks
 from gradientmail_lightning.late_join import count_steps, fast_forward_trainer, skip_batches
 from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, TrainerCheckpoint
 from gradientmail_lightning.shared_datasets import SharedDatasets
-from gradientmail_lightning.sigterm import interruptible_waits
+from gradientmail_lightning.sigterm import interruptible_waits, stop_after_batch
 from gradientmail_lightning.split_work import JobLoader, TrainerJob
 
 if TYPE_CHECKING:
@@ -406,6 +406,8 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._optimizer_stepped = False
         with interruptible_waits():
             changed = node.step()
+        if node.must_stop:  # the notice of a spot machine reaches only the first process
+            stop_after_batch(trainer)
         self._batch_share = node.batch_share
         self._steps += 1
         if node.is_overtaken and not trainer.should_stop:
@@ -463,24 +465,15 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             for path, saved in last_files.items():
                 trainer.save_checkpoint(path, weights_only=saved.weights_only)
 
-    def leave_run(self, within: float | None = None) -> None:
-        """Wait for the rounds in flight, load the newest commit into the model, and leave.
-
-        With ``within``, this takes at most so many seconds, and a failure only ends it.
-        """
+    def leave_run(self) -> None:
+        """Wait for the rounds in flight, load the newest commit into the model, and leave."""
         if self._node_session is not None:
-            try:
-                # Launchers often send a second SIGTERM, which must not interrupt a node that leaves in time.
-                with interruptible_waits() if within is None else nullcontext():
-                    self._node_session.close(within=within)
-            except Exception as error:
-                if within is None:
-                    raise
-                self._node_session.abort(f"{type(error).__name__} while leaving")
+            with interruptible_waits():
+                self._node_session.close()
         self._forget_run()
 
     def abort_run(self, reason: str) -> None:
-        """Leave the run at once, without publishing the last steps. Never raises; does nothing outside of a run.
+        """Leave the run at once; only after a signal with the last steps. Never raises; does nothing outside of a run.
 
         The model keeps the node's own parameters, also during an evaluation.
         """
@@ -668,7 +661,10 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         return SingleProcess(adapter)
 
     def _open_session(self, model: Model) -> Session:
-        return self.make_session(model, self.node, self._remote_checkpoint)
+        # A new process downloads its checkpoint from the first stage.
+        return self.make_session(
+            model, self.node, self._remote_checkpoint, is_restorable=not self.stages.current.number
+        )
 
     def _compute_batch_size(self) -> int:
         """The size of one process's next batch, rounded up."""

@@ -335,7 +335,7 @@ def test_sigterm_leaves_after_the_batch_with_exit_code_143(pl):
     strategy = pl.Strategy()
     with pytest.raises(SystemExit) as ended:
         pl.fit(pl.Module(training_step=training_step), strategy)
-    assert strategy.recorded.names == ["join", "step", "close"]
+    assert strategy.recorded.names == ["join", "step", "abort"]
     assert strategy.recorded.samples == [4] * 2
     assert ended.value.code == 143
 

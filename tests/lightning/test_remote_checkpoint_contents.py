@@ -227,3 +227,16 @@ def test_checkpoint_of_other_optimizers_is_refused(lightning, tmp_path, makers, 
     with pytest.raises(ConfigurationError, match=message):
         train(lightning, tmp_path, module_with(lightning, *makers), trainer={"max_epochs": 2})
     train(lightning, tmp_path, module_with(lightning, torch.optim.Adam), trainer={"max_epochs": 2})
+
+
+def test_nothing_is_saved_after_unfreezing(pl, tmp_path, caplog):
+    class Unfreeze(pl.pl.Callback):
+        def on_train_epoch_start(self, trainer, pl_module):
+            if trainer.current_epoch:
+                frozen.pop().requires_grad_(True)
+
+    module = module_for(pl, 0, [])
+    frozen = [module.net[0].requires_grad_(False), module.net[2].requires_grad_(False)]
+    train(pl, tmp_path, module, trainer={"callbacks": [Unfreeze()]})
+    assert len(list(tmp_path.glob("run/stage-*"))) == 2 and not list(tmp_path.glob("run/stage-*/checkpoints/*/*"))
+    assert caplog.text.count("saves no more remote checkpoints") == 1

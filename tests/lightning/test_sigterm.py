@@ -1,12 +1,22 @@
-"""SIGTERM interrupts a wait, but not other work."""
+"""SIGTERM interrupts a wait, but not other work, and the node publishes its last steps."""
 
+import asyncio
 import os
 import signal
+import subprocess
 import sys
 import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from gradientmail_core import DiLoCo
+from gradientmail_core.events import NodePreempted
+from gradientmail_core.mailbox import DirectoryMailbox
+from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_lightning.sigterm import interruptible_waits
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="no SIGTERM")
@@ -64,3 +74,37 @@ def test_other_threads_keep_the_handler(received):
     thread.start()
     thread.join()
     assert seen == [before]
+
+
+def merged_steps(place):
+    records = asyncio.run(read_commit_log(DirectoryMailbox(place)))
+    return sum(participant.steps for record in records for participant in record.participants)
+
+
+def test_grace_period_starts_with_the_signal(pl, tmp_path, monkeypatch):
+    def training_step(self, batch, batch_idx):
+        if batch_idx == 5:
+            signal.raise_signal(signal.SIGTERM)
+            later = SimpleNamespace(monotonic=lambda: time.monotonic() + 10)
+            monkeypatch.setattr("gradientmail_core.session.sigterm.time", later)
+        return self.loss(batch[0])
+
+    events = []
+    strategy = pl.gm.GradientMailStrategy(tmp_path, DiLoCo(sync_every=100, fragments=1), callbacks=[events.append])
+    with pytest.raises(SystemExit) as ended:
+        pl.fit(pl.Module(training_step=training_step), strategy)
+    assert ended.value.code == 143 and merged_steps(tmp_path) == 5
+    assert [event.seconds <= 15 for event in events if isinstance(event, NodePreempted)] == [True]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("moment", ["batch", "session"])
+def test_node_of_several_processes_publishes(tmp_path, moment):
+    command = [sys.executable, "-m", "tests.lightning.terminated_node", str(tmp_path), moment]
+    node = subprocess.Popen(command, cwd=Path(__file__).parents[2], start_new_session=True)
+    try:
+        assert node.wait(45) == 143
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(node.pid, signal.SIGKILL)
+    assert merged_steps(tmp_path) == 5

@@ -186,6 +186,8 @@ class NodeSession(Generic[S]):
         self._plan: StepPlan | None = None
         self.is_overtaken = False
         """Whether faster nodes have taken the run to the last step of this one, which should stop now."""
+        self.must_stop = False
+        """What ``is_stopping`` said on the leader after the last step."""
         self._evaluation_depth = 0
         self._evaluation_stack = ExitStack()
         self._batch_share: int | None = None
@@ -222,7 +224,9 @@ class NodeSession(Generic[S]):
         pending, self._pending_samples = self._pending_samples + samples, 0
         total = pending if is_total else self._processes.sum_samples(pending)
         self._steps += 1
-        changed = self.run_on_leader(lambda session: not self._is_stopping() and session.step(total))
+        changed, self.must_stop = self.run_on_leader(
+            lambda session: (not self._is_stopping() and session.step(total), self._is_stopping())
+        )
         plan = self._plan
         if plan is not None and (changed or self._steps % END_CHECK_STEPS == 0):
             self.is_overtaken = self.run_on_leader(

@@ -1,5 +1,6 @@
 """The options that all integrations have: their defaults from the environment, their checks, and their session."""
 
+import logging
 import os
 from collections.abc import Sequence
 from typing import get_args
@@ -23,6 +24,8 @@ from gradientmail_core.session.several_models_in_one_process import allow_new_mo
 from gradientmail_core.session.split_work.conflicting_options import check_splitting
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.user_text import ENV_PREFIX, read_variable
+
+logger = logging.getLogger("gradientmail")
 
 
 class TrainerOptions:
@@ -66,11 +69,25 @@ class TrainerOptions:
         self.close_timeout = close_timeout
         self.remote_checkpoint_every = resolve_checkpoint_interval(remote_checkpoint_every, self.fixed_name, os.environ)
         self._secret, self._encrypt, self._callbacks = secret, encrypt, callbacks
+        self._has_stopped_saving = False
         self.stages = TrainerStages(self.mailbox, self.fixed_name, secret)
 
-    def make_session(self, model: Model, node: str | None, checkpoint: Checkpointable | None) -> Session:
-        """Return a session in the current stage. It saves ``checkpoint`` if remote checkpoints are on."""
-        stage = self.stages.current
+    def make_session(
+        self, model: Model, node: str | None, checkpoint: Checkpointable | None, *, is_restorable: bool = True
+    ) -> Session:
+        """Return a session in the current stage.
+
+        It saves ``checkpoint`` if remote checkpoints are on, and if one of this stage ``is_restorable`` by a restart.
+        """
+        stage, every = self.stages.current, self.remote_checkpoint_every
+        if every is not None and not is_restorable:
+            if not self._has_stopped_saving:
+                logger.warning(
+                    "This node saves no more remote checkpoints, because a restart restores only those of its first "
+                    "run, and training continues in a new one. Its weights are still merged. To keep the rest of its "
+                    "state, save checkpoints on disk."
+                )
+            every, self._has_stopped_saving = None, True
         allow_new_model(model)
         return Session(
             model,
@@ -87,8 +104,8 @@ class TrainerOptions:
             lease_timeout=self.lease_timeout,
             progress_timeout=self.progress_timeout,
             close_timeout=self.close_timeout,
-            remote_checkpoint=checkpoint if self.remote_checkpoint_every is not None else None,
-            remote_checkpoint_every=self.remote_checkpoint_every,
+            remote_checkpoint=checkpoint if every is not None else None,
+            remote_checkpoint_every=every,
             callbacks=self._callbacks,
         )
 

@@ -86,6 +86,11 @@ class Termination:
         return self._state != "running"
 
     @property
+    def is_leaving(self) -> bool:
+        """True while further signals must not interrupt the sessions."""
+        return self._state == "leaving"
+
+    @property
     def seconds_left(self) -> float:
         """How long leaving may take."""
         return self.grace if self._ends_at is None else max(self._ends_at - time.monotonic(), MIN_SECONDS_LEFT)
@@ -131,10 +136,7 @@ class Termination:
             return False
         if self._state != "running":
             return self._state == "leaving" or not self._is_overdue
-        if self._ends_at is None or self._ends_at < time.monotonic():
-            self.announce(self.grace)
-        elif time.monotonic() < self._own_signal_at:  # from a launcher, which won't wait as long as the cloud does
-            self.announce(min(self.grace, self.seconds_left))
+        self._start_grace()
         # Several processes of a node don't get the signal in the same step.
         if self._waits or os.environ.get("WORLD_SIZE", "1") != "1":
             return False
@@ -143,6 +145,12 @@ class Termination:
         self._timer.daemon = True
         self._timer.start()
         return True
+
+    def note(self) -> None:
+        """Note a signal that a trainer handles. It ends the training itself, so nothing is interrupted."""
+        if self._estimates and self._state == "running":
+            self._start_grace()
+            self._state, self._is_overdue = "requested", False
 
     def begin_leaving(self) -> None:
         """Let nothing interrupt the sessions from now on."""
@@ -154,6 +162,12 @@ class Termination:
         if self._estimates:
             self.begin_leaving()
         raise SystemExit(128 + signal.SIGTERM)
+
+    def _start_grace(self) -> None:
+        if self._ends_at is None or self._ends_at < time.monotonic():
+            self.announce(self.grace)
+        elif time.monotonic() < self._own_signal_at:  # from a launcher, which won't wait as long as the cloud does
+            self.announce(min(self.grace, self.seconds_left))
 
     def _interrupt(self) -> None:
         self._is_overdue = True
