@@ -390,6 +390,12 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         assert isinstance(model, nn.Module) and self._trainer is not None
         if self.split_work:
             check_splittable(self._trainer)
+            if args.auto_find_batch_size and state.is_world_process_zero:
+                logger.warning(
+                    "GradientMail: auto_find_batch_size doesn't work with split_work. All machines need the batch "
+                    "size that the job began with, so the run refuses this one if it tries a smaller one after "
+                    "running out of memory. Set a per_device_train_batch_size that fits on every machine."
+                )
         progress = read_progress(Path(checkpoint)) if checkpoint is not None else None
         self._node_name = self.node or self._node_name or new_node_name()
         if progress is not None:
@@ -543,7 +549,10 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         sigterm.restore_default_sigterm()
 
     def _open_session(self, model: Model) -> Session:
-        return self.make_session(model, self._node_name, self._remote_checkpoint)
+        checkpoint = self._remote_checkpoint
+        # A new process gets to a later stage in the same way, and would ignore its checkpoint, too.
+        is_restorable = not (self.stages.current.number and checkpoint is not None and checkpoint.is_ignored)
+        return self.make_session(model, self._node_name, checkpoint, is_restorable=is_restorable)
 
     def _follow(self, trainer: Trainer, loader: object, node: NodeSession[Session]) -> None:
         """Move the trainer forward to the run's current step."""

@@ -51,7 +51,7 @@ class TrainerCheckpoint:
     ) -> None:
         self._trainer = trainer
         self._data_position = data_position
-        self._is_ignored = is_ignored
+        self.is_ignored = is_ignored
         self._random_state: object = None
         self.omitted: dict[str, str] = {}
         self.restored: RestoredProgress | None = None
@@ -68,7 +68,7 @@ class TrainerCheckpoint:
 
     def load(self, state: SavedState) -> bool:
         """Restore ``state``; returns whether that was done."""
-        if self._is_ignored:
+        if self.is_ignored:
             return False
         self._parts.load(state)
         self._random_state = decode_value(state.plain["random"], state.arrays)

@@ -150,3 +150,18 @@ def test_remote_checkpoint_needs_a_node_name():
         GradientMailCallback("file:///there", remote_checkpoint_every=5)
     with pytest.raises(ConfigurationError, match="remote_checkpoint_every is 0"):
         GradientMailCallback("file:///there", remote_checkpoint_every=0, node="a")
+
+
+def test_nothing_is_saved_after_unfreezing(tmp_path, caplog):
+    class Unfreeze(TrainerCallback):
+        def on_epoch_begin(self, args, state, control, **parts):
+            if state.global_step:
+                frozen.pop().requires_grad_(True)
+
+    model, events = llama(), []
+    optimizer = torch.optim.AdamW(model.parameters())
+    frozen = [model.model.norm.requires_grad_(False), model.model.layers[0].mlp.requires_grad_(False)]
+    callbacks = [Unfreeze(), node(tmp_path, callbacks=[events.append])]
+    fit(tmp_path, callbacks, model, max_steps=24, optimizers=(optimizer, None))
+    assert len(list(tmp_path.glob("run/stage-*"))) == 2 and not list(tmp_path.glob("run/stage-*/checkpoints/*/*"))
+    assert caplog.text.count("saves no more remote checkpoints") == 1

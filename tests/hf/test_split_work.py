@@ -4,7 +4,7 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_hf import GradientMailCallback
 from tests.hf.nodes import llama, make_trainer
 from tests.hf.test_trl import grpo, sft, tokenizer  # noqa: F401  # a fixture
@@ -79,3 +79,11 @@ def test_grpo_keeps_its_groups(tmp_path, tokenizer):  # noqa: F811
 def test_grpo_with_reused_completions_is_refused(tmp_path, tokenizer):  # noqa: F811
     with pytest.raises(ConfigurationError, match="Set num_iterations=1"):
         grpo(tmp_path, tokenizer, share(tmp_path), num_iterations=2)
+
+
+def test_batch_size_search_is_warned_about(tmp_path, caplog):
+    failures = {2: RuntimeError("CUDA out of memory.")}
+    trainer = make_trainer(tmp_path / "out", share(tmp_path), failures=failures, auto_find_batch_size=True, **EPOCHS)
+    with pytest.raises(RunMismatch):
+        trainer.train()
+    assert "auto_find_batch_size doesn't work with split_work" in caplog.text
