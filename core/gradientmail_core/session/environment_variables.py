@@ -5,6 +5,7 @@
 """
 
 import difflib
+import os
 from collections.abc import Mapping
 from dataclasses import fields
 from typing import Final, TypeAlias, get_args
@@ -12,7 +13,10 @@ from typing import Final, TypeAlias, get_args
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.mailbox.urls import clean_address
+from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.mailbox.secret import resolve_secret
+from gradientmail_core.mailbox.urls import clean_address, find_scheme, parse_file_url
 from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.units import parse_budget, parse_count, parse_seconds
 from gradientmail_core.user_text import ENV_PREFIX, clean_text, read_variable
@@ -134,6 +138,48 @@ def find_ignored_variables(
             suggestion = f" Did you mean {similar[0]}?" if similar else f" The variables are {', '.join(known)}."
             sentences.append(f"There is no variable {variable}, so it has no effect.{suggestion}")
     return sentences
+
+
+def find_overridden_run(
+    environment: Mapping[str, str], mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None
+) -> list[str]:
+    """Return a sentence each if the program's ``mailbox`` and ``secret`` differ from those of the environment.
+
+    The sentences don't quote the variables: a URL may contain a key, too.
+    """
+    sentences = []
+    named = clean_text(environment.get(ENV_PREFIX + "MAILBOX", ""))
+    if named and not isinstance(mailbox, NestedMailbox):  # a later stage, of a mailbox that was compared before
+        used = clean_address(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox.url
+        if not _is_inside(used, named):
+            sentences.append(f"{ENV_PREFIX}MAILBOX has no effect: the program uses {used.partition('?')[0]}.")
+    has_both = secret is not None and clean_text(environment.get(ENV_PREFIX + "SECRET", ""))
+    if has_both and not _is_same_secret(resolve_secret(secret, {}), environment):
+        sentences.append(f"{ENV_PREFIX}SECRET has no effect: the program passes another secret.")
+    return sentences
+
+
+def _is_inside(used: str, named: str) -> bool:
+    """Whether ``used`` is the mailbox ``named``, or a folder of it, as a program makes one for each of its models."""
+    try:
+        return _normalize_address(used).startswith(_normalize_address(named))
+    except (ConfigurationError, ValueError):
+        return False
+
+
+def _normalize_address(address: str) -> str:
+    scheme = find_scheme(address)
+    if scheme in (None, "file"):
+        path = parse_file_url(address) if scheme else os.path.expanduser(address)
+        return os.path.join(os.path.realpath(path), "")
+    return address.partition("?")[0].rstrip("/") + "/"
+
+
+def _is_same_secret(used: str | None, environment: Mapping[str, str]) -> bool:
+    try:
+        return used == resolve_secret(None, environment)
+    except ConfigurationError:
+        return False
 
 
 def _is_used(variable: str, text: str, setting: str, used: object) -> bool:

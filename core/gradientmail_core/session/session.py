@@ -31,6 +31,7 @@ from gradientmail_core.events import (
     Event,
 )
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
+from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
@@ -40,7 +41,11 @@ from gradientmail_core.session.argument_checks import check_numbers, length_of, 
 from gradientmail_core.session.background_thread import BackgroundLoop, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
 from gradientmail_core.session.download_without_joining import resolve_mailbox
-from gradientmail_core.session.environment_variables import find_ignored_variables, resolve_split_work
+from gradientmail_core.session.environment_variables import (
+    find_ignored_variables,
+    find_overridden_run,
+    resolve_split_work,
+)
 from gradientmail_core.session.evaluation_weights import hold_merged_model
 from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.joining import join_run
@@ -186,6 +191,9 @@ class Session:
         algorithm = with_budget(algorithm or DiLoCo(), max_cost)
         algorithm = choose_algorithm(algorithm, self._model.schema)
         meter, statistics = MeteredMailbox(resolve_mailbox(mailbox)), SessionStatistics(self.node)
+        for sentence in find_overridden_run(os.environ, mailbox, secret):
+            logger.warning("%s", sentence)
+        self._secret, self._encrypt = resolve_secret(secret, os.environ), encrypt
         self._clock = SystemClock()
         self._host = make_host(
             self.node,

@@ -137,3 +137,31 @@ def test_algorithm_can_be_given_by_its_class():
     assert algorithm_from_settings({"class_path": "FactoredGossip"}) == FactoredGossip()
     with pytest.raises(ConfigurationError, match="no algorithm Adam"):
         algorithm_from_settings({"class_path": "torch.optim.Adam"})
+
+
+@pytest.mark.parametrize(
+    ("variable", "is_overridden"),
+    [
+        ("{}/run", False),
+        ("'file://{}/run/'", False),
+        ("{}", False),
+        ("", False),
+        ("{}/ru", True),
+        ("s3://a:key@b", True),
+    ],
+)
+def test_overridden_mailbox_is_named(tmp_path, monkeypatch, caplog, variable, is_overridden):
+    monkeypatch.setenv("GRADIENTMAIL_MAILBOX", variable.format(tmp_path))
+    gm.Session(ToyModel(), mailbox=tmp_path / "run")
+    assert ("GRADIENTMAIL_MAILBOX has no effect" in caplog.text) == is_overridden and "key" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("variable", "is_overridden"), [("x" * 20, False), ("{}/secret", False), ("y" * 20, True), ("{}/typo", True)]
+)
+def test_overridden_secret_is_named_but_not_shown(tmp_path, monkeypatch, caplog, variable, is_overridden):
+    (tmp_path / "secret").write_text("x" * 20)
+    monkeypatch.setenv("GRADIENTMAIL_SECRET", variable.format(tmp_path))
+    gm.Session(ToyModel(), mailbox=gm.MemoryMailbox(), secret="x" * 20)
+    assert ("GRADIENTMAIL_SECRET has no effect" in caplog.text) == is_overridden
+    assert "xxx" not in caplog.text and "yyy" not in caplog.text
