@@ -34,6 +34,7 @@ from gradientmail_mlx.data import (
     TokenCounter,
     change_order,
     count_tokens,
+    read_common_order,
     rows_per_iteration,
     take_own_rows,
 )
@@ -150,8 +151,10 @@ class NodeCallback(TrainingCallback):
         self._sees_batches = True
         rank, ranks = (group.rank(), group.size()) if group is not None else (0, 1)
         common_rows = self._find_common_rows(dataset, ranks)
-        group = None if common_rows else group
-        rows, batches = self._continue_batches(dataset, length, group, own_order=not common_rows)
+        if common_rows:
+            rows, batches = common_rows, self._start_common_batches(dataset, common_rows, length)
+        else:
+            rows, batches = self._continue_batches(dataset, length, group)
         iteration = 0
         while True:
             if self._is_step_complete(iteration):  # the size must not change while gradients accumulate
@@ -176,12 +179,12 @@ class NodeCallback(TrainingCallback):
                 return
 
     def _continue_batches(
-        self, dataset: Sized, length: int, group: mx.distributed.Group | None, *, own_order: bool
+        self, dataset: Sized, length: int, group: mx.distributed.Group | None
     ) -> tuple[int, Iterator[Batch]]:
         """The iterator at the restored position and its batch size; an empty one and 0 if there is none."""
         position = self._position
         if position is None or not position.is_restored:
-            if own_order and self._options.own_order:
+            if self._options.own_order:
                 change_order(lambda seed: self._node.run_on_leader(lambda session: session.data_seed(seed)))
             return 0, iter([])
         with position.replay_generator(), position.use_own_generator():
@@ -198,6 +201,15 @@ class NodeCallback(TrainingCallback):
         self._position.start_iterator(rows)
         with self._position.use_own_generator():
             return self._call_iterate_batches(dataset, rows, length, loop=True, group=group)
+
+    def _start_common_batches(self, dataset: Sized, rows: int, length: int) -> Iterator[Batch]:
+        """The batches of all nodes, from the iteration at which this one starts."""
+        if self._position is not None:
+            self._position.start_iterator(rows)
+        return read_common_order(
+            lambda: self._call_iterate_batches(dataset, rows, length, loop=False, group=None),
+            *divmod(self._previous_iterations, len(dataset) // rows),
+        )
 
     def _read_batch(self, batches: Iterator[Batch]) -> Batch:
         if self._position is None:

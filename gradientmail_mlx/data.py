@@ -3,9 +3,10 @@
 mlx-lm gets its batches from a function ``iterate_batches``, with a fixed size. To change the size, the function is
 called again, which also works for a user's own. mlx-lm shuffles with NumPy's global generator, which has the same seed
 on every node. So it gets another seed on each node but the first. Nodes that divide a global batch all read its
-batches in one order instead, and each takes its own rows.
+batches in one order instead, whatever their seed, and each takes its own rows.
 """
 
+import itertools
 from collections.abc import Callable, Iterator, Sized
 from typing import Protocol, TypeAlias
 
@@ -59,6 +60,22 @@ def take_own_rows(batch: Batch, part: BatchPart, pass_number: int, rank: int, ra
     own = [row for row in range(count) if part.owns(row, pass_number)] or [part.number % count]
     rows = mx.array(own[rank::ranks] or [own[rank % len(own)]])
     return tuple(array[rows] for array in batch)
+
+
+def read_common_order(read_pass: Callable[[], Iterator[Batch]], first_pass: int, skipped: int) -> Iterator[Batch]:
+    """Endless batches in the order of all nodes, after the ``skipped`` ones of ``first_pass``.
+
+    The order of a pass depends only on its number: the nodes may have different seeds or none, and may start anywhere.
+    """
+    for number in itertools.count(first_pass):
+        state = np.random.get_state()
+        np.random.seed(number)
+        try:
+            batches = read_pass()
+            first = next(batches)  # mlx-lm shuffles now
+        finally:
+            np.random.set_state(state)
+        yield from itertools.islice(itertools.chain([first], batches), skipped if number == first_pass else 0, None)
 
 
 def change_order(choose_seed: Callable[[int], int]) -> None:

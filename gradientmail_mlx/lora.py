@@ -6,7 +6,6 @@ It accepts all options of ``mlx_lm.lora``, and those below for the run. While it
 
 import argparse
 import os
-import signal
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -58,7 +57,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         with (
             _replace_attribute(stock, "train", _make_train(options, stock_arguments)),
             _replace_attribute(sys, "argv", ["mlx_lm.lora", *stock_arguments]),
-            _exit_on_sigterm(),
         ):
             stock.main()
     except GradientMailError as error:
@@ -125,16 +123,6 @@ def _replace_attribute(owner: object, name: str, value: object) -> Iterator[None
         yield
     finally:
         setattr(owner, name, previous)
-
-
-@contextmanager
-def _exit_on_sigterm() -> Iterator[None]:
-    """Within this context, a SIGTERM raises ``SystemExit``, so that the node leaves the run."""
-    previous = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, previous)
 
 
 if __name__ == "__main__":

@@ -1,11 +1,12 @@
 """mlx-lm's ``train`` as a node of a run.
 
 The run is joined before the first batch, so that training starts with the run's parameters. It is left before mlx-lm
-writes the adapter file. After an exception, and after a SIGTERM without a handler of the program's own, the node leaves
-at once and publishes nothing more. If only the last merge fails, mlx-lm still writes its file, and the error is raised
-afterwards: hours of training aren't lost.
+writes the adapter file. After Ctrl-C, and after a SIGTERM without a handler of the program's own, the node publishes
+its last steps. After an exception it leaves at once. If only the last merge fails, mlx-lm still writes its file, and
+the error is raised afterwards: hours of training aren't lost.
 """
 
+import logging
 import os
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import replace
@@ -25,8 +26,10 @@ from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import (
     Callback,
+    join_names,
 )
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.session import Algorithm, Session, sigterm
 from gradientmail_core.session.deprecated import accept_old_arguments
@@ -41,6 +44,8 @@ from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.late_join import skip_to_run
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.split_work import Schedules, TrainerJob
+
+logger = logging.getLogger("gradientmail")
 
 
 @accept_old_arguments("gradientmail_mlx.train")
@@ -121,6 +126,17 @@ def train(
         raise ConfigurationError(
             "Both a session and the settings of a new one were passed.",
             "Pass either session=, or mailbox= and the others.",
+        )
+    if session is not None:
+        _check_protection(session, secret, encrypt)
+        _warn_ignored(
+            min_nodes=min_nodes != DEFAULT_MIN_NODES,
+            syncer=syncer is not None,
+            role=role is not None,
+            lease_timeout=lease_timeout != LEASE_TIMEOUT,
+            progress_timeout=progress_timeout != PROGRESS_TIMEOUT,
+            close_timeout=close_timeout is not None,
+            callbacks=callbacks is not None,
         )
     options = DataOptions(iterate_batches, tokens, max_batch_size, own_order, evaluate)
     adapter = MlxModel(model, buffers=buffers or DEFAULT_BUFFERS) if session is None else model_of(session, model)
@@ -229,6 +245,28 @@ def train(
         raise
     finally:
         sigterm.restore_default_sigterm()
+
+
+def _check_protection(session: Session, secret: str | os.PathLike[str] | None, encrypt: bool) -> None:
+    """Raise :class:`ConfigurationError` if the user asks for a protection that ``session`` doesn't have."""
+    if secret is not None and resolve_secret(secret, {}) != session._secret:
+        raise ConfigurationError(
+            "secret= was passed beside a session that doesn't have this secret, so it wouldn't protect the run.",
+            "Pass it to the session: Session(..., secret=...).",
+        )
+    if encrypt and not session._encrypt:
+        raise ConfigurationError(
+            "encrypt=True was passed beside a session without it, so it wouldn't encrypt the run.",
+            "Pass it to the session: Session(..., encrypt=True).",
+        )
+
+
+def _warn_ignored(**is_given: bool) -> None:
+    if names := [name for name, given in is_given.items() if given]:
+        logger.warning(
+            "gradientmail_mlx.train ignores %s, because it got a session. Pass such settings to Session(...).",
+            join_names(names),
+        )
 
 
 def _make_processes(model: MlxModel) -> NodeProcesses:

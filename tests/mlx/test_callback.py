@@ -14,6 +14,7 @@ pytest.importorskip("mlx_lm", reason="mlx-lm is not installed")
 import mlx.optimizers as optim
 from mlx_lm.tuner import trainer as stock
 
+from gradientmail_core import DiLoCo, MemoryMailbox, Session
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session.node_session import NodeSession, SingleProcess
@@ -378,3 +379,21 @@ def test_nodes_together_train_each_row_once_in_a_pass(tmp_path):
     for together in zip(*read, strict=True):
         assert sorted(chain(*together)) == list(range(24))
     assert sorted(read[0][0]) != sorted(read[0][1])
+
+
+def test_nodes_read_one_order_whatever_their_seed_and_start(tmp_path):
+    """Otherwise rows are repeated or missed when the parts change within a pass."""
+
+    def read(seed, start):
+        node = Node(tmp_path, 40)
+        with Session(node.model, mailbox=MemoryMailbox(), algorithm=DiLoCo(global_batch_size=4)) as session:
+            joined = NodeSession(SingleProcess(session.model), lambda _: session)
+            joined.join()
+            np.random.seed(seed)
+            callback = NodeCallback(joined, node.args, DataOptions(), previous_iterations=start)
+            batches = callback.iterate_batches([([number] * 4, 0) for number in range(24)], 4, 16, loop=True)
+            return [batch[0][:, 0].tolist() for batch in islice(batches, 18 - start)]
+
+    first = read(0, 0)
+    assert read(1, 0) == first and read(0, 8) == first[8:]
+    assert first[:6] != first[6:12] and sorted(first[:6]) == sorted(first[6:12])

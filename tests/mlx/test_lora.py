@@ -2,7 +2,7 @@
 
 # ruff: noqa: E402  # what follows the skip needs mlx
 
-import os
+import asyncio
 import signal
 from functools import partial
 
@@ -16,6 +16,8 @@ from mlx_lm import lora as stock
 from mlx_lm.utils import load
 
 import gradientmail_core as gm
+from gradientmail_core.mailbox import DirectoryMailbox
+from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_mlx import lora, train
 from tests.mlx.bases import command
 
@@ -70,26 +72,22 @@ def test_help_lists_all_options(capsys):
     assert "--fine-tune-type" in said
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
-def test_signal_leaves_the_run(base, tmp_path, monkeypatch, number, code):
-    ended = []
-    abort = gm.Session.abort
+@pytest.mark.parametrize(("number", "code", "steps"), [(signal.SIGINT, 130, 2), (signal.SIGTERM, 143, 3)])
+def test_signal_publishes_the_last_steps(base, tmp_path, monkeypatch, number, code, steps):
+    batches = []
 
-    def noted(session, reason="aborted"):
-        ended.append((session.is_joined, reason))
-        abort(session, reason)
+    def count_and_interrupt(batch):
+        batches.append(batch)
+        if len(batches) == 3:
+            signal.raise_signal(number)
+        return 1
 
-    def interrupt(*batch):
-        os.kill(os.getpid(), number)
-        raise AssertionError("the signal came later")
-
-    monkeypatch.setattr(gm.Session, "abort", noted)
-    monkeypatch.setattr(lora, "train", partial(train, loss=interrupt))
-    arguments = ["--mailbox", run(tmp_path), *command(base, tmp_path / "adapters", "--train")]
+    monkeypatch.setattr(lora, "train", partial(train, tokens=count_and_interrupt))
+    settings = ["--mailbox", run(tmp_path), "--sync-every", "100", "--fragments", "1"]
     try:
-        assert lora.main(arguments) == code
+        assert lora.main([*settings, *command(base, tmp_path / "adapters", "--train")]) == code
     except SystemExit as error:
         assert error.code == code
-    assert ended[0][0]
-    assert ended[0][1].startswith(("KeyboardInterrupt", "SystemExit"))
+    records = asyncio.run(read_commit_log(DirectoryMailbox(tmp_path / "run")))
+    assert [participant.steps for record in records for participant in record.participants] == [steps]
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
