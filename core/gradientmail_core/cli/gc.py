@@ -4,8 +4,10 @@ It may run while nodes train, and can be interrupted at any time.
 """
 
 import asyncio
+import posixpath
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.number_formatting import format_bytes
@@ -21,6 +23,7 @@ from gradientmail_core.inspect.gc_rules import (
 )
 from gradientmail_core.mailbox.store_info import SupportsUnfinishedWrites, UnfinishedWrites
 from gradientmail_core.session.command_timeouts import Connection, run_connected
+from gradientmail_core.session.unfreezing import StoredStage
 
 UPLOADS = "unfinished uploads"
 UNRECOGNIZED_SHOWN = 5
@@ -114,25 +117,26 @@ async def find_and_delete(
     lease_timeout: float,
     dry_run: bool,
 ) -> CollectedGarbage:
-    """Find garbage and, unless ``dry_run``, delete it. All times are in seconds.
+    """Find garbage in all stages and, unless ``dry_run``, delete it. All times are in seconds.
 
     Raises :class:`RunMismatch` if there is no run.
     """
-    contents = await read_mailbox(connection.host, connection.now())
-    if contents.run is None and not contents.objects:
-        raise RunMismatch(f"There is no run at {connection.host.mailbox.url}.", "Check the URL.")
-    garbage = find_garbage(contents, min_age, lease_timeout, checkpoint_age)
-    live_nodes = tuple(node for node, activity in contents.nodes.items() if activity.is_alive(lease_timeout))
-    removed: Mapping[str, Mapping[str, int]] = garbage.count_by_kind()
-    if not dry_run:
-        total = sum(len(entries) for entries in garbage.by_kind.values())
-        removed = await delete_garbage(
-            connection.host,
-            garbage,
-            lease_timeout,
-            connection.now,
-            lambda count: report_progress(f"deleted {count} of {total}"),
-        )
+    removed: dict[str, Mapping[str, int]] = {}
+    live_nodes, unrecognized, too_recent = dict[str, None](), list[str](), 0
+    for stage in [StoredStage(connection.host), *[later async for later in connection.open_stages()]]:
+        contents = await read_mailbox(stage.host, connection.now())
+        if contents.run is None and not contents.objects:
+            raise RunMismatch(f"There is no run at {stage.host.mailbox.url}.", "Check the URL.")
+        garbage = find_garbage(contents, min_age, lease_timeout, checkpoint_age)
+        live_nodes |= {node: None for node, activity in contents.nodes.items() if activity.is_alive(lease_timeout)}
+        unrecognized += [posixpath.join(stage.folder, entry.key) for entry in garbage.unrecognized]
+        too_recent += len(garbage.too_recent)
+        counts = garbage.count_by_kind()
+        if not dry_run:
+            report = partial(_report_deleted, report_progress, sum(map(len, garbage.by_kind.values())))
+            counts = await delete_garbage(stage.host, garbage, lease_timeout, connection.now, report)
+        for kind, figures in counts.items():
+            removed[kind] = {unit: count + removed.get(kind, {}).get(unit, 0) for unit, count in figures.items()}
     upload_age = max(min_age, MIN_UPLOAD_AGE_SECONDS if live_nodes else 0.0)
     uploads, notes = await _remove_unfinished_writes(connection, upload_age, dry_run)
     if uploads.count:
@@ -144,13 +148,17 @@ async def find_and_delete(
     return CollectedGarbage(
         url=connection.host.mailbox.url,
         dry_run=dry_run,
-        live_nodes=live_nodes,
+        live_nodes=tuple(live_nodes),
         removed=removed,
-        too_recent=len(garbage.too_recent),
-        unrecognized=tuple(entry.key for entry in garbage.unrecognized),
+        too_recent=too_recent,
+        unrecognized=tuple(unrecognized),
         notes=tuple(notes),
         requests=connection.usage.requests,
     )
+
+
+def _report_deleted(report_progress: Callable[[str], None], total: int, count: int) -> None:
+    report_progress(f"deleted {count} of {total}")
 
 
 async def _remove_unfinished_writes(

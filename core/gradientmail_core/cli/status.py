@@ -58,9 +58,8 @@ def show_status(
         return
 
     async def read(connection: Connection) -> tuple[RunStatus, int]:
-        _, status = await read_any_layout(
-            connection.host, lambda host: read_status(host, connection.now(), lease_timeout)
-        )
+        stage = await connection.open_newest_stage()
+        _, status = await read_any_layout(stage.host, lambda host: read_status(host, connection.now(), lease_timeout))
         if status is None:
             raise _no_run_error(connection)
         return status, connection.usage.requests
@@ -93,7 +92,8 @@ async def _follow_run(
     lease_timeout: float, watch: bool, html: Path | None, serve: bool, port: int, connection: Connection
 ) -> None:
     """Show the run in each of the chosen ways, once or until the user interrupts it."""
-    reader = HistoryReader(await view_tape_run(connection.host), connection.now)
+    stage = await connection.open_newest_stage()
+    reader = HistoryReader(await view_tape_run(stage.host), connection.now)
 
     async def read_report() -> RunReport:
         history = await reader.read()
@@ -119,6 +119,8 @@ async def _follow_run(
             if view is not None:
                 view.update(render_report(report, *console.size), refresh=True)
             await asyncio.sleep(REFRESH_SECONDS)
+            if (later := await anext(connection.open_stages(stage.number + 1), None)) is not None:
+                stage, reader = later, HistoryReader(later.host, connection.now)
             report = await read_report()
 
 

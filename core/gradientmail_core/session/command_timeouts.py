@@ -9,7 +9,7 @@ import random
 import secrets
 import sys
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -26,6 +26,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.signed_objects import protect_mailbox
+from gradientmail_core.session.unfreezing import StoredStage, open_stages
 
 T = TypeVar("T")
 
@@ -50,6 +51,16 @@ class Connection:
         """Return the store's time, or this machine's if the store doesn't report it, in seconds since 1970."""
         return time.time() + (self.store_info.clock_offset or 0.0)
 
+    def open_stages(self, number: int | None = None) -> AsyncIterator[StoredStage]:
+        """The runs that continue this one, newest first; with ``number``, only those of that stage."""
+        host, stalled = self.host, _FailWhenStalled(self.store.url)
+        outer = RetryingMailbox(self.meter, host.clock, host.random, stalled, _make_policy())
+        return open_stages(host, outer, None, number)
+
+    async def open_newest_stage(self) -> StoredStage:
+        """The run in which training continues."""
+        return await anext(self.open_stages(), StoredStage(self.host))
+
     @property
     def usage(self) -> Usage:
         """Requests so far, without those for the store's time and settings."""
@@ -71,10 +82,9 @@ async def run_connected(
     """
     store, clock = open_mailbox(url, must_exist=True), SystemClock()
     meter, rng = MeteredMailbox(store), random.Random(secrets.randbits(64))
-    policy = RetryPolicy(deadline=ANSWER_SECONDS, report_after=2 * ANSWER_SECONDS, connect_timeout=ANSWER_SECONDS)
     protected = protect_mailbox(meter, None, clock, lambda event: None)
     followed = protected if is_converting else follow_conversion(protected)
-    mailbox = RetryingMailbox(followed, clock, rng, _FailWhenStalled(store.url), policy)
+    mailbox = RetryingMailbox(followed, clock, rng, _FailWhenStalled(store.url), _make_policy())
     notice = asyncio.get_running_loop().call_later(NOTICE_SECONDS, _report_silence, store.url)
     try:
         timeouts = Timeouts(lease_timeout)
@@ -91,6 +101,10 @@ async def run_connected(
         notice.cancel()
         await mailbox.close()
         clock.close()
+
+
+def _make_policy() -> RetryPolicy:
+    return RetryPolicy(deadline=ANSWER_SECONDS, report_after=2 * ANSWER_SECONDS, connect_timeout=ANSWER_SECONDS)
 
 
 def _report_silence(url: str) -> None:

@@ -2,8 +2,8 @@
 
 A run merges the parameters that were trainable when it was created. If more of them become trainable during a training,
 for example because a backbone is unfrozen, all nodes continue in a new run in a folder of the same mailbox. The first
-node to get there creates it with its own parameters. ``gradientmail export`` and :func:`load_latest` read the newest
-stage.
+node to get there creates it with its own parameters. ``gradientmail status``, ``gradientmail export`` and
+:func:`load_latest` read the newest stage.
 
 A program that has finished a training, and trains again from other parameters, also begins a stage. Joining the
 finished run would overwrite them.
@@ -11,7 +11,7 @@ finished run would overwrite them.
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final
@@ -93,20 +93,37 @@ class FinishedTraining:
         return step >= self.step if from_checkpoint else is_same_model
 
 
-async def open_newest_stage(host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> Host:
-    """Return ``host`` with the mailbox of the newest stage in ``store``; unchanged if there is only one."""
-    outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
+@dataclass(frozen=True, slots=True)
+class StoredStage:
+    """A run in the ``folder`` of a mailbox, and a ``host`` that reads it. The first one has no folder."""
+
+    host: Host
+    number: int = 0
+    folder: str = ""
+
+
+async def open_stages(
+    host: Host, outer: Mailbox, secret: str | os.PathLike[str] | None, number: int | None = None
+) -> AsyncIterator[StoredStage]:
+    """The stages in folders of ``outer``, newest first; with ``number``, only those that have it."""
     stages = list[tuple[int, float, str]]()
-    async for entry in outer.list(_PREFIX):
+    async for entry in outer.list(_PREFIX if number is None else f"{_PREFIX}{number}-"):
         if (match := _MANIFEST_KEY.fullmatch(entry.key)) is not None:
             stages.append((int(match[2]), entry.modified or 0.0, match[1]))
-    for _, _, folder in sorted(stages, reverse=True):
+    opened = set[str]()
+    for found, _, folder in sorted(stages, reverse=True):
         # Each stage has keys of its own, so it can't be found through the mailbox of the first one.
         mailbox = protect_mailbox(NestedMailbox(outer, folder), secret, host.clock, host.emit)
         with suppress(RunMismatch):  # somebody without the secret wrote it
-            if await mailbox.get(MANIFEST, limit=MAX_MANIFEST_BYTES) is not None:
-                return replace(host, mailbox=mailbox)
-    return host
+            if folder not in opened and await mailbox.get(MANIFEST, limit=MAX_MANIFEST_BYTES) is not None:
+                opened.add(folder)
+                yield StoredStage(replace(host, mailbox=mailbox), found, folder)
+
+
+async def open_newest_stage(host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> Host:
+    """Return ``host`` with the mailbox of the newest stage in ``store``; unchanged if there is only one."""
+    outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
+    return (await anext(open_stages(host, outer, secret), StoredStage(host))).host
 
 
 def describe_next_stage(unfrozen: Sequence[str]) -> str:

@@ -12,6 +12,7 @@ from gradientmail_core.cli.main import run_command
 from gradientmail_core.diloco import takeover_timeout
 from gradientmail_core.errors import ConfigurationError, MailboxDenied, RunMismatch
 from gradientmail_core.protocol.keys import SnapshotKey, blob_key
+from gradientmail_core.session.download_without_joining import download_model
 from tests.core.cli.runs import GOSSIP, train
 from tests.core.mailbox.servers import ACCESS_KEY, SECRET_KEY, S3Server, client
 
@@ -169,3 +170,17 @@ def test_bucket_without_access(seaweedfs_server: S3Server, monkeypatch: pytest.M
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
     with pytest.raises(MailboxDenied, match="NoSuchBucket"):
         run_command(["gc", S3Server(seaweedfs_server.endpoint_url, "nosuchbucket").url("gc", "obstore")])
+
+
+def test_all_stages_are_cleaned(tmp_path):
+    run, report = tmp_path / "run", tmp_path / "gc.json"
+    places = [run, run / "stage-1-0123abcd", run / "stage-2-4567abcd"]
+    for place in places:
+        train(str(place))
+        add_garbage(place)
+    make_older(run)
+    assert run_command(["gc", str(run), "--json", str(report)]) == 0
+    assert json.loads(report.read_text())["removed"]["snapshots"] == {"objects": 3, "bytes": 3000}
+    for place in places:
+        assert not {ORPHAN, SNAPSHOT} & files(place)
+    assert download_model(run).step >= 15

@@ -135,3 +135,34 @@ def test_watching_ends_with_ctrl_c_and_writes_nothing(tmp_path: Path) -> None:
     assert process.returncode == INTERRUPTED and errors == "\nInterrupted.\n"
     assert "No nodes are training. Last merge: step 30" in output
     assert read_times(tmp_path / "run") == before
+
+
+@pytest.mark.parametrize("secret", [None, "correct horse battery staple"])
+def test_newest_stage_is_shown(tmp_path, capsys, monkeypatch, secret):
+    if secret:
+        monkeypatch.setenv("GRADIENTMAIL_SECRET", secret)
+    train(str(tmp_path), node="first")
+    train(str(tmp_path / "stage-1-0123abcd"), node="second")
+    assert run_command(["status", str(tmp_path)]) == 0
+    output = capsys.readouterr().out
+    assert "stage-1-0123abcd" in output and "second: " in output and "first: " not in output
+
+
+def test_watching_follows_a_new_stage(tmp_path, monkeypatch):
+    train(str(tmp_path / "run"))
+    train(str(tmp_path / "later"))
+    shown = []
+
+    def render(report, *size):
+        shown.append(report.url)
+        if len(shown) == 1:
+            (tmp_path / "later").rename(tmp_path / "run" / "stage-1-0123abcd")
+        if len(shown) == 3:
+            raise KeyboardInterrupt
+        return ""
+
+    monkeypatch.setattr(status, "render_report", render)
+    monkeypatch.setattr(status, "REFRESH_SECONDS", 0.0)
+    with pytest.raises(KeyboardInterrupt):
+        run_command(["status", str(tmp_path / "run"), "--watch"])
+    assert [url.rpartition("/")[2] for url in shown] == ["run", "stage-1-0123abcd", "stage-1-0123abcd"]
