@@ -21,7 +21,7 @@ if [ -n "${AWS_PROFILE:-}" ]; then
     export AWS_CONFIG_FILE="${AWS_CONFIG_FILE:-$HOME/.aws/config}"
     export AWS_SHARED_CREDENTIALS_FILE="${AWS_SHARED_CREDENTIALS_FILE:-$HOME/.aws/credentials}"
 fi
-for name in $(compgen -e | grep -E '^(GRADIENTMAIL|AWS|GOOGLE|AZURE|HF)_'); do
+for name in $(compgen -e | grep -E '^(GRADIENTMAIL|AWS|GOOGLE|AZURE|HF)_|^SSL_CERT_FILE$'); do
     if [[ $name =~ _(FILE|CREDENTIALS|BUNDLE|SECRET)$ && -f ${!name} ]]; then
         share_file "$name" "${!name}"
     else

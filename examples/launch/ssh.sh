@@ -17,6 +17,10 @@ for host in "$@"; do
         for name in $(compgen -e | grep -E '^(GRADIENTMAIL|AWS|GOOGLE|AZURE|HF)_'); do
             printf 'export %s=%q\n' "$name" "${!name}"
         done
+        if [ -f "${SSL_CERT_FILE:-}" ]; then # a path that doesn't exist there would break every connection
+            printf 'echo %q > train-ca.pem\n' "$(cat "$SSL_CERT_FILE")"
+            echo 'export SSL_CERT_FILE="$PWD/train-ca.pem"'
+        fi
         cat << 'END'
 PATH="$HOME/venv/bin:$PATH" nohup python3 train.py > train.log 2>&1 < /dev/null &
 echo $! > train.pid

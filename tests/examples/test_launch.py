@@ -118,6 +118,19 @@ def test_ssh(tmp_path: Path) -> None:
     assert all("2 nodes took part" in (host / "train.log").read_text() for host in hosts)
 
 
+def test_ssh_brings_the_certificate_authority(tmp_path: Path) -> None:
+    (tmp_path / "host").mkdir()
+    (tmp_path / "ca.pem").write_text("first line\nsecond line\n")
+    write_program(tmp_path / "ssh", f"export HOME={tmp_path}/host; cd; unset SSL_CERT_FILE; exec bash")
+    write_program(tmp_path / "scp", "")
+    write_program(tmp_path / "sleep", 'while [ ! -e "$HOME/done" ]; do :; done')
+    write_program(tmp_path / "python3", 'cat "$SSL_CERT_FILE"; touch done')
+    environment = {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}", "GRADIENTMAIL_MAILBOX": "gs://bucket/run"}
+    command = [str(LAUNCH / "ssh.sh"), "host"]
+    subprocess.run(command, cwd=tmp_path, env={**environment, "SSL_CERT_FILE": "ca.pem"}, check=False, timeout=60)
+    assert (tmp_path / "host" / "train.log").read_text() == "first line\nsecond line\n"
+
+
 def test_docker_gets_the_settings(tmp_path: Path) -> None:
     write_program(tmp_path / "docker", 'printf "%s\\n" "$@"')
     settings = {"GRADIENTMAIL_MAILBOX": "s3://bucket/run", "GRADIENTMAIL_GRACE": "10s", "AWS_ACCESS_KEY_ID": "key"}
@@ -134,6 +147,7 @@ def test_docker_gets_the_files_that_variables_name(tmp_path: Path) -> None:
     files = {
         "GOOGLE_APPLICATION_CREDENTIALS": tmp_path / 'my "key", new.json',
         "GRADIENTMAIL_SECRET": tmp_path / "secret",
+        "SSL_CERT_FILE": tmp_path / "ca.pem",
         "AWS_CONFIG_FILE": tmp_path / ".aws" / "config",
         "AWS_SHARED_CREDENTIALS_FILE": tmp_path / ".aws" / "credentials",
     }
@@ -141,6 +155,7 @@ def test_docker_gets_the_files_that_variables_name(tmp_path: Path) -> None:
         file.touch()
     environment = {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}", "HOME": str(tmp_path), "AWS_PROFILE": "mine"}
     environment |= {"GRADIENTMAIL_MAILBOX": "s3://bucket/run", "GRADIENTMAIL_SECRET": "secret"}
+    environment["SSL_CERT_FILE"] = str(files["SSL_CERT_FILE"])
     environment["GOOGLE_APPLICATION_CREDENTIALS"] = str(files["GOOGLE_APPLICATION_CREDENTIALS"])
     command = [str(LAUNCH / "docker.sh"), "my-training"]
     arguments = subprocess.check_output(command, cwd=tmp_path, env=environment, text=True).splitlines()
