@@ -125,7 +125,7 @@ class SettingsAdopted:
 
 @dataclass(frozen=True, slots=True)
 class NodeWaiting:
-    """This node pauses until something happens; ``reason`` says what it waits for."""
+    """This node waits for something, or has a notice, such as that it stops waiting; ``reason`` says which."""
 
     reason: str
 
@@ -739,7 +739,11 @@ class PayloadRestored:
 
 @dataclass(frozen=True, slots=True)
 class StoreStalled:
-    """The store has not answered for ``seconds``. The node repeats its requests, and doesn't stop training."""
+    """The store has not answered for ``seconds``. The node repeats its requests; training may have to wait.
+
+    With ``split_work``, it waits once the node has trained the steps that it has claimed. With ``overlap_steps``, or
+    ``mix2`` in a gossip run, it waits for the merge that is due. Otherwise it continues.
+    """
 
     seconds: float
     reason: str
