@@ -20,10 +20,10 @@ if TYPE_CHECKING:
 
 def share_sigterm(trainer: "Trainer") -> None:
     """Let the session hear of SIGTERM, too. Call this before Lightning installs its handlers."""
-    trainer._signal_connector._sigterm_notifier_fn = partial(_note_signal, trainer)  # type: ignore[assignment,method-assign]  # for this trainer only
+    trainer._signal_connector._sigterm_notifier_fn = partial(_note_signal, trainer)  # type: ignore[method-assign]  # for this trainer only
 
 
-def _note_signal(trainer: "Trainer", number: int, frame: FrameType | None) -> None:
+def _note_signal(trainer: "Trainer", number: int, frame: FrameType) -> None:
     TERMINATION.note()
     connector, launcher = trainer._signal_connector, trainer.strategy.launcher
     if trainer.world_size == 1:

@@ -58,13 +58,14 @@ def show_status(
         return
 
     async def read(connection: Connection) -> tuple[RunStatus, int]:
-        stage = await connection.open_newest_stage()
-        _, status = await read_any_layout(stage.host, lambda host: read_status(host, connection.now(), lease_timeout))
+        _, status = await read_any_layout(
+            connection.host, lambda host: read_status(host, connection.now(), lease_timeout)
+        )
         if status is None:
             raise _no_run_error(connection)
         return status, connection.usage.requests
 
-    status, requests = asyncio.run(run_connected(url, lease_timeout, False, read))
+    status, requests = asyncio.run(run_connected(url, lease_timeout, False, read, newest_stage=True))
     for line in format_status(status):
         console.print(line)
     if json_file is not None:
@@ -78,7 +79,7 @@ async def _connect(
     has_reported = False
     while True:
         try:
-            return await run_connected(url, lease_timeout, False, follow)
+            return await run_connected(url, lease_timeout, False, follow, newest_stage=True)
         except (DirectoryNotFound, RunNotFound) as problem:
             if not waits:
                 raise
@@ -92,8 +93,7 @@ async def _follow_run(
     lease_timeout: float, watch: bool, html: Path | None, serve: bool, port: int, connection: Connection
 ) -> None:
     """Show the run in each of the chosen ways, once or until the user interrupts it."""
-    stage = await connection.open_newest_stage()
-    reader = HistoryReader(await view_tape_run(stage.host), connection.now)
+    stage, reader = connection.stage, HistoryReader(await view_tape_run(connection.host), connection.now)
 
     async def read_report() -> RunReport:
         history = await reader.read()
@@ -119,8 +119,8 @@ async def _follow_run(
             if view is not None:
                 view.update(render_report(report, *console.size), refresh=True)
             await asyncio.sleep(REFRESH_SECONDS)
-            if (later := await anext(connection.open_stages(stage.number + 1), None)) is not None:
-                stage, reader = later, HistoryReader(later.host, connection.now)
+            if (later := await anext(connection.open_stages(stage + 1), None)) is not None:
+                stage, reader = later.number, HistoryReader(later.host, connection.now)
             report = await read_report()
 
 

@@ -46,6 +46,8 @@ class Connection:
     store_info: StoreInfo
     protection: ProtectedMailbox | None = None
     """The same store, if the run has a secret."""
+    stage: int = 0
+    """The number of the stage that ``host`` reads."""
 
     def now(self) -> float:
         """Return the store's time, or this machine's if the store doesn't report it, in seconds since 1970."""
@@ -53,13 +55,7 @@ class Connection:
 
     def open_stages(self, number: int | None = None) -> AsyncIterator[StoredStage]:
         """The runs that continue this one, newest first; with ``number``, only those of that stage."""
-        host, stalled = self.host, _FailWhenStalled(self.store.url)
-        outer = RetryingMailbox(self.meter, host.clock, host.random, stalled, _make_policy())
-        return open_stages(host, outer, None, number)
-
-    async def open_newest_stage(self) -> StoredStage:
-        """The run in which training continues."""
-        return await anext(self.open_stages(), StoredStage(self.host))
+        return _open_stages(self.host, self.meter, number)
 
     @property
     def usage(self) -> Usage:
@@ -74,11 +70,13 @@ async def run_connected(
     work: Callable[[Connection], Awaitable[T]],
     *,
     is_converting: bool = False,
+    newest_stage: bool = False,
 ) -> T:
     """Connect to the mailbox at ``url`` and return what ``work`` returns.
 
     ``writes`` says whether ``work`` may write. Raises :class:`MailboxUnavailable` if the store doesn't answer, and the
-    errors of :func:`open_mailbox`. With ``is_converting``, ``work`` sees an old run beside its converted copy.
+    errors of :func:`open_mailbox`. With ``is_converting``, ``work`` sees an old run beside its converted copy. With
+    ``newest_stage``, it sees the run in which training continues.
     """
     store, clock = open_mailbox(url, must_exist=True), SystemClock()
     meter, rng = MeteredMailbox(store), random.Random(secrets.randbits(64))
@@ -89,18 +87,27 @@ async def run_connected(
     try:
         timeouts = Timeouts(lease_timeout)
         host = Host("visitor", secrets.token_hex(8), mailbox, clock, rng, timeouts, lambda event: None)
-        await list_objects(host.mailbox, MANIFEST)  # fails if the store is down
+        stage = StoredStage(host)
+        if newest_stage:  # either listing fails if the store is down
+            stage = await anext(_open_stages(host, meter), stage)
+        else:
+            await list_objects(host.mailbox, MANIFEST)
         notice.cancel()
         store_info = StoreInfo()
         # A directory needs to write a file to find out its time.
         if isinstance(store, SupportsStoreInfo) and (writes or not isinstance(store, DirectoryMailbox)):
             store_info = await store.read_store_info()
         protection = protected if isinstance(protected, ProtectedMailbox) else None
-        return await work(Connection(host, store, meter, store_info, protection))
+        return await work(Connection(stage.host, store, meter, store_info, protection, stage.number))
     finally:
         notice.cancel()
         await mailbox.close()
         clock.close()
+
+
+def _open_stages(host: Host, store: Mailbox, number: int | None = None) -> AsyncIterator[StoredStage]:
+    outer = RetryingMailbox(store, host.clock, host.random, _FailWhenStalled(store.url), _make_policy())
+    return open_stages(host, outer, None, number)
 
 
 def _make_policy() -> RetryPolicy:

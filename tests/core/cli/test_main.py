@@ -56,7 +56,7 @@ def test_questions_without_a_terminal(monkeypatch, capsys: pytest.CaptureFixture
 
 
 def test_ctrl_c(tmp_path: Path, monkeypatch, capsys: pytest.CaptureFixture[str]) -> None:
-    def interrupt(*arguments: object) -> None:
+    def interrupt(*arguments: object, **options: object) -> None:
         raise KeyboardInterrupt
 
     train(str(tmp_path))

@@ -117,8 +117,8 @@ def test_follower_learns_results_from_the_leader():
     Follower.answer = (None, 6)
     node.join()
     assert node.batch_share == 6
-    Follower.answer = (True, 5)
-    assert node.step()
+    Follower.answer = ([True, True], 5)
+    assert node.step() and node.must_stop
     assert node.batch_share == 5
     Follower.answer = (None, 5)
     with node.evaluation(committed=True):
