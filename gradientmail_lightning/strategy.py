@@ -12,7 +12,7 @@ several optimizers step in one batch, as in a GAN, that is one step.
 import logging
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeAlias, cast
 
@@ -465,11 +465,19 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             for path, saved in last_files.items():
                 trainer.save_checkpoint(path, weights_only=saved.weights_only)
 
-    def leave_run(self) -> None:
-        """Wait for the rounds in flight, load the newest commit into the model, and leave."""
+    def leave_run(self, within: float | None = None) -> None:
+        """Wait for the rounds in flight, load the newest commit into the model, and leave.
+
+        With ``within``, this takes at most so many seconds, and a failure only ends it.
+        """
         if self._node_session is not None:
-            with interruptible_waits():
-                self._node_session.close()
+            try:
+                with interruptible_waits() if within is None else nullcontext():
+                    self._node_session.close(within=within)
+            except Exception as error:
+                if within is None:
+                    raise
+                self._node_session.abort(f"{type(error).__name__} while leaving")
         self._forget_run()
 
     def abort_run(self, reason: str) -> None:

@@ -128,8 +128,9 @@ def train(
             "Pass either session=, or mailbox= and the others.",
         )
     if session is not None:
-        _check_protection(session, secret, encrypt)
         _warn_ignored(
+            secret=secret is not None and resolve_secret(secret, {}) != session._secret,
+            encrypt=encrypt and not session._encrypt,
             min_nodes=min_nodes != DEFAULT_MIN_NODES,
             syncer=syncer is not None,
             role=role is not None,
@@ -245,20 +246,6 @@ def train(
         raise
     finally:
         sigterm.restore_default_sigterm()
-
-
-def _check_protection(session: Session, secret: str | os.PathLike[str] | None, encrypt: bool) -> None:
-    """Raise :class:`ConfigurationError` if the user asks for a protection that ``session`` doesn't have."""
-    if secret is not None and resolve_secret(secret, {}) != session._secret:
-        raise ConfigurationError(
-            "secret= was passed beside a session that doesn't have this secret, so it wouldn't protect the run.",
-            "Pass it to the session: Session(..., secret=...).",
-        )
-    if encrypt and not session._encrypt:
-        raise ConfigurationError(
-            "encrypt=True was passed beside a session without it, so it wouldn't encrypt the run.",
-            "Pass it to the session: Session(..., encrypt=True).",
-        )
 
 
 def _warn_ignored(**is_given: bool) -> None:

@@ -27,7 +27,7 @@ def compile_loops(folder: Path) -> list[Path]:
     """Return the libraries that could be compiled into the folder."""
     version, libraries = hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:8], []
     for name, flags in INSTRUCTION_SETS.get(platform.machine(), {}).items():
-        library = folder / f"{SOURCE.stem}-{version}-{name}.so"
+        library = folder / f"{SOURCE.stem}.{version}.{name}.so"  # with dots, no tool takes it for a module
         command = [*shlex.split(os.environ.get("CC") or "cc"), *FLAGS, *flags, str(SOURCE), "-o", str(library)]
         try:
             subprocess.run(command, check=True)
@@ -40,7 +40,7 @@ def compile_loops(folder: Path) -> list[Path]:
 
 def compile_in_place() -> None:
     """Replace the libraries beside the source."""
-    for old in SOURCE.parent.glob(f"{SOURCE.stem}-*.so"):
+    for old in SOURCE.parent.glob(f"{SOURCE.stem}.*.so"):
         old.unlink()
     compile_loops(SOURCE.parent)
 

@@ -154,12 +154,11 @@ SECRET = "correct horse battery staple"
     ("own", "given"),
     [({}, {"secret": SECRET}), ({"secret": SECRET * 2}, {"secret": SECRET}), ({"secret": SECRET}, {"encrypt": True})],
 )
-def test_protection_that_the_session_lacks_is_refused(tmp_path, own, given):
+def test_protection_that_the_session_lacks_is_named(tmp_path, caplog, own, given):
     node = Node(tmp_path, 2)
     session = gm.Session(node.model, mailbox=gm.MemoryMailbox(), algorithm=QUICK, **own)
-    with pytest.raises(ConfigurationError, match=f"{next(iter(given))}=") as refused:
-        train(node.model, node.optimizer, counting(), args=node.args, session=session, **given)
-    assert SECRET not in str(refused.value)
+    train(node.model, node.optimizer, counting(), args=node.args, session=session, **given)
+    assert f"ignores {next(iter(given))}" in caplog.text and SECRET not in caplog.text
 
 
 def test_protection_that_the_session_has_is_accepted(tmp_path, caplog):

@@ -38,7 +38,7 @@ def load(instructions: str) -> ctypes.CDLL | None:
     """Return the library for a set of instructions, if it was compiled from this source and this processor has them."""
     try:
         version = hashlib.sha256(SOURCE.read_bytes()).hexdigest()[:8]
-        library = ctypes.CDLL(str(SOURCE.with_name(f"{SOURCE.stem}-{version}-{instructions}.so")))
+        library = ctypes.CDLL(str(SOURCE.with_name(f"{SOURCE.stem}.{version}.{instructions}.so")))
     except OSError:
         return None
     for name, letters in _ARGUMENTS.items():
