@@ -65,6 +65,13 @@ def test_fragments_stay_distributed_when_the_interval_grows() -> None:
     due = {fragment: first_due_after(0, fragment, 4, 8) for fragment in range(4)}
     for interval in (5, 8, 40, 40, 40, 200, 200, 200, 200):
         later = {fragment: choose_due_step(step, fragment, 4, interval) for fragment, step in due.items()}
-        assert all(abs(later[fragment] - due[fragment] - interval) <= interval / 8 for fragment in due)
+        assert all(abs(later[fragment] - due[fragment] - interval) <= max(interval / 8, 1) for fragment in due)
         due = later
     assert sorted(step % 200 for step in due.values()) == [0, 50, 100, 150]
+
+
+def test_fragments_that_are_due_together_spread_out_in_a_short_interval() -> None:
+    due = dict.fromkeys(range(4), 100)
+    for _ in range(3):
+        due = {fragment: choose_due_step(step, fragment, 4, 5) for fragment, step in due.items()}
+    assert len({step % 5 for step in due.values()}) == 4
