@@ -62,6 +62,15 @@ def _hide_leftovers() -> Iterator[None]:
     gc.freeze()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _forget_accelerators() -> Iterator[None]:
+    """Accelerate keeps one state for the process. After a training that was cut short, it skips optimizer steps."""
+    yield
+    if (state := sys.modules.get("accelerate.state")) is not None:
+        state.AcceleratorState._reset_state(reset_partial_state=True)
+        state.GradientState._reset_state()
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> None:
     """Run ``async def`` tests: on virtual time if the test or one of its fixtures uses ``loop``, else in real time."""

@@ -36,7 +36,7 @@ def is_due(step: int, fragment: int, fragments: int, sync_every: int) -> bool:
 def choose_due_step(step: int, fragment: int, fragments: int, interval: int) -> int:
     """Return at which step a fragment is merged next, after a merge at ``step``, if the ``interval`` may have changed.
 
-    One of several fragments moves towards its own place in the cycle, by at most an eighth of the interval, or one step.
+    One of several fragments moves towards its place in the cycle, by at most one step or an eighth of the interval.
     Fragments that travel together share the link, and all arrive late.
     """
     distance = (offset_in_cycle(fragment, fragments, interval) - step + interval // 2) % interval - interval // 2

@@ -2,6 +2,8 @@ import pytest
 
 from gradientmail_core.diloco import split_work_ledger
 from gradientmail_core.diloco.split_work_driver import JobShare
+from gradientmail_core.sim.random_jobs import draw_scenario
+from gradientmail_core.sim.scenario import PoisonModel
 from gradientmail_core.sim.search import run_seed
 
 
@@ -38,7 +40,9 @@ def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
         split_work_ledger, "add_commit", lambda *both, **_: add_commit(*both, keeps_published=True, keeps_rest=True)
     )
     monkeypatch.setattr(split_work_ledger, "drop_unmerged", lambda ledger: ledger)
-    assert any("lacks the steps" in text for seed in range(30) for text in run_seed(seed, "split_work").violations)
+    # Training is dropped if a model diverges.
+    seeds = [seed for seed in range(500) if any(isinstance(one, PoisonModel) for one in draw_scenario(seed).faults)]
+    assert any("lacks the steps" in text for seed in seeds for text in run_seed(seed, "split_work").violations)
 
 
 def test_merged_step_that_is_trained_again_is_found(monkeypatch):
