@@ -271,6 +271,7 @@ class FleetRun(SimulatedCluster):
             model=self._make_model(),
             policy=RetryPolicy(deadline=deadline),
             records_events=False,
+            expects_preemption=bool(fleet.faults),
             uploader=PayloadUploader(fleet.network.bandwidth if fleet.parameters else None, is_measured=True),
         )
         self.nodes[number] = node = self._start(node)

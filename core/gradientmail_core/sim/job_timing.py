@@ -92,7 +92,7 @@ class _JobRun(FleetRun):
         transfer_seconds = self._fleet.parameters / self._fleet.network.bandwidth
         node.rest_seconds = max(node.rest_seconds, REST_SHARE * max(node.stride * node.step_seconds, transfer_seconds))
         values = {name: getattr(node, name) for name in SimulatedNode.__slots__}
-        timed = _TimedNode(**values | {"job": Job(self._strides)})
+        timed = _TimedNode(**values | {"job": Job(self._strides), "min_nodes": self._fleet.nodes})
         timed.trains_on_cpu = self._fleet.trains_on_cpu
         return timed.launch()
 

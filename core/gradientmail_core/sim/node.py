@@ -117,6 +117,7 @@ class SimulatedNode:
     """A node in a simulation. ``step_seconds`` and ``paused`` may be changed while it runs.
 
     ``ends_at`` is when its machine is taken away, if it knows that. ``handover`` is what it continues from.
+    If it ``expects_preemption``, as on a spot machine, it uploads its optimizer's state while it trains.
     ``stride`` steps are simulated at once. With a ``job``, it trains its share of that instead of ``steps`` steps;
     each step of the job is then a stride.
     """
@@ -147,6 +148,7 @@ class SimulatedNode:
     uploader: PayloadUploader = field(default_factory=PayloadUploader)
     ends_at: float | None = None
     handover: Handover | None = None
+    expects_preemption: bool = True
     records_events: bool = True
     job: Job | None = None
     rest_seconds: float = WAIT_POLL_SECONDS
@@ -262,7 +264,8 @@ class SimulatedNode:
         engine.start(self.learner, commits, lambda failure: None)
         optimizer = self.model if isinstance(self.model, OptimizerAccess) else None
         self._writer = HandoverWriter(engine.host, engine.run_id, optimizer)
-        engine.add_background_task(self._writer.keep_up_to_date(GRACE_SECONDS))
+        if self.expects_preemption:
+            engine.add_background_task(self._writer.keep_up_to_date(GRACE_SECONDS))
         return self.learner
 
     async def _train(self, engine: Node, learner: StridingLearner) -> None:

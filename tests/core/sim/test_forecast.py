@@ -6,7 +6,7 @@ import pytest
 
 from gradientmail_core.sim import forecast
 from gradientmail_core.sim.forecast import forecast_job, make_steady_request
-from gradientmail_core.sim.settings_search import PlanRequest, simulate_default
+from gradientmail_core.sim.settings_search import INITIAL_BITS, PlanRequest, simulate_default
 
 ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000)
 
@@ -42,8 +42,10 @@ def test_crashes_take_time():
     assert predict(replace(ADAPTERS, mtbf=300.0)).seconds > 1.1 * predict(ADAPTERS).seconds
 
 
-def test_initial_model_takes_the_time_of_its_stored_bytes():
+def test_initial_model_takes_the_time_of_its_stored_bytes(monkeypatch):
     slow = PlanRequest(parameters=8_000_000, nodes=2, bandwidth=1e5, steps=20)
     plain, adapters = predict(slow), predict(replace(slow, dtype="BF16", is_lora=True))
-    saved_bytes = slow.parameters * (26.6 - 10.7 / 2) / 8
-    assert plain.seconds - adapters.seconds == pytest.approx(saved_bytes / 2 / slow.bandwidth, rel=0.2)
+    assert adapters.seconds < 0.8 * plain.seconds  # their upload hides behind the merges
+    monkeypatch.setitem(INITIAL_BITS, "F32", INITIAL_BITS["F32"] + 24)
+    added_bytes = 3 * slow.parameters
+    assert predict(slow).seconds - plain.seconds == pytest.approx(added_bytes / 2 / slow.bandwidth, rel=0.2)

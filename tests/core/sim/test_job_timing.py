@@ -29,6 +29,12 @@ def test_slow_connection_adds_joining_and_leaving():
     assert timing.seconds > 100 + timing.joining_seconds / 2 + timing.leaving_seconds - 2
 
 
+def test_machines_that_stay_upload_no_optimizer_state():
+    """It has 8 bytes for each parameter. The initial model has 4, and a merge about half a byte."""
+    timing = time_steps(1e6)
+    assert timing.traffic.bytes_up < (4.5 + timing.merges) * 20e6
+
+
 def test_slow_merges_are_fewer(monkeypatch):
     usual = time_steps(1e10)
     monkeypatch.setitem(computing._SECONDS_BY_RESULT, AggregationResult, 200e-9)
