@@ -68,9 +68,14 @@ from gradientmail_hf.late_join import (
 )
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
-from gradientmail_hf.split_work import TrainerJob, check_splittable
+from gradientmail_hf.split_work import TrainerJob
 from gradientmail_hf.trainer_access import Method, find_caller, insert_callback, wrap_method
-from gradientmail_hf.unsupported_trainers import check_trainer
+from gradientmail_hf.unsupported_trainers import (
+    check_not_searching,
+    check_remote_checkpoints,
+    check_splittable,
+    check_trainer,
+)
 
 TokenCounter: TypeAlias = Callable[[object], int]
 """Returns the size of a batch, in tokens or samples."""
@@ -295,11 +300,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
                 "Pass it to a transformers.Trainer as callbacks=[...].",
             )
         self.attach(caller.trainer)
-        if state.is_hyper_param_search:
-            raise ConfigurationError(
-                "A run trains one model, and a hyperparameter search trains several.",
-                "Search without GradientMailCallback, then train with the best parameters.",
-            )
+        check_not_searching(state)
         if state.global_step >= state.max_steps:
             return
         try:
@@ -477,11 +478,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
             self._step_hook = stock_optimizer.register_step_post_hook(self._note_overflow)
         processes = _make_processes(self._trainer, adapter)
         if self.remote_checkpoint_every is not None:
-            if processes.size > 1 or adapter.uses_deepspeed:
-                raise ConfigurationError(
-                    "remote_checkpoint_every doesn't support nodes with several processes, or DeepSpeed.",
-                    "Save checkpoints on disk instead.",
-                )
+            check_remote_checkpoints(processes.size, uses_deepspeed=adapter.uses_deepspeed)
             self._remote_checkpoint = TrainerCheckpoint(
                 self._trainer, model, optimizer, self._data_position, is_ignored=is_resumed
             )

@@ -15,7 +15,6 @@ from transformers import Trainer, TrainerControl, TrainerState, TrainingArgument
 from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
 from gradientmail_core.adapters.torch_lr_schedules import TrainerSchedules
 from gradientmail_core.algorithms.split_work_step_counter import Interval
-from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session import Session
@@ -23,24 +22,6 @@ from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.split_work.trainer_interface import SharedJob, on_leader_of
 from gradientmail_hf.data import steps_per_epoch
 from gradientmail_hf.trainer_access import Method, find_scheduler
-
-
-def check_splittable(trainer: Trainer) -> None:
-    """Raise :class:`ConfigurationError` if the trainer's steps can't be shared."""
-    args = trainer.args
-    if not hasattr(trainer, "_run_epoch"):
-        raise ConfigurationError(
-            "split_work needs a newer version of transformers.", "Run: pip install --upgrade transformers"
-        )
-    generated = (getattr(args, "steps_per_generation", None) or 1) * getattr(args, "num_iterations", 1)
-    if args.gradient_accumulation_steps % generated:
-        raise ConfigurationError(
-            "This trainer uses its completions in several optimizer steps, and split_work may give these to different "
-            "machines.",
-            "Set num_iterations=1, and leave steps_per_generation out.",
-        )
-    if getattr(trainer, "get_sp_size", lambda: 1)() > 1:
-        raise ConfigurationError("split_work doesn't support sequence parallelism.", "Leave one of them out.")
 
 
 class TrainerJob:
