@@ -9,37 +9,37 @@ class NestedMailbox:
     """The objects of ``outer`` whose keys start with ``folder`` and a slash. Closing it closes ``outer``."""
 
     def __init__(self, outer: Mailbox, folder: str) -> None:
-        self._outer = outer
+        self.outer = outer
         self._prefix = f"{check_key(folder)}/"
 
     @property
     def url(self) -> str:
         """The address of the folder."""
-        address, mark, query = self._outer.url.partition("?")
+        address, mark, query = self.outer.url.partition("?")
         return f"{address.rstrip('/')}/{self._prefix.rstrip('/')}{mark}{query}"
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """See :meth:`Mailbox.get`."""
-        return await self._outer.get(self._prefix + key, limit=limit)
+        return await self.outer.get(self._prefix + key, limit=limit)
 
     async def put(self, key: str, body: Body) -> None:
         """See :meth:`Mailbox.put`."""
-        await self._outer.put(self._prefix + key, body)
+        await self.outer.put(self._prefix + key, body)
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
         """See :meth:`Mailbox.create`."""
-        return await self._outer.create(self._prefix + key, body)
+        return await self.outer.create(self._prefix + key, body)
 
     async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:
         """See :meth:`Mailbox.list`."""
         start = self._prefix + after if after else ""
-        async for entry in self._outer.list(self._prefix + prefix, after=start):
+        async for entry in self.outer.list(self._prefix + prefix, after=start):
             yield Entry(entry.key.removeprefix(self._prefix), entry.size, entry.modified)
 
     async def delete(self, key: str) -> None:
         """See :meth:`Mailbox.delete`."""
-        await self._outer.delete(self._prefix + key)
+        await self.outer.delete(self._prefix + key)
 
     async def close(self) -> None:
         """See :meth:`Mailbox.close`."""
-        await self._outer.close()
+        await self.outer.close()

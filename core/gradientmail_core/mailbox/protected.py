@@ -107,6 +107,7 @@ class ProtectedMailbox:
         encrypt: bool = False,
         contents: Contents | None = None,
         literal_secret: str | None = None,
+        outer: Mailbox | None = None,
     ) -> None:
         if len(secret) < MIN_SECRET_LENGTH:
             raise ConfigurationError(
@@ -120,6 +121,8 @@ class ProtectedMailbox:
         self._clock = clock
         self._emit = emit
         self._encrypt = encrypt
+        self._outer = outer
+        """If this mailbox is a folder of an encrypted run, a new run in it is encrypted too."""
         self._contents = contents or Contents()
         self._keys: Keyring | None = None
         self._loading = asyncio.Lock()
@@ -500,8 +503,9 @@ class ProtectedMailbox:
             )
         await self._check_unused()
         salt = secrets.token_bytes(SALT_BYTES)
-        keys = await self._clock.compute(lambda: derive_keyring(self._secret, salt, encrypted=self._encrypt))
-        fields = {"format": 2, "salt": salt.hex(), "encrypted": self._encrypt, "public_key": keys.public_key.hex()}
+        encrypt = self._encrypt or await self._is_outer_encrypted()
+        keys = await self._clock.compute(lambda: derive_keyring(self._secret, salt, encrypted=encrypt))
+        fields = {"format": 2, "salt": salt.hex(), "encrypted": encrypt, "public_key": keys.public_key.hex()}
         body = json.dumps({**fields, "signature": _sign_protection(keys)}).encode()
         if await self._inner.create(PROTECTION, body) is CreateOutcome.CREATED:
             await self._inner.put(COPIES + PROTECTION, body)
@@ -509,6 +513,16 @@ class ProtectedMailbox:
         if loaded is None:
             raise MailboxUnavailable(f"{PROTECTION} was written, but can't be read yet.")
         return loaded
+
+    async def _is_outer_encrypted(self) -> bool:
+        if self._outer is None:
+            return False
+        outer = ProtectedMailbox(self._outer, self._secret, self._clock, literal_secret=self._literal_secret)
+        try:
+            keys = await outer._load_keys()
+        except RunMismatch:  # it has another secret, so it is no earlier stage
+            return False
+        return keys is not None and keys.encrypted
 
     async def _check_unused(self) -> None:
         """Raise :class:`RunMismatch` if there is a protected run whose protection was deleted."""

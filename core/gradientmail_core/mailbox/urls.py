@@ -68,8 +68,9 @@ def parse_file_url(url: str) -> str:
     """Return the path in a ``file://`` URL. Raises :class:`ConfigurationError` unless it is absolute and local."""
     parts = urlsplit(url)
     if parts.netloc not in ("", "localhost") or not parts.path.startswith("/"):
+        shown = url.replace(parts.netloc, parts.netloc.rpartition("@")[2], 1)  # without a password
         raise ConfigurationError(
-            f"{url!r} isn't an absolute path on this machine.", "Write file:///absolute/path, or just the path."
+            f"{shown!r} isn't an absolute path on this machine.", "Write file:///absolute/path, or just the path."
         )
     return unquote(parts.path)
 

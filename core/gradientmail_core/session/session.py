@@ -31,6 +31,7 @@ from gradientmail_core.events import (
     Event,
 )
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
+from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
@@ -203,6 +204,7 @@ class Session:
             (statistics.add_event, *((Reporter(),) if callbacks is None else callbacks), self._note_merge),
             secret=secret,
             encrypt=encrypt,
+            outer=mailbox.outer if isinstance(mailbox, NestedMailbox) else None,
             framework=framework_of(self._model),
             splits_work=split_work,
         )

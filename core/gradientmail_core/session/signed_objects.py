@@ -43,15 +43,23 @@ def protect_mailbox(
     emit: Callable[[ObjectIgnored], None],
     *,
     encrypt: bool = False,
+    outer: Mailbox | None = None,
 ) -> Mailbox:
-    """Return ``mailbox``, protected if there is a secret.
+    """Return ``mailbox``, protected if there is a secret. A stage is encrypted if the run in its ``outer`` one is.
 
     Raises :class:`ConfigurationError` if ``encrypt`` is set without one.
     """
     literal = read_literal_secret(secret, os.environ)
     if literal is not None:
         return ProtectedMailbox(
-            mailbox, clean_secret(literal), clock, emit, encrypt=encrypt, contents=RUN_CONTENTS, literal_secret=literal
+            mailbox,
+            clean_secret(literal),
+            clock,
+            emit,
+            encrypt=encrypt,
+            contents=RUN_CONTENTS,
+            literal_secret=literal,
+            outer=outer,
         )
     if encrypt:
         raise ConfigurationError("Encryption needs a secret.", f"Pass secret=..., or set {ENV_PREFIX}SECRET.")

@@ -47,12 +47,13 @@ def make_host(
     *,
     secret: str | os.PathLike[str] | None = None,
     encrypt: bool = False,
+    outer: Mailbox | None = None,
     framework: str = "",
     splits_work: bool = False,
 ) -> Host:
     """Return this process's place in the run. Its requests are repeated, follow a migration, and are protected."""
     emit, entropy = _serialize_calls(combine_callbacks(callbacks)), random.Random(secrets.randbits(64))
-    store = follow_conversion(protect_mailbox(mailbox, secret, clock, emit, encrypt=encrypt))
+    store = follow_conversion(protect_mailbox(mailbox, secret, clock, emit, encrypt=encrypt, outer=outer))
     prices = find_prices(mailbox.url)
     return Host(
         node=node,

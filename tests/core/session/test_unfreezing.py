@@ -1,3 +1,5 @@
+import json
+
 import pytest
 import torch
 
@@ -11,9 +13,9 @@ from gradientmail_core.session.unfreezing import Stage, describe_next_stage
 ALGORITHM = DiLoCo(sync_every=2, fragments=1)
 
 
-def train(model, mailbox, stage):
+def train(model, mailbox, stage, **options):
     place = stage.mailbox(mailbox, TorchModel(model).schema)
-    with Session(model, mailbox=place, algorithm=ALGORITHM, callbacks=[]) as session:
+    with Session(model, mailbox=place, algorithm=ALGORITHM, callbacks=[], **options) as session:
         for _ in range(2):
             with torch.no_grad():
                 model.bias += 1
@@ -51,3 +53,13 @@ def test_stage_is_saved_as_plain_json():
 def test_user_reads_why_a_new_run_begins():
     assert describe_next_stage(["a"]).startswith("a became trainable. ")
     assert describe_next_stage(["a", "b", "c"]).startswith("a and 2 more parameters became trainable. ")
+
+
+@pytest.mark.parametrize("encrypt", [False, True])
+def test_a_stage_is_encrypted_like_the_run_whichever_node_begins_it(tmp_path, encrypt):
+    model, secret = torch.nn.Linear(2, 1), "correct horse battery staple"
+    train(model, tmp_path, Stage(), secret=secret, encrypt=encrypt)
+    train(model, tmp_path, Stage().next(2), secret=secret)
+    (protection,) = tmp_path.glob("stage-*/protection.json")
+    assert json.loads(protection.read_bytes())["encrypted"] == encrypt
+    assert download_model(tmp_path, secret=secret).tensors["bias"] == model.bias.item()
