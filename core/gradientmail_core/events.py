@@ -34,7 +34,7 @@ WARNING_REASONS = frozenset({"corrupt", "nonfinite", "outlier", "run", "schema",
 
 @dataclass(frozen=True, slots=True)
 class RunCreated:
-    """This node created the run; ``parameters`` is the number of elements that are trained."""
+    """This node created the run; ``parameters`` is the number of elements that are merged."""
 
     run: str
     url: str
@@ -633,7 +633,7 @@ class NodeInterrupted:
 
 @dataclass(frozen=True, slots=True)
 class NodePreempted:
-    """This node's machine is taken away in ``seconds``. The node publishes its last steps and leaves the run."""
+    """This node has to end within ``seconds``, as after SIGTERM. It publishes its last steps and leaves the run."""
 
     node: str
     seconds: float
@@ -664,7 +664,7 @@ class HandoverTaken:
 
 @dataclass(frozen=True, slots=True)
 class HandoverSkipped:
-    """What ``predecessor`` left for its replacement can't be used. This node starts like any new one."""
+    """What ``predecessor`` left for its replacement can't be used, or only in part; ``reason`` says why."""
 
     predecessor: str
     reason: str
@@ -693,7 +693,7 @@ class ObjectIgnored:
 
 @dataclass(frozen=True, slots=True)
 class CommitSkipped:
-    """Committed parameters could not be read for the lease timeout; this node continues from the version before."""
+    """Committed parameters stayed unreadable; this node continues from an older version, or from its own model."""
 
     fragment: int
     round: int

@@ -12,7 +12,7 @@ is still needed follows from the commit log, never from a listing alone. These o
 * Snapshots of open rounds. Payloads and claims of open rounds while a node is alive, because its next commit may refer
   to them.
 * All payloads while a node is joining.
-* Each node's newest complete checkpoint for ``checkpoint_age`` seconds after the node has gone, and all its checkpoints
+* Each node's newest complete checkpoint for ``checkpoint_age`` seconds after it was written, and all its checkpoints
   while it is alive. The same holds for handovers that no other node has taken.
 * In a gossip run, the objects that running nodes keep: the last rounds and the newest means of each fragment.
 

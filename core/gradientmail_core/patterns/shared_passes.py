@@ -4,8 +4,9 @@ Each pass is a shared queue. A data loader must return the next batch before the
 for units that other nodes hold, two nodes could wait for each other. So a pass ends for a node when no unit is left to
 claim.
 
-Units that a crashed node held are claimed by others when it counts as gone, at the latest in their next pass. Only the
-units of the very last pass can be lost. Passes are numbered; a late node starts with the newest one.
+Units that a crashed node held are claimed by others when it counts as gone, at the latest in their next pass. Those of
+the very last pass can be lost, and so can units that it had trained but not merged. Passes are numbered; a late node
+starts with the newest one.
 """
 
 from collections import deque
