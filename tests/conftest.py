@@ -137,6 +137,7 @@ def _process_state() -> Iterator[None]:
     """Forget the trainings of a test, and restore the level of the logger that the demo silences."""
     yield
     several_models_in_one_process._TRAININGS.clear()
+    several_models_in_one_process._FIRST_STAGES.clear()
     if "transformers" in sys.modules:
         logging.getLogger("transformers").setLevel(logging.WARNING)
 

@@ -42,7 +42,13 @@ class TrainerStages:
         start = self._earlier.choose_start(
             saved, model, weights, step, from_checkpoint=from_checkpoint, is_job=is_job, recipe=recipe
         )
-        self.current = start.stage if start is not None else saved or self.current
+        if start is None and saved is None and not self.current.number:
+            self.current = self._earlier.find_interrupted_stage()
+        elif start is not None:
+            self.current = start.stage
+            self._earlier.note_first_stage(start.stage)
+        else:
+            self.current = saved or self.current
         self._last_step = start.last_step if start is not None else self._last_step
         self.is_repeated, self._recipe = step < self._last_step, recipe
         self.is_further = start is not None and not start.is_new

@@ -93,6 +93,8 @@ class _Training:
 
 
 _TRAININGS: dict[tuple[str, str | None], _Training] = {}
+_FIRST_STAGES: dict[tuple[str, str | None], Stage] = {}
+"""Where the last training began, also if it never ended."""
 
 
 class EarlierTrainings:
@@ -136,6 +138,17 @@ class EarlierTrainings:
         if is_continued and not is_job:
             return Start(stage or end.stage, end.step)
         return Start(end.stage.next(step), is_new=not is_continued)
+
+    def find_interrupted_stage(self) -> Stage:
+        """Return where the last training began. If :meth:`choose_start` knows no end of it, it continues there."""
+        stage = _FIRST_STAGES.get(self._key, Stage())
+        if stage.number and not self._has_run():
+            stage = _FIRST_STAGES[self._key] = Stage()
+        return stage
+
+    def note_first_stage(self, stage: Stage) -> None:
+        """Note where a training begins."""
+        _FIRST_STAGES[self._key] = stage
 
     def begin(self, weights: Samples) -> None:
         """Note that a training has joined its run, and has got these ``weights``."""

@@ -9,6 +9,7 @@ import torch
 
 from gradientmail_core import ConfigurationError, Session, load_latest
 from gradientmail_core.events import NodeWaiting
+from gradientmail_core.session.plugin_stages import TrainerStages
 from gradientmail_core.session.several_models_in_one_process import EarlierTrainings, Start
 from gradientmail_core.session.unfreezing import Stage
 
@@ -122,3 +123,15 @@ def test_training_continues_on_purpose(tmp_path, monkeypatch):
     assert [train(make_model(), tmp_path, node="returning") for _ in range(2)] == [4, 5]
     monkeypatch.setenv("GRADIENTMAIL_JOIN_ANYWAY", "1")
     assert train(make_model(), tmp_path) == 6
+
+
+def test_a_further_run_is_continued_by_a_new_callback_after_ctrl_c(trained, tmp_path):
+    def run_cell():
+        stages = TrainerStages(tmp_path, None, None)
+        stages.choose(None, torch.nn.Linear(1, 1), weights(0), 0, from_checkpoint=False, is_job=False)
+        stages.begin(weights(0))
+        return stages.current.number
+
+    assert [run_cell(), run_cell(), run_cell()] == [1, 1, 1]
+    shutil.rmtree(tmp_path)
+    assert run_cell() == 0
