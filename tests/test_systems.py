@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from gradientmail_core import DiLoCo, Session
-from gradientmail_core.adapters.file_locks import claim_file
+from gradientmail_core.adapters.file_claims import claim_file
 from gradientmail_core.mailbox import directory
 from gradientmail_core.session import load_latest, sigterm
 

@@ -1,6 +1,6 @@
 """All copies between a PyTorch device and host memory.
 
-CUDA has a fast way, see :mod:`gradientmail_core.adapters.torch_pinned_memory`. Other devices get only the plainest
+CUDA has a fast way, see :mod:`gradientmail_core.adapters.torch_staging`. Other devices get only the plainest
 copies, because MPS reads wrong bytes or kills the process unless these rules hold:
 
 * Only the training thread uses the device.
@@ -15,7 +15,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from gradientmail_core.adapters.torch_pinned_memory import StagingBuffers, as_tensor
+from gradientmail_core.adapters.torch_staging import StagingBuffers, as_tensor
 from gradientmail_core.tensors.model_formats import ModelArray
 
 HOST: Final = torch.device("cpu")

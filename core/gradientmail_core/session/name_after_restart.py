@@ -9,7 +9,7 @@ import os
 import tempfile
 from pathlib import Path
 
-from gradientmail_core.adapters.file_locks import Claim, claim_file
+from gradientmail_core.adapters.file_claims import Claim, claim_file
 from gradientmail_core.protocol.node_names import default_node
 
 _CLAIMS: dict[str, Claim] = {}

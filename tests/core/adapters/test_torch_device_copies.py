@@ -10,7 +10,7 @@ from torch import nn
 from gradientmail_core import DiLoCo, Session
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
-from gradientmail_core.adapters.torch_pinned_memory import _PinnedBuffer
+from gradientmail_core.adapters.torch_staging import _PinnedBuffer
 from gradientmail_core.session import load_latest
 from tests.core.adapters import strict_device
 from tests.sessions import whole

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 
-from gradientmail_core.adapters.torch_pinned_memory import StagingBuffers
+from gradientmail_core.adapters.torch_staging import StagingBuffers
 from tests.core.adapters.fake_cuda import FakeCuda, FakeStream
 
 DEVICE = torch.device("cuda", 0)

@@ -1,12 +1,12 @@
 import subprocess
 import sys
 
-from gradientmail_core.adapters.file_locks import claim_file
+from gradientmail_core.adapters.file_claims import claim_file
 
 CLAIM_AND_WAIT = """
 import sys
 from pathlib import Path
-from gradientmail_core.adapters.file_locks import claim_file
+from gradientmail_core.adapters.file_claims import claim_file
 claim = claim_file(Path(sys.argv[1]))
 print(claim is not None, flush=True)
 sys.stdin.read()
