@@ -116,11 +116,11 @@ def step_outer(
     roots: Floats | None,
     factors: tuple[float, float, float, float],
 ) -> bool:
-    """Read the first three ``slabs``, which are delta, earlier deltas and parameters, and write the last two anew.
+    """Take the outer step on ``slabs``: delta, earlier deltas, parameters, new earlier deltas and new parameters.
 
-    The delta's tiles are whitened with their symmetric ``roots``. The step has the first three ``factors`` of the
-    whitened delta, the delta and the earlier ones, which fade by the fourth. A parameter that is zero stays so if its
-    delta is zero. Results may take the place of any input.
+    The delta's tiles are whitened with their symmetric ``roots``. The first three ``factors`` are the step's shares of
+    the whitened delta, the delta and the earlier deltas; the fourth is the momentum. A parameter that is zero stays so
+    if its delta is zero. The last two slabs are written, and may be the same memory as an input.
     """
     first = slabs[0]
     is_alike = all(slab.shape == first.shape and slab.strides == first.strides and _is_matrix(slab) for slab in slabs)
