@@ -116,12 +116,13 @@ class Isotropic(NamedAlgorithm):
 
     The delta of each weight matrix but the embeddings is whitened, as in IsoLoCo (arXiv 2607.03011): its few dominant
     directions become shorter, and the many others longer. The step then goes ``lr`` times as far along the delta as
-    averaging would, with these changes:
+    averaging would, and 1.3 times that for whitened matrices other than convolutions, with these changes:
 
     * The less the nodes agree, the more noise their mean has lost. The step grows until it is as noisy as that of one
       node, as for a larger batch: up to twice as long. Nodes that overshoot agree, so then it shrinks again.
     * If the delta continues the earlier ones, the part that does so counts more, again with the lost noise.
-      ``momentum`` is the factor by which an earlier delta fades in each round.
+      ``momentum`` is the factor by which an earlier delta fades in each round. In rounds of a few steps, that part
+      comes mostly from the inner optimizer's own momentum, and counts less.
     * If the delta goes back on the earlier ones, the last step was too long. The more it does, the closer this step is
       to plain averaging. The first round averages, too.
     * In the last tenth of a training whose end is known, steps approach averaging, which leaves the least noise.
@@ -148,7 +149,7 @@ class Isotropic(NamedAlgorithm):
         reduction = min(max(merge.noise_reduction, 1.0), MAX_NOISE_REDUCTION)
         # If the run continues long after the expected end, that was not the end.
         left = abs(last_step - run_step) / (COOLDOWN_SHARE * last_step) if last_step else 1.0
-        lr, continued = self.lr * math.sqrt(reduction), CONTINUED_SHARE * reduction
+        lr, continued = self.lr * math.sqrt(reduction), CONTINUED_SHARE * reduction * steps / (steps + INNER_MEMORY)
         return _IsotropicRound(lr, self.momentum, layout=merge.layout, continued=continued, boost=min(left, 1.0))
 
     def step(
@@ -230,7 +231,9 @@ class _IsotropicRound(Isotropic):
         cosine = sums.product / math.sqrt(sums.earlier_squares * whitener.squares)
         trust = self.boost * min(max(1.0 + cosine / OVERSHOOT_COSINE, 0.0), 1.0)
         continued = self.continued * max(sums.product, 0.0) / sums.earlier_squares
-        return trust * self.lr / max(whitener.cosine, MIN_KEPT_COSINE), 1.0 - trust, trust * continued
+        is_matrix = whitener.band.width > 1 and len(whitener.band.piece.shape) == 2
+        lr = self.lr * (MATRIX_GAIN if is_matrix else 1.0)
+        return trust * lr / max(whitener.cosine, MIN_KEPT_COSINE), 1.0 - trust, trust * continued
 
 
 class _Slab(NamedTuple):
@@ -528,6 +531,10 @@ COOLDOWN_SHARE = 0.1
 """The schedule's own decay does most of the cooling, and a short job has only a few merges to lose."""
 CONTINUED_SHARE = 0.6
 """How much of the part of a delta that continues the earlier ones is added to the step, times the noise reduction."""
+INNER_MEMORY = 10.0
+"""Adam averages the gradients of about so many steps. That alone makes a short round continue the one before."""
+MATRIX_GAIN = 1.3
+"""A longer step for whitened matrices lowered the loss of transformers. For convolutions, it raised ResNet's."""
 OVERSHOOT_COSINE = 0.3
 """At minus this cosine between a delta and the earlier ones, the step only averages."""
 MIN_KEPT_COSINE = 0.5

@@ -119,8 +119,8 @@ def test_step_follows_its_formula(shape, agreement, run_step, boost):
     earlier = draw(*shape, seed=3) + np.float32(agreement) * delta
     white, product = whiten(delta)[0], np.vdot(delta, earlier)
     trust = boost * min(1 + product / np.linalg.norm(delta) / np.linalg.norm(earlier) / 0.3, 1)
-    longer = 1.25 * white * np.vdot(delta, delta) / np.vdot(white, delta)
-    continued = 0.6 * max(product, 0) / np.vdot(earlier, earlier) * earlier
+    longer = 1.3 * 1.25 * white * np.vdot(delta, delta) / np.vdot(white, delta)
+    continued = 0.6 / 3 * max(product, 0) / np.vdot(earlier, earlier) * earlier
     expected = trust * (longer + continued) + (1 - trust) * delta
     np.testing.assert_allclose(take_step(delta, earlier, 1.0, run_step, 100), expected, atol=1e-4)
 
@@ -176,7 +176,7 @@ def test_step_vanishes_with_the_delta(scale):
 @pytest.mark.parametrize(("noise_reduction", "counted"), [(0.5, 1.0), (2.0, 2.0), (4.0, 4.0), (64.0, 4.0)])
 def test_step_makes_up_for_the_noise_that_merging_removes(noise_reduction, counted):
     delta = draw(50)
-    expected = (1.25 * math.sqrt(counted) + 0.6 * counted) * delta
+    expected = (1.25 * math.sqrt(counted) + 0.6 / 3 * counted) * delta
     np.testing.assert_allclose(take_step(delta, delta, noise_reduction), expected, rtol=1e-5)
 
 
@@ -206,3 +206,20 @@ def test_converges_wherever_averaging_does(shape, shares, noise_reduction):
         outer.step(error, error * np.geomspace(*shares, error.size, dtype=np.float32), state, version)
         assert np.linalg.norm(error) <= 2 * start
     assert np.linalg.norm(error) < 0.01 * start
+
+
+def test_only_matrices_take_the_longer_step_and_not_kernels():
+    delta = draw(20, 4, 3, 3)
+    matrix = delta.reshape(20, -1)
+    unrelated = np.zeros_like(matrix)
+    unrelated[0, :2] = matrix[0, 1], -matrix[0, 0]
+    of_kernel = take_step(delta, unrelated).reshape(matrix.shape)
+    np.testing.assert_allclose(take_step(matrix, unrelated), 1.3 * of_kernel, atol=1e-5)
+
+
+def test_short_rounds_trust_their_agreement_less():
+    delta, merge = draw(50), MeasuredMerge(make_layout((50,)))
+    for steps, share in ((5, 1 / 3), (90, 0.9)):
+        parameters = np.zeros_like(delta)
+        Isotropic().for_round(steps, merge=merge).step(parameters, delta.copy(), (delta.copy(),), 2)
+        np.testing.assert_allclose(-parameters, (1.25 + 0.6 * share) * delta, rtol=1e-5)
