@@ -56,7 +56,7 @@ from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.kernels import SPAN
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tensors.model_formats import ModelArray
+from gradientmail_core.tensors.model_formats import ModelArray, ModelFormat
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Role, Schema, TensorSpec
 
 logger = logging.getLogger("gradientmail")
@@ -70,6 +70,11 @@ _WITHOUT_COPIES: Final = (
     "pytorch_lightning.",
 )
 """Packages whose optimizers, and wrappers of optimizers, keep no copy of the weights."""
+_FORMATS: Final[Mapping[torch.dtype, ModelFormat]] = {
+    torch.float32: "F32",
+    torch.float16: "F16",
+    torch.bfloat16: "BF16",
+}
 
 
 class TorchModel:
@@ -202,6 +207,14 @@ class TorchModel:
     def parameter(self, name: str) -> nn.Parameter:
         """Return the parameter with that name."""
         return self._trainable[name].parameter
+
+    def list_formats(self, layout: FragmentLayout) -> Sequence[ModelFormat] | None:
+        """Return the format of each piece, if all are plain parameters. Others may keep their values elsewhere."""
+        tensors = [self.parameter(piece.name) for piece in layout.pieces]
+        is_plain = all(type(one) in (nn.Parameter, Tensor) and not is_divided(one) for one in tensors)
+        if not is_plain or any(one.dtype not in _FORMATS for one in tensors):
+            return None
+        return [_FORMATS[one.dtype] for one in tensors]
 
     def read(self, layout: FragmentLayout, out: FlatArray) -> None:
         """Copy the fragment's current values into ``out``."""

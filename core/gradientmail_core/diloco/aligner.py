@@ -30,7 +30,7 @@ from gradientmail_core.algorithms.alignment import (
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import Nesterov, OuterOptimizer
 from gradientmail_core.mapped_files import count_faults
-from gradientmail_core.tensors.batchnorm_buffers import limit_buffer
+from gradientmail_core.tensors.batchnorm_buffers import limit_buffer, make_buffer_layout
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codec_float import round_to_bf16
 from gradientmail_core.tensors.kernels import for_blocks, scratch
@@ -92,11 +92,12 @@ class MergeOutcome:
 class PreparedChange:
     """What a commit adds to the parameters of a model that trains on from ``origin``.
 
-    Another thread computes this, so that the training thread only has to add it.
+    Another thread computes this, so that the training thread only has to add it. ``buffers`` are the committed ones.
     """
 
     origin: ModelArray
     values: ModelArray
+    buffers: FlatArray = field(default_factory=lambda: np.empty(0, np.float32))
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +131,7 @@ class Aligner:
         self._model = model
         self._layout = layout
         self._buffers = buffer_spans(layout)
+        self._buffer_layout = make_buffer_layout(layout)
         self._policy = policy
         self._snapshot: ModelArray | None = None
         self._anchor: ModelArray | None = None  # the snapshot, or what the model was set to after it
@@ -169,7 +171,7 @@ class Aligner:
         """Whether :meth:`prepare_change` may return something."""
         keeps_work = self._policy.rebase or isinstance(self._policy.alignment, Carry | Adaptive)
         is_supported = isinstance(self._model, AddableModel) and not isinstance(self._policy.alignment, Eager)
-        return keeps_work and is_supported and not self._buffers  # their change depends on the model
+        return keeps_work and is_supported
 
     def prepare_change(self, parameters: FlatArray, *, merged: bool) -> PreparedChange | None:
         """Compute what :meth:`apply_commit` will probably add to the model. Any thread may call this.
@@ -186,19 +188,20 @@ class Aligner:
         return None
 
     def _compute_change(self, parameters: FlatArray, merged: bool) -> PreparedChange | None:
+        buffers = np.concatenate([parameters[:0], *(parameters[span] for span in self._buffers)])
         if merged:
             anchor = self._anchor
             if anchor is None or not isinstance(self._policy.alignment, Carry | Adaptive):
                 return None
             subtract_like_model(parameters, anchor, self.rounded_spans, out=anchor)
-            return PreparedChange(anchor, anchor)
+            return PreparedChange(anchor, anchor, buffers)
         base = self.base
         if not self._policy.rebase or not large_arrays.is_readable(base):
             return None
         itemsize = np.dtype(self.snapshot_dtype).itemsize
         change: ModelArray = large_arrays.empty_bytes(base.size * itemsize).view(self.snapshot_dtype)
         subtract_like_model(parameters, base, self.rounded_spans, out=change)
-        return PreparedChange(base, change)
+        return PreparedChange(base, change, buffers)
 
     def apply_commit(
         self,
@@ -223,9 +226,8 @@ class Aligner:
         kept, origin = KeptWork.NOTHING, self._find_origin(merged, rebase)
         is_prepared = change is not None and change.origin is origin and not (rebase and self._has_left_snapshot)
         if change is not None and is_prepared and not drop_work and large_arrays.is_readable(change.values):
-            assert isinstance(self._model, AddableModel)
             with large_arrays.requiring_disk() if rebase else nullcontext():  # only that change is in a file
-                self._model.add(self._layout, change.values)
+                self._add_change(change)
             kept = KeptWork.EVERYTHING if rebase else KeptWork.SINCE_SNAPSHOT
         else:
             with large_arrays.requiring_disk(parameters, *(() if origin is None else (origin,))):
@@ -237,6 +239,19 @@ class Aligner:
         self._rebases = self._rebases + 1 if kept is KeptWork.EVERYTHING else 0
         self._remember_round(outcome if merged else None)
         return kept
+
+    def _add_change(self, change: PreparedChange) -> None:
+        """Add a change to the model, and keep its buffers between their own values and the committed ones."""
+        model, layout = self._model, self._buffer_layout
+        assert isinstance(model, AddableModel)
+        own, aligned = np.empty((2, layout.size), np.float32)
+        if self._buffers:
+            model.read(layout, own)
+        model.add(self._layout, change.values)
+        if self._buffers:
+            model.read(layout, aligned)
+            limit_buffer(aligned, own, change.buffers)
+            model.write(layout, aligned)
 
     def _find_origin(self, merged: bool, rebase: bool) -> ModelArray | None:
         """Return the values after which all training is kept, or None if a commit replaces the model's parameters."""

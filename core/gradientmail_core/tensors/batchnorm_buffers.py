@@ -3,12 +3,14 @@
 A merged buffer is the nodes' mean, without an outer optimizer, and no codec rounds it (see ``codec_buffers``).
 """
 
+from dataclasses import replace
+from itertools import accumulate
 from typing import Final, Literal, TypeAlias
 
 import numpy as np
 
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tensors.schema import Schema
+from gradientmail_core.tensors.schema import FragmentLayout, Schema
 
 BufferMode: TypeAlias = Literal["statistics", "mean", "local"]
 """Which buffers are averaged over all nodes: the running statistics of normalization layers, all, or none."""
@@ -22,6 +24,15 @@ def keeps_statistics_local(run_schema: Schema, schema: Schema) -> bool:
     """Return True if the run merges no buffers, and the model only adds those that are merged by default."""
     others = Schema.of(t for t in schema.tensors if t.role != "buffer" or not t.name.endswith(RUNNING_STATISTICS))
     return others.digest == run_schema.digest and all(tensor.role != "buffer" for tensor in others.tensors)
+
+
+def make_buffer_layout(layout: FragmentLayout) -> FragmentLayout:
+    """Return the layout of a fragment's buffers alone."""
+    pieces = [piece for piece in layout.pieces if piece.role == "buffer"]
+    offsets = accumulate((piece.elements for piece in pieces), initial=0)
+    return FragmentLayout(
+        layout.fragment, tuple(replace(piece, offset=offset) for piece, offset in zip(pieces, offsets, strict=False))
+    )
 
 
 def limit_buffer(aligned: FlatArray, own: FlatArray, committed: FlatArray) -> None:

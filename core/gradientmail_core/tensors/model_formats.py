@@ -5,7 +5,7 @@ deltas, it would pull the run's fp32 parameters back to the coarser numbers in e
 the rounded commit.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal, Protocol, TypeAlias, runtime_checkable
 
@@ -20,6 +20,8 @@ from gradientmail_core.tensors.schema import FragmentLayout
 
 ModelArray: TypeAlias = NDArray[np.float32 | np.uint16]
 """Values of a model: in fp32, or the bit patterns of bf16."""
+
+ModelFormat: TypeAlias = Literal["F32", "F16", "BF16"]
 
 FP32_ONLY_VALUE = np.float32(1.0 + 2.0**-20)
 FP16_VALUE = np.float32(1.0 + 2.0**-10)  # bf16 rounds it
@@ -52,26 +54,41 @@ class AddableModel(Model, Protocol):
         ...
 
 
+@runtime_checkable
+class TypedModel(Model, Protocol):
+    """A model that may know its formats, which saves several passes over its parameters when a node joins."""
+
+    def list_formats(self, layout: FragmentLayout) -> Sequence[ModelFormat] | None:
+        """Return the format in which each piece is kept; None if only writing to the model can tell."""
+        ...
+
+
 def find_rounded_spans(model: Model, layout: FragmentLayout) -> tuple[RoundedSpan, ...]:
-    """Return which parts of a fragment the model rounds. This overwrites the fragment's parameters."""
-    values, kept = large_arrays.empty(layout.size), large_arrays.empty(layout.size)
-    values.fill(FP32_ONLY_VALUE)
-    model.write(layout, values)
-    model.read(layout, kept)
-    rounded = [piece for piece in layout.pieces if piece.elements and kept[piece.offset] != FP32_ONLY_VALUE]
-    if not rounded:
-        return ()
-    values.fill(FP16_VALUE)
-    model.write(layout, values)
-    model.read(layout, kept)
+    """Return which parts of a fragment the model rounds. This may overwrite the fragment's parameters."""
+    formats = model.list_formats(layout) if isinstance(model, TypedModel) else None
     spans: list[RoundedSpan] = []
-    for piece in rounded:
-        dtype: Literal["F16", "BF16"] = "F16" if kept[piece.offset] == FP16_VALUE else "BF16"
+    for piece, dtype in zip(layout.pieces, formats or _probe_formats(model, layout), strict=True):
+        if dtype == "F32" or not piece.elements:
+            continue
         start, stop = piece.offset, piece.offset + piece.elements
         if spans and (spans[-1].stop, spans[-1].dtype) == (start, dtype):
             start = spans.pop().start
         spans.append(RoundedSpan(start, stop, dtype))
     return tuple(spans)
+
+
+def _probe_formats(model: Model, layout: FragmentLayout) -> list[ModelFormat]:
+    values, kept = large_arrays.empty(layout.size), large_arrays.empty(layout.size)
+
+    def find_exact(value: np.float32) -> list[bool]:
+        values.fill(value)
+        model.write(layout, values)
+        model.read(layout, kept)
+        return [not piece.elements or kept[piece.offset] == value for piece in layout.pieces]
+
+    as_fp32 = find_exact(FP32_ONLY_VALUE)
+    as_fp16 = as_fp32 if all(as_fp32) else find_exact(FP16_VALUE)
+    return ["F32" if wide else "F16" if half else "BF16" for wide, half in zip(as_fp32, as_fp16, strict=True)]
 
 
 def round_like_model(values: FlatArray, start: int, spans: tuple[RoundedSpan, ...]) -> None:

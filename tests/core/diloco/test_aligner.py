@@ -344,3 +344,22 @@ def test_policy_from_settings() -> None:
         AlignmentPolicy.from_settings(DiLoCo.eager()).needs_outer_state
         and not AlignmentPolicy.from_settings(DiLoCo()).needs_outer_state
     )
+
+
+@pytest.mark.parametrize("merged", [True, False])
+def test_prepared_change_limits_buffers_as_the_slow_way_does(merged: bool) -> None:
+    results = []
+    for is_prepared in (True, False):
+        model = TorchModel(nn.Sequential(nn.BatchNorm1d(30), nn.Linear(30, 20), nn.BatchNorm1d(20)))
+        (layout,) = ByBytes().layouts(model.schema, 1)
+        start, snapshot, own, commit = np.random.default_rng(0).random((4, layout.size), np.float32)
+        aligner = Aligner(model, layout, start, AlignmentPolicy(Carry(), rebase=True))
+        aligner.record_snapshot(snapshot, 0)
+        model.write(layout, own)
+        change = aligner.prepare_change(commit, merged=merged) if is_prepared else None
+        assert (change is not None) == is_prepared
+        aligner.apply_commit(commit, merged=merged, cosine=None, change=change)
+        results.append(np.empty_like(own))
+        model.read(layout, results[-1])
+        assert model.parameter("2.running_var").min() >= 0 > results[-1].min()
+    np.testing.assert_allclose(*results, atol=1e-6)

@@ -71,3 +71,12 @@ def test_editing_changes_all_parameters_once() -> None:
     edit_model(model, layout, change)
     values = read(model, layout)
     assert (values >= 2).all() and (values[: BLOCK + 3] == 2).all()
+
+
+def test_plain_parameters_tell_their_formats_without_a_write(monkeypatch) -> None:
+    model, layout = make_model(torch.bfloat16, torch.float32, torch.float16, torch.float16)
+    before = read(model, layout)
+    listed = find_rounded_spans(model, layout)
+    assert np.array_equal(read(model, layout), before)
+    monkeypatch.setattr(model, "list_formats", lambda layout: None)
+    assert find_rounded_spans(model, layout) == listed == (RoundedSpan(0, 10, "BF16"), RoundedSpan(20, 40, "F16"))
