@@ -113,10 +113,11 @@ class TrainerJob:
         return cast(Batch, next(self._batches))
 
     def _count_iterations(self) -> Iterator[int]:
-        shared = self._shared
+        shared, furthest = self._shared, 0
         while shared.wait_for_step():
             self._batches, self._is_in_step = shared.begin_step().batches, True
-            self._schedules.move_to(shared.position - 1)
+            furthest = max(furthest, shared.position)  # a step may follow what seemed to be this node's last one
+            self._schedules.move_to(furthest - 1)
             end = shared.position * self._accumulate
             for iteration in range(end - self._accumulate + 1, end + 1):
                 self._iteration = iteration
