@@ -246,7 +246,7 @@ async def test_dead_learner_delays_one_round(place: Place) -> None:
     assert gaps[slowest] <= TIMEOUTS.lease + TIMEOUTS.heartbeat_interval + 2.3 + 0.3
     after = gaps[slowest + 1 :]
     assert sum(after) / len(after) <= 2.3, "a cycle takes 2 s, and the grace period 0.3 s"
-    assert max(after) <= 4.0, "a third of the lease time-out"
+    assert max(after) <= 3.0, "the others ask for the commit as soon as they notice the crash"
     for node in nodes:
         await node.kill()
 

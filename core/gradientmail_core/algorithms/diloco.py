@@ -17,7 +17,7 @@ from gradientmail_core.algorithms.alignment import (
     Overwrite,
     StalePolicy,
 )
-from gradientmail_core.algorithms.due_steps import choose_due_step, first_due_after
+from gradientmail_core.algorithms.due_steps import choose_due_step, choose_first_step, first_due_after
 from gradientmail_core.algorithms.fragment_count import MIN_IN_FLIGHT, choose_fragment_count, choose_in_flight
 from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, FULL_EVERY
 from gradientmail_core.algorithms.global_batch import DEFAULT_SHARE, ShareRule
@@ -385,6 +385,12 @@ class DiLoCo(RemembersArguments):
     def first_interval(self) -> int:
         """Optimizer steps until the first merge."""
         return self.sync_every or SHORTEST_INTERVAL
+
+    def find_first_step(self, fragment: int, fragments: int) -> int:
+        """Return at which step one of so many fragments is merged first."""
+        if self.sync_every:
+            return first_due_after(0, fragment, fragments, self.sync_every)
+        return choose_first_step(fragment, fragments, self.first_interval)
 
     @property
     def longest_interval(self) -> int:

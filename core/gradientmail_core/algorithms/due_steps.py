@@ -33,6 +33,15 @@ def is_due(step: int, fragment: int, fragments: int, sync_every: int) -> bool:
     return first_due_after(step - 1, fragment, fragments, sync_every) == step
 
 
+def choose_first_step(fragment: int, fragments: int, interval: int) -> int:
+    """Return at which step a fragment is merged first, if the run chooses its intervals.
+
+    Several fragments are all due before the ``interval`` is over, because their first merges take longest: one node
+    makes them all, while the initial model shares the link.
+    """
+    return 1 + fragment * (interval - 1) // fragments if fragments > 1 else interval
+
+
 def choose_due_step(step: int, fragment: int, fragments: int, interval: int) -> int:
     """Return at which step a fragment is merged next, after a merge at ``step``, if the ``interval`` may have changed.
 

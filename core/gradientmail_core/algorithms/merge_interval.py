@@ -6,12 +6,12 @@ SHORTEST_INTERVAL = 5
 """A full fine-tune of 100 steps gained 1.6 with merges every 5 steps, 1.4 with 10, and 0.3 with 25."""
 LONGEST_INTERVAL = 500
 """Published studies found little loss up to this number of steps."""
-LAG_FACTOR = 1.25
-"""A fragment can't be published again before its commit has arrived, and that time varies."""
 LINK_SHARE = 0.75
 """Merges may occupy a connection for this part of the time. The rest is for full copies. If queues form, merges lag."""
 MERGING_SHARE = 0.2
-"""Merging may take this part of the time. A machine that trains on its processor loses about half as much."""
+"""Merging may take this part of the time. More would delay the commits."""
+SHARED_MERGING_SHARE = 0.125
+"""The same on a processor that trains, too. With encoding and transfers, training loses about twice as much."""
 
 
 def choose_interval(step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) -> int:
@@ -19,10 +19,10 @@ def choose_interval(step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) 
 
     * Early in a training, nodes learn most from each other if they merge often. So the interval is a hundredth of the
       ``step`` that the run has reached, and at least :data:`SHORTEST_INTERVAL`.
-    * It is longer than the usual ``lag_steps`` until a commit arrives.
+    * It is at least the usual ``lag_steps`` until a commit arrives: a fragment can't be published again before that.
     * It is at least the ``busy_steps`` that connection and processor need, see :func:`count_busy_seconds`.
     """
-    needed = math.ceil(max(LAG_FACTOR * lag_steps, busy_steps))
+    needed = math.ceil(max(lag_steps, busy_steps))
     return min(max(step // 100, needed, SHORTEST_INTERVAL), LONGEST_INTERVAL)
 
 
@@ -35,9 +35,10 @@ def avoid_the_end(due_step: int, last_step: int | None, lag_steps: float) -> int
     return due_step if last_step is None or abs(due_step - last_step) > margin else last_step + margin + 1
 
 
-def count_busy_seconds(transfer_seconds: float, merge_seconds: float) -> float:
+def count_busy_seconds(transfer_seconds: float, merge_seconds: float, *, trains_on_cpu: bool = False) -> float:
     """Return how many seconds must lie between two merges of a model that take so long to transfer and to compute."""
-    return max(transfer_seconds / LINK_SHARE, merge_seconds / MERGING_SHARE)
+    share = SHARED_MERGING_SHARE if trains_on_cpu else MERGING_SHARE
+    return max(transfer_seconds / LINK_SHARE, merge_seconds / share)
 
 
 def lone_interval(seconds_since_join: float) -> float:

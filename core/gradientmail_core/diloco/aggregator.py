@@ -13,7 +13,6 @@ from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.algorithms.merge_interval import count_busy_seconds, lone_interval
-from gradientmail_core.clock import smooth
 from gradientmail_core.diloco.collected_snapshots import CollectedSnapshots
 from gradientmail_core.diloco.collector import SnapshotCollector
 from gradientmail_core.diloco.commit_builder import (
@@ -68,7 +67,6 @@ class Aggregator:
         self._prompter = prompter
         self._host, self._run, self._run_view = state.host, state.run, state.run_view
         self._lookout = Lookout()
-        self._merge_seconds: float | None = None
         self.copies = FullCopies(state)
 
     async def aggregate(self) -> RoundOutcome:
@@ -94,6 +92,7 @@ class Aggregator:
                 found = await read_round(self._host.mailbox, self._run.id, self._state.round.number)
                 if isinstance(found, CommittedRound):
                     return RoundOutcome(found, self._host.clock.now())
+                await collector.collect_late_ones()
             self._state.round.is_merging = True
             return await self._merge_and_commit(collector.parameter_norm, faults)
 
@@ -104,8 +103,8 @@ class Aggregator:
             return RoundOutcome(replacing, clock.now())
         collected = without_outliers(state.round.collected, latest.version + 1, latest.estimates, parameter_norm)
         result = await self._merge(collected)
-        # A merge is only ever slowed down by accident, and the first one most of all.
-        self._merge_seconds = min(clock.now() - started_at, smooth(self._merge_seconds, clock.now() - started_at))
+        if isinstance(result, AggregationResult):
+            state.merges.record_merge(state.layout, clock.now() - started_at)
         if isinstance(result, CommittedRound):
             return RoundOutcome(result, clock.now())
         if result is None:  # then the record names the payloads of the version before
@@ -137,7 +136,9 @@ class Aggregator:
             last_step=self._run_view.last_step if self._run.splits_work else None,
         )
         stored = await store_participants(self._host.mailbox, record)
+        writing_at = clock.now()
         commit = await commit_round(self._host.mailbox, clock, stored)
+        self._host.uploader.record_latency(clock.now() - writing_at)
         if commit.record != stored:
             self._host.emit(CommitRaceLost(latest.fragment, record.round, commit.record.node))
             new = [section for section in stored.sections if parse_blob_round(section.key) == record.round]
@@ -259,13 +260,14 @@ class Aggregator:
 
     def _find_least_intervals(self, collected: CollectedSnapshots) -> tuple[float, float]:
         """Return how many seconds must pass until the next merge: for its price, and for the work that it makes."""
-        run_view, fragments = self._run_view, self._state.latest.fragment_count
+        run_view = self._run_view
         learners = run_view.nodes.live_learners()
         pace = Pace(self._host, self._run, max(len(collected.accepted), len(learners)))  # absent ones download too
         codecs = [snapshot.record.codec for snapshot in collected.accepted] or [pace.choose_delta_codec(0, 0.0)]
         codec = min(codecs, key=lambda name: count_bytes(name, 2**16))
-        merge_seconds = (self._merge_seconds or 0.0) * fragments
-        busy_seconds = count_busy_seconds(pace.find_transfer_seconds(codec), merge_seconds)
+        link_seconds = pace.find_transfer_seconds(codec) * self._host.uploader.busy_share
+        merge_seconds = self._state.merges.model_seconds
+        busy_seconds = count_busy_seconds(link_seconds, merge_seconds, trains_on_cpu=self._host.trains_on_cpu)
         if run_view.nodes.is_alone and not self._state.reported_nodes - {self._host.node}:
             busy_seconds = max(busy_seconds, lone_interval(self._host.clock.now() - self._state.joined_at))
         return pace.find_affordable_interval(codec), busy_seconds

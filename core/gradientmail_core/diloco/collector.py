@@ -98,6 +98,13 @@ class SnapshotCollector:
         finally:
             self._requests.cancel_all()
 
+    async def collect_late_ones(self) -> None:
+        """Add the snapshots that have arrived while the round waited for other merges of this node."""
+        try:
+            await self._fetch_last_snapshots()
+        finally:
+            self._requests.cancel_all()
+
     def _update_quorum(self, now: float) -> None:
         collected, latest = self._round.collected, self._state.latest
         if collected.quorum_at is None and collected.accepted:
@@ -123,7 +130,11 @@ class SnapshotCollector:
         wanted, collected = self._run_view.job_steps, self._round.collected
         if wanted is not None and collected.accepted and not wanted - collect_job_steps(self._state.latest, collected):
             return -math.inf  # no node has anything to add
-        own = [self._host.node] if self._round.snapshot_taken else []  # a node that leaves may still be encoding it
+        if self._round.snapshot_taken and self._host.node not in collected.reported:
+            return math.inf  # it is being encoded, on the thread that would also merge
+        # A node that leaves publishes its last steps as soon as it has loaded the commit before.
+        will_report = bool(self._run_view.leaving) and self._run_view.has_unpublished_steps(self._state.latest.fragment)
+        own = [self._host.node] if self._round.snapshot_taken or will_report else []
         return compute_merge_time(
             self._round.collected,
             {*self._run_view.nodes.live_learners(), *own},

@@ -320,15 +320,17 @@ def make_round_record(
     """
     newest_step = min(newest_step, latest.schedule.latest_step())
     # Merged a little early, the round still counts as the one that was due. Nodes that leave may end it long before.
-    is_early = latest.due_step - newest_step > (latest.due_step - latest.newest_step) // 2 and bool(collected.accepted)
+    planned_steps = latest.due_step - max(latest.newest_step, latest.step)  # refused snapshots only move the step
+    is_early = latest.due_step - newest_step > planned_steps // 2 and bool(collected.accepted)
     reached_step = max(newest_step, expected_step)
+    published_step = max((snapshot.record.run_step for snapshot in collected.accepted), default=reached_step)
     due_step = run.settings.choose_due_step(
         reached_step if is_early else max(reached_step, latest.due_step),
         latest.fragment,
         estimates,
         least_seconds,
         busy_seconds,
-        max(reached_step - round(estimates.lag_steps), min(latest.due_step, reached_step)),
+        min(max(published_step, latest.due_step), reached_step),
     )
     weights = _compute_weights(run, latest, collected.accepted)
     participants = tuple(

@@ -73,6 +73,9 @@ class Follower:
             or run_view.has_later_snapshot(number)
         ):
             return -math.inf
+        if state.waiting_since is not None and run_view.nodes.lost_at > state.waiting_since:
+            # The round may have waited for that node, and end now.
+            return replace(self._lookout, usual=0.0).next_request_at(run_view.nodes.lost_at, *state.choose_polling())
         if state.waiting_since is not None:
             return self._lookout.next_request_at(state.waiting_since, *state.choose_polling())
         expected_at = latest.committed_at + (interval if latest.poll_after is None else latest.poll_after)

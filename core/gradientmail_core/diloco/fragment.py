@@ -120,19 +120,22 @@ class Fragment:
 
         An aggregator merges its own snapshot from memory. Only a node that took over the round would need the object.
         """
-        seconds = own_upload_delay(self.state.latest)
-        if not self.state.is_aggregator or seconds is None or self._run_view.leaving:
+        seconds = own_upload_delay(self.state.latest, self._host.timeouts.lease)
+        if not self.state.is_aggregator or self._run_view.leaving:
             return False
         with contextlib.suppress(DeadlineExceeded):
             await self._host.clock.within(seconds, round.ended.wait())
+        if round.is_merging:  # the upload would only slow down that of the commit
+            await round.ended.wait()
         return self.state.round is not round
 
     async def _upload(self, round: RoundState, snapshot: EncodedSnapshot) -> int:
         """Upload a snapshot, compressed if that pays; return its size in bytes."""
         body, codec = snapshot.body, wire_codec(self.state.layout, snapshot.codec)
+        round.is_uploaded = True
         uploader, compression = self._host.uploader, self._run.settings.compression
         packed = await self._host.clock.compute(lambda: uploader.compress_body(body, codec, compression))
-        await uploader.upload(
+        await uploader.upload_in_turn(
             self._host.mailbox, self._host.clock, SnapshotKey(round.number, self._host.node).path, packed
         )
         return memoryview(packed).nbytes
@@ -217,7 +220,9 @@ class Fragment:
         run_view.overdue_fragments.discard(latest.fragment)
         if is_own:
             self.copies.note_commit()
-            await self._garbage_collector.collect_after_commit(latest, sorted(round.collected.reported))
+            await self._garbage_collector.collect_after_commit(
+                latest, sorted(round.collected.reported), skips_own=bool(round.own_snapshot) and not round.is_uploaded
+            )
         self._is_finishing_round = False
 
     async def _deliver(self, commit: LoadedCommit) -> None:

@@ -38,7 +38,8 @@ class RoundState:
     ``snapshot_taken`` is set as soon as the learner gave its snapshot, ``own_snapshot`` once that is encoded.
     ``collected`` is what an aggregator has received, and ``is_merging`` is set while it merges that.
     ``quorum_known_at`` is when a follower learned that the round could be aggregated. ``ended`` is set with the commit.
-    If training waits a moment for it, it is ``paused_until`` then at the latest.
+    If training waits a moment for it, it is ``paused_until`` then at the latest. ``is_uploaded`` is set when the
+    upload of this node's snapshot begins.
     """
 
     number: int
@@ -49,6 +50,7 @@ class RoundState:
     quorum_known_at: float | None = None
     publish_requested: bool = False
     is_merging: bool = False
+    is_uploaded: bool = False
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 

@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass, replace
 
-from gradientmail_core.algorithms.due_steps import first_due_after
 from gradientmail_core.clock import smooth
 from gradientmail_core.engine.run import Run
 from gradientmail_core.protocol.commit_log import CommittedRound
@@ -126,7 +125,7 @@ def make_initial_commit(run: Run, fragment: int, now: float) -> LatestCommit:
         version=0,
         digest=run.digest,
         step=0,
-        due_step=first_due_after(0, fragment, run.fragment_count, run.settings.first_interval),
+        due_step=run.settings.find_first_step(fragment, run.fragment_count),
         next_aggregator=run.manifest.aggregators[fragment],
         sections=(run.manifest.parameters[fragment],),
         estimates=Estimates(),

@@ -62,7 +62,7 @@ from gradientmail_core.tensors.model_formats import ModelArray, read_fragment
 from gradientmail_core.tensors.schema import FragmentLayout
 
 STEP_TIMES_KEPT = 32  # their median ignores evaluations, and soon follows a change of speed
-LAGS_KEPT = 8  # fewer than step times, because merges are rarer
+MERGES_KEPT = 8  # fewer than step times, because merges are rarer
 WARMUP_STEPS = 5  # the first steps compile kernels and fill caches
 
 
@@ -115,7 +115,7 @@ class Learner:
         self._early_fragments: frozenset[int] = frozenset()
         self._snapshot_memory = ArrayPool(in_files=False)
         self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
-        self._lags: deque[int] = deque(maxlen=LAGS_KEPT)  # steps between a snapshot and the arrival of its commit
+        self._lags: deque[int] = deque(maxlen=MERGES_KEPT)  # steps between a snapshot and the arrival of its commit
         self._last_step_at: float | None = None
         self._step_ends: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
         policy = policy or AlignmentPolicy()
@@ -395,12 +395,14 @@ class Learner:
     @property
     def has_unpublished_steps(self) -> bool:
         """Whether steps were trained that are in no snapshot yet."""
-        last_steps = [
-            counters.outstanding.local_step if counters.outstanding else counters.aligned_step
-            for fragment, counters in enumerate(self.state.counters)
-            if self.job is None or not self.job.is_complete(fragment)
-        ]
-        return self.state.local_step > min(last_steps, default=sys.maxsize)
+        return any(map(self.has_unpublished_steps_in, range(len(self._layouts))))
+
+    def has_unpublished_steps_in(self, fragment: int) -> bool:
+        """Return whether steps were trained that are in no snapshot of this fragment yet."""
+        state, job = self.state, self.job
+        counters = state.counters[fragment]
+        last_step = counters.outstanding.local_step if counters.outstanding else counters.aligned_step
+        return state.local_step > last_step and (job is None or not job.is_complete(fragment))
 
     @property
     def outstanding(self) -> tuple[int, ...]:

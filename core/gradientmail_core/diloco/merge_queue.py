@@ -1,13 +1,16 @@
-"""Makes a node merge large fragments one after the other.
+"""Makes a node merge large fragments one after the other, and times its merges.
 
 At the end of a training, the rounds of all fragments are ready at once. Merged together, they would need memory for all
 their results, and none would be committed until nearly all are. Other nodes would take them over, or stop waiting.
 """
 
 import asyncio
+from collections import Counter, deque
 from collections.abc import Sequence
+from statistics import median_low
 
 from gradientmail_core.algorithms.fragment_count import MAX_FRAGMENT_ELEMENTS
+from gradientmail_core.diloco.learner import MERGES_KEPT
 from gradientmail_core.tensors.schema import FragmentLayout
 
 MAX_MERGING_ELEMENTS = 2 * MAX_FRAGMENT_ELEMENTS
@@ -24,6 +27,21 @@ class MergeQueue:
         """Full copies are uploaded one at a time, which leaves most of the connection to the rounds."""
         self._most_waiting = max(len(layouts) - slots, 0)
         self._committed_at: dict[str, float] = {}
+        self._elements = sum(layout.size for layout in layouts)
+        self._merges = Counter[int]()
+        self._model_seconds: deque[float] = deque(maxlen=MERGES_KEPT)
+
+    @property
+    def model_seconds(self) -> float:
+        """How long this node would compute for a merge of all fragments; 0 until that is known."""
+        # The median ignores a merge that was slow by accident, but not a processor that is busy with training.
+        return median_low(self._model_seconds or [0.0])
+
+    def record_merge(self, layout: FragmentLayout, seconds: float) -> None:
+        """Note how long a fragment took to merge. All share the estimate, so that all are merged equally often."""
+        self._merges[layout.fragment] += 1
+        if self._merges[layout.fragment] > 2:  # the first ones get new memory from the system, which takes much longer
+            self._model_seconds.append(seconds * self._elements / layout.size)
 
     def record_commit(self, node: str, now: float) -> None:
         """Note that ``node`` has committed a round of any fragment."""

@@ -233,6 +233,7 @@ class Node(NodeBase[Learner]):
         self.run_view.get_global_step = self._get_reached_step
         link = LearnerLink()
         if learner is not None:
+            self.run_view.has_unpublished_steps = learner.has_unpublished_steps_in
             prepare = learner.prepare if learner.can_prepare else None
             link = LearnerLink(learner.deliver, learner.set_publish_early, prepare)
 

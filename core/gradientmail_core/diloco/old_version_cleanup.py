@@ -38,10 +38,17 @@ class GarbageCollector:
         self._hinted_round = 0
         self._collected_version = 0
 
-    async def collect_after_commit(self, latest: LatestCommit, reported: Iterable[str]) -> None:
-        """Delete garbage after this node committed ``latest``, to which the ``reported`` nodes sent snapshots."""
+    async def collect_after_commit(
+        self, latest: LatestCommit, reported: Iterable[str], *, skips_own: bool = False
+    ) -> None:
+        """Delete garbage after this node committed ``latest``, to which the ``reported`` nodes sent snapshots.
+
+        It ``skips_own`` snapshot if that was merged from memory and never uploaded.
+        """
         self._to_delete.update(SnapshotKey(latest.round, node).path for node in reported)
         self._queue_closed_rounds(latest.fragment)
+        if skips_own:
+            self._to_delete.discard(SnapshotKey(latest.round, self._host.node).path)
         self._sections[latest.version] = latest.sections
         obsolete = await self._find_obsolete_outer_state(latest) | await self._find_obsolete_parameters(latest)
         self._to_delete.update(key for key in obsolete if self._is_from_earlier_round(key, latest))

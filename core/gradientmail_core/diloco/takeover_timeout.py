@@ -30,12 +30,12 @@ def overdue_after(latest: LatestCommit, lease_timeout: float) -> float:
     return min(max(3 * estimate_round_seconds(latest.estimates), MIN_OVERDUE_SECONDS), lease_timeout / 2)
 
 
-def own_upload_delay(latest: LatestCommit) -> float | None:
+def own_upload_delay(latest: LatestCommit, lease_timeout: float) -> float:
     """Return how long an aggregator waits for the round to end before it uploads its own snapshot.
 
-    That is half of the time until other nodes would take over, and need it. None while the usual time is unknown.
+    That is half of the time until other nodes would take over, and need it.
     """
-    return overdue_after(latest, math.inf) / 2 if latest.estimates.commit_seconds > 0 else None
+    return overdue_after(latest, math.inf if latest.estimates.commit_seconds > 0 else lease_timeout) / 2
 
 
 def allow_for_transfers(estimates: Estimates, nodes: int, fragments: int = 1) -> float:

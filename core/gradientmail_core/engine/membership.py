@@ -38,6 +38,8 @@ class Membership:
         self.known = KnownNodes()
         self.listed_at = -math.inf
         """When this node last listed the heartbeats."""
+        self.lost_at = -math.inf
+        """When this node last noticed that another one has crashed."""
         self.listed_heartbeats: list[HeartbeatKey] = []
         self._announced: set[str] = set()
         self._live_learners: LiveLearners | None = None
@@ -83,6 +85,8 @@ class Membership:
         self._announced = (self._announced | appeared) - gone
         for node in sorted(appeared | gone):
             has_left = self.known.heartbeats[node].state == "x"
+            if node in gone and not has_left:
+                self.lost_at = self._host.clock.now()
             self._host.emit(NodeAppeared(node) if node in appeared else NodeGone(node, left=has_left))
 
     # -- who is there --------------------------------------------------------------------------------------

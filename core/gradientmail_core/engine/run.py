@@ -52,6 +52,8 @@ class Host:
     prices: Prices = OWN_STORE
     splits_work: bool = False
     """Whether this process trains a share of a job, instead of all its steps."""
+    trains_on_cpu: bool = False
+    """Whether merging takes processor time from training."""
     scale: float = 1.0
     """How many parameters each one of the model stands for. A simulation lets a tiny model behave like a large one."""
 

@@ -58,6 +58,7 @@ class RunView:
         self.job_steps: StepSet | None = None
         """The steps of a shared job that the run has to merge."""
         self.get_global_step: Callable[[], int] = lambda: 0
+        self.has_unpublished_steps: Callable[[int], bool] = lambda fragment: False
         self.last_step: int | None = None
         """The step at which training ends, if the trainer has said so."""
         self.published_at = 0.0

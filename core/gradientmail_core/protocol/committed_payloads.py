@@ -70,7 +70,7 @@ async def put_section(
 
     body, compressed, sha256 = await clock.compute(encode)
     key = blob_key(round, node, content_digest(name, sha256), compressed=compressed)
-    await uploader.upload(mailbox, clock, key, body)
+    await (uploader.upload_in_turn if name == "change" else uploader.upload)(mailbox, clock, key, body)
     return Section(name, key, sha256, wire_format.name)
 
 

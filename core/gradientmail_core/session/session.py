@@ -66,6 +66,7 @@ from gradientmail_core.session.sigterm import TERMINATION, read_grace
 from gradientmail_core.session.split_work.conflicting_options import check_splitting
 from gradientmail_core.session.split_work.hint_if_off import SplitWorkHint
 from gradientmail_core.session.split_work.plain_loop import SplitData
+from gradientmail_core.session.split_work.time_alone import is_on_processor
 from gradientmail_core.session.split_work.waiting_for_steps import SessionJob, make_job
 from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.training_thread import Waiting
@@ -207,6 +208,7 @@ class Session:
             outer=mailbox.outer if isinstance(mailbox, NestedMailbox) else None,
             framework=framework_of(self._model),
             splits_work=split_work,
+            trains_on_cpu=is_on_processor(self._model),
         )
         self._engine = create_node(
             algorithm,

@@ -50,6 +50,7 @@ def make_host(
     outer: Mailbox | None = None,
     framework: str = "",
     splits_work: bool = False,
+    trains_on_cpu: bool = False,
 ) -> Host:
     """Return this process's place in the run. Its requests are repeated, follow a migration, and are protected."""
     emit, entropy = _serialize_calls(combine_callbacks(callbacks)), random.Random(secrets.randbits(64))
@@ -68,6 +69,7 @@ def make_host(
         has_free_requests=prices == OWN_STORE,
         prices=prices,
         splits_work=splits_work,
+        trains_on_cpu=trains_on_cpu,
         uploader=PayloadUploader(OWN_STORE_SPEED if prices == OWN_STORE else None),
     )
 

@@ -255,6 +255,7 @@ class FleetRun(SimulatedCluster):
         # Deadlines grow with the size of a body, which is tiny here. Real transfers meet theirs from 32 Mbit/s on.
         deadline = math.inf if fleet.parameters else DEADLINE_SECONDS
         scale = fleet.parameters / (self._fragments * SCALED_ELEMENTS) or 1.0
+        bandwidth = fleet.network.bandwidth if fleet.parameters else None
         node = SimulatedNode(
             self.name_of(number),
             store,
@@ -267,12 +268,13 @@ class FleetRun(SimulatedCluster):
             stride=fleet.stride,
             prices=fleet.prices,
             scale=scale,
+            trains_on_cpu=fleet.trains_on_cpu,
             timeouts=Timeouts(lease=fleet.lease),
             model=self._make_model(),
             policy=RetryPolicy(deadline=deadline),
             records_events=False,
             expects_preemption=bool(fleet.faults),
-            uploader=PayloadUploader(fleet.network.bandwidth if fleet.parameters else None, is_measured=True),
+            uploader=PayloadUploader(bandwidth, is_measured=True, simulated_size=self._simulated_bytes),
         )
         self.nodes[number] = node = self._start(node)
         self._launched.append(node)

@@ -56,7 +56,6 @@ class _TimedNode(SimulatedNode):
     """
 
     last_step_at = 0.0
-    trains_on_cpu = False
     _lost_seconds = 0.0
 
     async def _count_step(self, engine: Node, learner: StridingLearner) -> None:
@@ -93,7 +92,6 @@ class _JobRun(FleetRun):
         node.rest_seconds = max(node.rest_seconds, REST_SHARE * max(node.stride * node.step_seconds, transfer_seconds))
         values = {name: getattr(node, name) for name in SimulatedNode.__slots__}
         timed = _TimedNode(**values | {"job": Job(self._strides), "min_nodes": self._fleet.nodes})
-        timed.trains_on_cpu = self._fleet.trains_on_cpu
         return timed.launch()
 
     async def time(self) -> JobTiming:

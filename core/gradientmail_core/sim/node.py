@@ -134,6 +134,7 @@ class SimulatedNode:
     prices: Prices = OWN_STORE
     scale: float = 1.0
     has_free_requests: bool = False
+    trains_on_cpu: bool = False
     min_nodes: int = 1
     role: Role = "both"
     syncer: str | None = None
@@ -229,6 +230,7 @@ class SimulatedNode:
             scale=self.scale,
             has_free_requests=self.has_free_requests,
             splits_work=self.job is not None,
+            trains_on_cpu=self.trains_on_cpu,
             signer=self.mailbox if isinstance(self.mailbox, ProtectedMailbox) else None,
         )
         self.settings = self.settings.for_model(self.model.schema)

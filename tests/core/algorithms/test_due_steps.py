@@ -4,7 +4,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gradientmail_core.algorithms.due_steps import choose_due_step, first_due_after, is_due, offset_in_cycle
+from gradientmail_core.algorithms.due_steps import (
+    choose_due_step,
+    choose_first_step,
+    first_due_after,
+    is_due,
+    offset_in_cycle,
+)
 from gradientmail_core.errors import ConfigurationError
 
 
@@ -75,3 +81,8 @@ def test_fragments_that_are_due_together_spread_out_in_a_short_interval() -> Non
     for _ in range(3):
         due = {fragment: choose_due_step(step, fragment, 4, 5) for fragment, step in due.items()}
     assert len({step % 5 for step in due.values()}) == 4
+
+
+@pytest.mark.parametrize(("fragments", "steps"), [(1, [5]), (4, [1, 2, 3, 4]), (8, [1, 1, 2, 2, 3, 3, 4, 4])])
+def test_first_merges_of_several_fragments_are_due_early(fragments, steps):
+    assert [choose_first_step(fragment, fragments, 5) for fragment in range(fragments)] == steps

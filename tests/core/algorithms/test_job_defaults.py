@@ -33,7 +33,8 @@ def test_named_settings_hold():
 
 def test_interval_counts_from_the_snapshot():
     late, settings = Estimates(step_seconds=1.0, lag_steps=8.0), DiLoCo(fragments=1)
-    assert settings.choose_due_step(18, 0, late, published_step=10) == 10 + 10
+    assert settings.choose_due_step(18, 0, late, published_step=10) == 18 + 1
+    assert settings.choose_due_step(16, 0, late, published_step=10) == 10 + 8
     assert settings.choose_due_step(18, 0, late, least_seconds=600.0, published_step=10) == 10 + 600
     assert settings.choose_due_step(18, 0, late, busy_seconds=600.0, published_step=10) == 10 + 500
 

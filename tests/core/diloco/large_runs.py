@@ -33,7 +33,8 @@ class LargeRun:
         for number in differs:
             model.values[f"block.{number}.weight"] += self.started
         store = SimulatedStore(self.shared, clock, self.started, NetworkConditions(0.04, BANDWIDTH), count_bytes)
-        options = {"scale": SCALE, "uploader": PayloadUploader(BANDWIDTH, is_measured=True)} | options
+        uploader = PayloadUploader(BANDWIDTH, is_measured=True, simulated_size=count_bytes)
+        options = {"scale": SCALE, "uploader": uploader} | options
         return SimulatedNode(
             name, store, self.settings, clock, self.started, steps, STEP_SECONDS, model=model, **options
         ).launch()

@@ -25,7 +25,9 @@ from gradientmail_core.protocol.committed_payloads import get_section, put_secti
 from gradientmail_core.protocol.keys import CommitHintKey, SnapshotKey, blob_key, commit_key
 from gradientmail_core.protocol.records import Estimates, RoundRecord, Section
 from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.sim.node import wait_until_done
 from gradientmail_core.sim.virtual_time import VirtualLoop
+from tests.core.diloco.large_runs import LargeRun, list_events
 from tests.core.engine.parts import SETTINGS, TIMEOUTS, Bench, Place, make_next_record
 
 PLAIN = replace(SETTINGS, merge=WeightedMean(), outer=SGD(lr=1.0), grace_seconds=3.0)
@@ -511,3 +513,23 @@ async def test_parallel_downloads_are_limited(loop: VirtualLoop) -> None:
         requests.start(node, download())
     await asyncio.sleep(10.0)
     assert most_running == MAX_CONCURRENCY and not requests.running()
+
+
+async def test_aggregator_neither_uploads_nor_deletes_its_own_snapshots(loop, monkeypatch):
+    """Not even in the first round, in which the node that has created the run aggregates all fragments."""
+    run, deleted, uploaded = LargeRun(loop), [], []
+    monkeypatch.setattr(run.shared, "request_delete", deleted.append)
+    monkeypatch.setattr(run.shared, "_on_write", lambda key, body: uploaded.append(key))
+    nodes = [run.start(name, min_nodes=2) for name in "ab"]
+    await wait_until_done(nodes)
+    first = [(node, event) for node in nodes for event in list_events(node, RoundCommitted) if event.round < 20]
+    own = {SnapshotKey(event.round, node.name).path for node, event in first}
+    assert len(own) == 16 and own.isdisjoint([*uploaded, *deleted])
+    assert {key for key in uploaded if key.startswith("live/deltas/")} <= set(deleted)
+
+
+async def test_second_merge_counts_from_the_first_snapshot(loop):
+    """No lag is known yet when the first commit names the next due step."""
+    run, steps = LargeRun(loop), []
+    await wait_until_done([run.start(name, min_nodes=2, on_snapshot=steps.append) for name in "ab"])
+    assert max(snapshot.steps for snapshot in steps if snapshot.version == 1) <= 7

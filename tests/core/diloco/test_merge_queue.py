@@ -43,3 +43,14 @@ async def test_slow_nodes_merge_each_last_round_once(place: Place, monkeypatch: 
     assert not place.events(RoundTakenOver)
     assert {commit.participants for commit in place.events(RoundCommitted)} == {("a", "b")}
     assert all((a.model.values[name] == values).all() for name, values in b.model.values.items())
+
+
+def test_merge_time_is_shared_by_the_fragments_and_ignores_accidents():
+    small, large = (FragmentLayout(index, (Piece("w", (size,), 0),)) for index, size in enumerate((100, 300)))
+    queue = MergeQueue([small, large])
+    for layout in (small, large) * 2:
+        queue.record_merge(layout, 60.0)
+    assert queue.model_seconds == 0.0
+    for layout, seconds in ((small, 1.0), (large, 60.0), (large, 3.0)):
+        queue.record_merge(layout, seconds)
+    assert queue.model_seconds == 4.0

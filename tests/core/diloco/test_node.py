@@ -290,13 +290,14 @@ async def test_run_continues_after_outage(place: Place) -> None:
 async def test_permanent_failure_is_reported_once(place: Place) -> None:
     class ReadOnlyMailbox(MemoryMailbox):
         async def put(self, key: str, body: Body) -> None:
-            if key.startswith("live/deltas/"):
+            if key.startswith("blobs/") and is_read_only:
                 raise MailboxDenied("The bucket is read-only.")
             await super().put(key, body)
 
-    place.mailbox = ReadOnlyMailbox("run")
+    place.mailbox, is_read_only = ReadOnlyMailbox("run"), False
     failures: list[BaseException] = []
     node, learner, commits = await join_run(place, start=False)
+    is_read_only = True
     node.start(learner, commits, failures.append)
     for fragment in (0, 1):
         node.publish(make_snapshot(node._run, commits[fragment].latest, 1.0))  # type: ignore[arg-type]  # it has joined

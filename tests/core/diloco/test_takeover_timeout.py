@@ -8,10 +8,10 @@ RUN = make_run()
 
 
 def test_aggregator_delays_own_upload() -> None:
-    assert own_upload_delay(make_latest_commit(RUN)) is None
-    assert own_upload_delay(make_latest_commit(RUN, estimates=Estimates(commit_seconds=0.1))) == 2.5
+    assert own_upload_delay(make_latest_commit(RUN), 120.0) == 60.0
+    assert own_upload_delay(make_latest_commit(RUN, estimates=Estimates(commit_seconds=0.1)), 120.0) == 2.5
     slow = Estimates(quorum_seconds=1.0, grace_seconds=2.0, commit_seconds=1.0)
-    assert own_upload_delay(make_latest_commit(RUN, estimates=slow)) == 6.0
+    assert own_upload_delay(make_latest_commit(RUN, estimates=slow), 6.0) == 6.0
 
 
 @pytest.mark.parametrize(

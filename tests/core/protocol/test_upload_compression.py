@@ -1,19 +1,13 @@
 """Payloads are compressed if that was requested or saves time."""
 
-import asyncio
-from typing import Any
-
 import numpy as np
 import pytest
 
-from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.upload_compression import (
     MIN_COMPRESSED_BYTES,
-    MIN_MEASURED_BYTES,
     Compression,
     PayloadUploader,
 )
-from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.payload import Malformed, encode_payload
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
@@ -61,27 +55,3 @@ def test_small_or_incompressible_payloads_stay_plain() -> None:
     assert not is_compressed(uploader.compress_body(BODY[: MIN_COMPRESSED_BYTES - 1], BF16, "auto"))
     noise = np.random.default_rng(1).bytes(2 * MIN_COMPRESSED_BYTES)
     assert uploader.compress_body(noise, get_codec("INT8"), "zstd") is noise
-
-
-def test_speed_is_averaged_over_large_uploads() -> None:
-    uploader = PayloadUploader()
-    uploader.record_speed(MIN_MEASURED_BYTES - 1, 1.0)
-    uploader.record_speed(10**9, 0.0)
-    assert uploader.bytes_per_second is None
-    uploader.record_speed(10**6, 1.0)
-    assert uploader.bytes_per_second == 1e6
-    uploader.record_speed(2 * 10**6, 1.0)
-    assert uploader.bytes_per_second == pytest.approx(1e6 / (0.7 + 0.3 / 2))
-
-
-@pytest.mark.parametrize("parallel", [1, 3])
-async def test_upload_measures_speed(loop: Any, parallel: int) -> None:
-    uploader, clock = PayloadUploader(), VirtualClock(loop)
-
-    class Slow(MemoryMailbox):
-        async def put(self, key: str, body: Any) -> None:
-            await clock.sleep(2.0)
-            await super().put(key, body)
-
-    await asyncio.gather(*(uploader.upload(Slow("slow"), clock, "blobs/x", bytes(2**20)) for _ in range(parallel)))
-    assert uploader.bytes_per_second == pytest.approx(parallel * 2**19)

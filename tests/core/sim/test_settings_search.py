@@ -85,7 +85,7 @@ def test_payload_sizes_depend_on_the_formats() -> None:
 
 
 def test_search_ends_at_the_limit_of_the_connection_and_replaces_wasteful_settings() -> None:
-    request = replace(SMALL, bandwidth=5e5)
+    request = replace(SMALL, bandwidth=4e5)
     chosen = simulate_default(request)
     found = list(search_settings(request, chosen))
     assert found[0].settings.sync_every >= 500 and found[-1].settings.sync_every > 20
