@@ -332,3 +332,10 @@ def test_flood_of_refusals_readable() -> None:
 
 def test_snapshot_record_has_all_fields() -> None:
     assert set(json.loads(accept().record.encode())) == set(SnapshotRecord.__slots__) - {"job_steps"}
+
+
+def test_rounds_with_only_refusals_dont_put_the_next_ones_off() -> None:
+    """They have moved the round's step far beyond the steps that were merged."""
+    collected, interval = collect([check_snapshot(make_body(), "a", LATEST, RUN)]), RUN.settings.sync_every
+    record = build_record(collected, newest_step=6 * interval, step=9 * interval, due_step=10 * interval)
+    assert record.next_step <= 7 * interval
