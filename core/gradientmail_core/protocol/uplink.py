@@ -1,7 +1,8 @@
 """A node's connection to the store: measures how fast it uploads, and decides which upload goes first.
 
 Uploads that share a connection all arrive late. If they take turns, the first one can be downloaded and merged while
-the others are on their way, and the last one arrives no later.
+the others are on their way, and the last one arrives no later. The exception is a connection that limits each single
+upload: there, a few of them take longer in turn than together.
 """
 
 import asyncio
@@ -24,9 +25,10 @@ TURN_SHARE: Final = 0.8
 
 
 class Uplink:
-    """Uploads a node's payloads and measures how fast. ``measured_speed`` is None before the first large upload.
+    """Uploads a node's payloads and measures the connection's speed.
 
-    With ``simulated_size(key, body)``, the tiny payloads of a simulation get the turns of large ones.
+    ``measured_speed`` is in bytes per second, or None until a large upload has been timed. A simulation passes
+    ``simulated_size(key, body)``, so that its tiny payloads take turns as long as those of a real model.
     """
 
     def __init__(
