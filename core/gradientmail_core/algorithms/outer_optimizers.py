@@ -20,6 +20,7 @@ from typing import NamedTuple, Protocol, TypeVar, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from gradientmail_core.algorithms.scale_growth import ScaleSums, choose_growth
 from gradientmail_core.algorithms.settings_json import NamedAlgorithm, Settings, check_range, parse_algorithm
 from gradientmail_core.algorithms.whitening import (
     MIN_SQUARES,
@@ -123,6 +124,8 @@ class Isotropic(NamedAlgorithm):
     * If the delta continues the earlier ones, the part that does so counts more, again with the lost noise.
       ``momentum`` is the factor by which an earlier delta fades in each round. In rounds of a few steps, that part
       comes mostly from the inner optimizer's own momentum, and counts less.
+    * If the delta makes a matrix larger as a whole, as that of a new output layer does, the matrix grows further: by up
+      to the length of the step (:mod:`gradientmail_core.algorithms.scale_growth`).
     * If the delta goes back on the earlier ones, the last step was too long. The more it does, the closer this step is
       to plain averaging. The first round averages, too.
     * In the last tenth of a training whose end is known, steps approach averaging, which leaves the least noise.
@@ -204,10 +207,13 @@ class _IsotropicRound(Isotropic):
 
     def _step_band(self, whitener: Whitener, slabs: "list[_Slab]", sums: "_BandSums") -> None:
         of_white, of_delta, of_earlier = shares = self._choose_shares(whitener, sums)
+        band, totals = whitener.band, [0.0, 0.0]
         for slab in slabs:
-            if compiled_loops.step_outer(slab, whitener.band.is_tall, whitener.roots, (*shares, self.momentum)):
+            if compiled_loops.step_outer(slab, band.is_tall, whitener.roots, (*shares, self.momentum), totals):
                 continue
             deltas, earlier, parameters, new_earlier, new_parameters = slab
+            if band.width > 1:
+                totals = [totals[0] + dot(parameters, deltas), totals[1] + dot(parameters, parameters)]
             white, change = (_scratch_like(name, deltas, np.float32) for name in ("outer.white", "outer.change"))
             whitener.apply(deltas, white)
             if of_earlier:
@@ -222,6 +228,10 @@ class _IsotropicRound(Isotropic):
             if np.equal(parameters, 0.0, out=_scratch_like("outer.zeros", deltas, np.bool_)).any():
                 change *= (parameters != 0.0) | (deltas != 0.0)  # pruned weights stay zero
             subtract(parameters, change, new_parameters)
+        scale = ScaleSums(band.elements, totals[0], totals[1], whitener.squares)
+        if band.width > 1 and (growth := choose_growth(scale, of_white)):
+            for slab in slabs:
+                multiply(slab.new_parameters, 1.0 + growth, slab.new_parameters)
 
     def _choose_shares(self, whitener: Whitener, sums: "_BandSums") -> tuple[float, float, float]:
         """Return how much of the whitened delta, of the delta itself and of the earlier ones a band's step has."""

@@ -271,14 +271,18 @@ typedef struct {
 typedef struct {
     float white, delta, earlier, momentum;
 } shares;
+typedef struct {
+    floats product, squares; /* of the parameters with the delta, and with themselves */
+} scale_sums;
 
-INLINE void step_row(arrays all, count start, count size, const float *white, shares of) {
+INLINE void step_row(arrays all, count start, count size, const float *white, shares of, scale_sums *sums) {
     for (count column = 0; column < size; column += LANES) {
         count at = start + column, left = size - column;
         floats delta = load(all.delta + at, left), earlier = load(all.earlier + at, left);
         floats old = load(all.parameters + at, left), even = load(white + column, left);
         floats change = earlier * of.earlier + delta * of.delta + even * of.white;
         words may_change = (words)(old != 0.0f) | (words)(delta != 0.0f);
+        sums->product += old * delta, sums->squares += old * old;
         store(all.new_earlier + at, earlier * of.momentum + even, left);
         store(all.new_parameters + at, old - (floats)((words)change & may_change), left);
     }
@@ -293,10 +297,18 @@ INLINE void prefetch_row(arrays all, count start, count size) {
     }
 }
 
-void step_vector(const arrays *all, const shares *of, count size) { step_row(*all, 0, size, all->delta, *of); }
+INLINE void add_sums(scale_sums sums, double *totals) {
+    totals[0] += add_lanes(sums.product), totals[1] += add_lanes(sums.squares);
+}
 
-void step_tiles(const arrays *all, const shares *of, count stride, count length, count width, count tiles, int is_tall,
-                const float *roots) {
+void step_vector(const arrays *all, const shares *of, double *totals, count size) {
+    scale_sums sums = {0};
+    step_row(*all, 0, size, all->delta, *of, &sums);
+    add_sums(sums, totals);
+}
+
+void step_tiles(const arrays *all, const shares *of, double *totals, count stride, count length, count width,
+                count tiles, int is_tall, const float *roots) {
     block root, lines, white;
     for (count tile = 0; tile < tiles; tile++, roots += width * width) {
         read_block(roots, width, width, width, root);
@@ -310,8 +322,10 @@ void step_tiles(const arrays *all, const shares *of, count stride, count length,
                     prefetch_row(*all, start + next * stride, columns);
                 multiply(left + row * SIDE, right, white + row * SIDE, ROWS, width, columns);
             }
+            scale_sums sums = {0};
             for (count row = 0; row < rows; row++)
-                step_row(*all, start + row * stride, columns, white + row * SIDE, *of);
+                step_row(*all, start + row * stride, columns, white + row * SIDE, *of, &sums);
+            add_sums(sums, totals);
         }
     }
 }

@@ -29,8 +29,8 @@ _ARGUMENTS: Final = {
     "decode_int2": "**n*",
     "compute_grams": "*nnnni*",
     "find_roots": "*nn*nff**",
-    "step_vector": "**n",
-    "step_tiles": "**nnnni*",
+    "step_vector": "***n",
+    "step_tiles": "***nnnni*",
 }
 
 
@@ -115,24 +115,30 @@ def step_outer(
     is_tall: bool,
     roots: Floats | None,
     factors: tuple[float, float, float, float],
+    totals: list[float] | None = None,
 ) -> bool:
     """Take the outer step on ``slabs``: delta, earlier deltas, parameters, new earlier deltas and new parameters.
 
     The delta's tiles are whitened with their symmetric ``roots``. The first three ``factors`` are the step's shares of
     the whitened delta, the delta and the earlier deltas; the fourth is the momentum. A parameter that is zero stays so
     if its delta is zero. The last two slabs are written, and may be the same memory as an input.
+
+    The inner products of the parameters with the delta and with themselves are added to the two ``totals``.
     """
     first = slabs[0]
     is_alike = all(slab.shape == first.shape and slab.strides == first.strides and _is_matrix(slab) for slab in slabs)
     if not (LIBRARY and is_alike and slabs[3].flags.writeable and slabs[4].flags.writeable):
         return False
-    common = (ctypes.c_void_p * 5)(*map(_find, slabs)), (ctypes.c_float * 4)(*factors)
+    sums = (ctypes.c_double * 2)(*totals or ())
+    common = (ctypes.c_void_p * 5)(*map(_find, slabs)), (ctypes.c_float * 4)(*factors), sums
     if roots is None and first.flags.c_contiguous:
         LIBRARY.step_vector(*common, first.size)
     elif roots is not None and (tiling := _describe_tiles(first, is_tall, roots)):
         LIBRARY.step_tiles(*common, *tiling, _find(roots))
     else:
         return False
+    if totals is not None:
+        totals[:] = sums
     return True
 
 
