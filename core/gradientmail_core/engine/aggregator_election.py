@@ -44,7 +44,11 @@ def choose_next_aggregator(
     fair_share = -(-len(aggregators) // (len(others) + 1))
     assigned = Counter(aggregators.values())
     free = [node for node in others if assigned[node] < fair_share]
-    return rendezvous_order(run, fragment, free)[0] if assigned[me] > fair_share and free else me
+    # Neighboring fragments are due together. On one node, their transfers would queue up while other links are idle.
+    in_turn = sorted((me, *others))[fragment % (len(others) + 1)]
+    if assigned[me] <= fair_share or not free or in_turn == me:
+        return me
+    return in_turn if in_turn in free else rendezvous_order(run, fragment, free)[0]
 
 
 def choose_single_aggregator(

@@ -57,14 +57,21 @@ def test_fair_share_is_kept() -> None:
 
 def test_surplus_goes_to_a_node_with_fewer_fragments() -> None:
     aggregators = {0: "a", 1: "a", 2: "a", 3: "b"}
-    assert next_aggregator("a", 0, aggregators, ["a", "b"]) == "b"
+    assert [next_aggregator("a", fragment, aggregators, ["a", "b"]) for fragment in range(3)] == ["a", "b", "a"]
 
 
-def test_rendezvous_order_decides_between_free_nodes() -> None:
-    aggregators = dict.fromkeys(range(6), "a")
+@pytest.mark.parametrize("creator", "abc")
+def test_neighboring_fragments_go_to_different_nodes(creator):
+    aggregators = dict.fromkeys(range(6), creator)
     for fragment in range(6):
-        expected = rendezvous_order("r", fragment, ["b", "c"])[0]
-        assert next_aggregator("a", fragment, aggregators, ["a", "b", "c"]) == expected
+        aggregators[fragment] = next_aggregator(creator, fragment, aggregators, "cab")
+    assert "".join(aggregators.values()) == "abcabc"
+
+
+def test_rendezvous_order_decides_if_the_node_in_turn_has_enough() -> None:
+    aggregators = {**dict.fromkeys(range(6), "a"), 6: "b", 7: "b"}
+    for fragment in (1, 5):
+        assert next_aggregator("a", fragment, aggregators, "abcd") == rendezvous_order("r", fragment, ["c", "d"])[0]
 
 
 def test_uneven_remainder_stays() -> None:
@@ -80,9 +87,9 @@ def test_leaving_node_names_another() -> None:
 
 def test_only_live_nodes_are_named() -> None:
     aggregators = dict.fromkeys(range(8), "a")
-    assert {next_aggregator("a", fragment, aggregators, ["a", "b"]) for fragment in range(8)} == {"b"}
+    assert {next_aggregator("a", fragment, aggregators, ["a", "b"]) for fragment in range(8)} == {"a", "b"}
     for leaving in (False, True):
-        assert next_aggregator("a", 0, aggregators, ["a", "c"], leaving) == "c"
+        assert next_aggregator("a", 1, aggregators, ["a", "c"], leaving) == "c"
 
 
 @pytest.mark.parametrize(("fragments", "nodes"), [(1, 3), (4, 2), (4, 8), (7, 3), (24, 5)])
