@@ -50,10 +50,12 @@ class MeasuredMerge:
     """The tensors in a merged delta, and by how much merging has reduced the squared norm of the nodes' deltas.
 
     ``noise_reduction`` is 1 if the deltas were equal, and the number of nodes if they had nothing in common.
+    ``has_new_data`` is True if the nodes are known to have seen all of the round's samples for the first time.
     """
 
     layout: FragmentLayout
     noise_reduction: float = 1.0
+    has_new_data: bool = False
 
 
 class OuterOptimizer(Protocol):
@@ -124,8 +126,8 @@ class Isotropic(NamedAlgorithm):
     * If the delta continues the earlier ones, the part that does so counts more, again with the lost noise.
       ``momentum`` is the factor by which an earlier delta fades in each round. In rounds of a few steps, that part
       comes mostly from the inner optimizer's own momentum, and counts less.
-    * If the delta makes a matrix larger as a whole, as that of a new output layer does, the matrix grows further: by up
-      to the length of the step (:mod:`gradientmail_core.algorithms.scale_growth`).
+    * If new samples make a matrix larger as a whole, as they do a new output layer, it grows further: by up to the
+      length of the step (:mod:`gradientmail_core.algorithms.scale_growth`).
     * If the delta goes back on the earlier ones, the last step was too long. The more it does, the closer this step is
       to plain averaging. The first round averages, too.
     * In the last tenth of a training whose end is known, steps approach averaging, which leaves the least noise.
@@ -153,7 +155,9 @@ class Isotropic(NamedAlgorithm):
         # If the run continues long after the expected end, that was not the end.
         left = abs(last_step - run_step) / (COOLDOWN_SHARE * last_step) if last_step else 1.0
         lr, continued = self.lr * math.sqrt(reduction), CONTINUED_SHARE * reduction * steps / (steps + INNER_MEMORY)
-        return _IsotropicRound(lr, self.momentum, layout=merge.layout, continued=continued, boost=min(left, 1.0))
+        return _IsotropicRound(
+            lr, self.momentum, layout=merge.layout, continued=continued, boost=min(left, 1.0), grows=merge.has_new_data
+        )
 
     def step(
         self,
@@ -181,6 +185,7 @@ class _IsotropicRound(Isotropic):
     layout: FragmentLayout = field(repr=False)
     continued: float
     boost: float
+    grows: bool
 
     def step(
         self,
@@ -212,7 +217,7 @@ class _IsotropicRound(Isotropic):
             if compiled_loops.step_outer(slab, band.is_tall, whitener.roots, (*shares, self.momentum), totals):
                 continue
             deltas, earlier, parameters, new_earlier, new_parameters = slab
-            if band.width > 1:
+            if self.grows and band.width > 1:
                 totals = [totals[0] + dot(parameters, deltas), totals[1] + dot(parameters, parameters)]
             white, change = (_scratch_like(name, deltas, np.float32) for name in ("outer.white", "outer.change"))
             whitener.apply(deltas, white)
@@ -229,7 +234,7 @@ class _IsotropicRound(Isotropic):
                 change *= (parameters != 0.0) | (deltas != 0.0)  # pruned weights stay zero
             subtract(parameters, change, new_parameters)
         scale = ScaleSums(band.elements, totals[0], totals[1], whitener.squares)
-        if band.width > 1 and (growth := choose_growth(scale, of_white)):
+        if self.grows and band.width > 1 and (growth := choose_growth(scale, of_white)):
             for slab in slabs:
                 multiply(slab.new_parameters, 1.0 + growth, slab.new_parameters)
 

@@ -207,9 +207,9 @@ class Aggregator:
         latest, parameters, own = self._state.latest, self._state.parameters, self._state.round.own_snapshot
         is_own = own is not None and [own.digest] == [snapshot.digest for snapshot in collected.accepted]
         trained = own.trained if own is not None and is_own else None
-        last_step = self._run_view.last_step
+        job = self._run_view.last_step, self._run_view.new_data
         return await self._host.clock.compute(
-            lambda: merge_snapshots(self._run, latest, parameters, outer_state, collected.accepted, trained, last_step)
+            lambda: merge_snapshots(self._run, latest, parameters, outer_state, collected.accepted, trained, *job)
         )
 
     async def _load_outer_state(self) -> OuterState | CommittedRound:

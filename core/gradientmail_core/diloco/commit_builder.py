@@ -95,12 +95,13 @@ def merge_snapshots(
     accepted: Sequence[AcceptedSnapshot],
     trained: FlatArray | None = None,
     last_step: int | None = None,
+    new_data: StepSet = NO_STEPS,
 ) -> AggregationResult | None:
     """Merge the deltas and take the outer optimizer's step; return None if the result is not finite.
 
     If there is a single snapshot, and the parameters are known that it was ``trained`` to, they are the result. What
     rounding leaves out is not kept then, because the node's model still has it. ``last_step`` is the step at which
-    training ends, if this node knows it.
+    training ends, if this node knows it. ``new_data`` are the steps of a shared job that repeat no sample.
     """
     settings, layout = run.settings, run.layouts[latest.fragment]
     is_lean = settings.commit_codec == AUTOMATIC
@@ -140,7 +141,8 @@ def merge_snapshots(
         flat_state = large_arrays.empty(layout.size * len(outer_state.arrays))
         state = tuple(flat_state.reshape(-1, layout.size))
         steps = median_low(snapshot.record.steps for snapshot in accepted)
-        measured = _measure_merge(layout, accepted, weights, merged)
+        is_new = all(one.record.job_steps and not one.record.job_steps - new_data for one in accepted)
+        measured = replace(_measure_merge(layout, accepted, weights, merged), has_new_data=is_new)
         outer = settings.outer.for_round(steps, latest.newest_step, last_step, measured)
         result_state = CommittedState(stepped, state)
         outer.step(exact, merged.delta, outer_state.arrays, latest.version + 1, len(accepted), out=result_state)

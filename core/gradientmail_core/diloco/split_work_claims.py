@@ -98,7 +98,7 @@ class JobClaims:
             known = found.earlier if found.nonce else earlier & StepSet.between(0, job.steps)
             added = StepSet.between(found.job.steps, job.steps) - known
             await self._write(replace(found, job=job, earlier=known, free=found.free | added))
-        self._run_view.job_steps = found.wanted
+        self._run_view.job_steps, self._run_view.new_data = found.wanted, job.new_data
         return found.wanted
 
     # -- steps -----------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from gradientmail_core.protocol.keys import (
     MissingPayloadKey,
     SnapshotKey,
 )
-from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 
 class Waker:
@@ -57,6 +57,8 @@ class RunView:
         """Since when a shared job has had no step for this node."""
         self.job_steps: StepSet | None = None
         """The steps of a shared job that the run has to merge."""
+        self.new_data = NO_STEPS
+        """The steps of a shared job that are known to repeat no sample."""
         self.get_global_step: Callable[[], int] = lambda: 0
         self.has_unpublished_steps: Callable[[int], bool] = lambda fragment: False
         self.last_step: int | None = None

@@ -47,6 +47,11 @@ class Job:
     epoch_steps: int = 0
     samples: int = 0
 
+    @property
+    def new_data(self) -> StepSet:
+        """The steps that repeat no sample, as far as that is known: the first epoch, or all of a stream."""
+        return StepSet.between(0, self.epoch_steps or (0 if self.samples else self.steps))
+
     def __str__(self) -> str:
         epochs = f" in epochs of {self.epoch_steps:,}" if self.epoch_steps else ""
         return f"{self.steps:,} steps{epochs}" + (f" on {self.samples:,} samples" if self.samples else "")

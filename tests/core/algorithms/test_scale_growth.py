@@ -19,7 +19,7 @@ def draw(shape, seed):
 def take_step(weights, delta, earlier, run_step=0, role="matrix"):
     """Return the weights after a step. ``earlier`` is updated."""
     layout = FragmentLayout(0, (Piece("weight", weights.shape, 0, role=role),))
-    outer, result = Isotropic().for_round(5, run_step, 100, MeasuredMerge(layout, 2.0)), weights.copy()
+    outer, result = Isotropic().for_round(5, run_step, 100, MeasuredMerge(layout, 2.0, True)), weights.copy()
     outer.step(result.reshape(-1), delta.flatten(), (earlier.reshape(-1),), 2)
     return result
 
@@ -32,7 +32,8 @@ def take_step(weights, delta, earlier, run_step=0, role="matrix"):
         (10**6, 0.065, 0.01, 0.015),
         (10**6, 0.1, 0.01, 0.03),
         (10**6, 0.9, 0.01, 0.03),
-        (10**6, 0.9, 2.0, 0.25),
+        (10**6, 0.9, 0.2, 0.25),
+        (10**6, 0.3, 0.1, 0.0),  # no more than the last step explains
         (100, 0.2, 0.01, 0.0),
         (100, 0.3, 0.01, 0.03),
     ],

@@ -20,6 +20,13 @@ async def test_node_that_joins_shortens_the_rest(loop):
     assert loop.time() < 210
 
 
+async def test_merges_know_which_steps_have_new_samples(loop):
+    node = Cluster(loop, 30).start("a")
+    await node.task
+
+    assert list(node.engine.run_view.new_data) == list(range(30))
+
+
 async def test_steps_of_a_crashed_node_are_freed_after_its_lease(loop):
     cluster = Cluster(loop, 100)
     survivor, crashed = cluster.start("a"), cluster.start("b")
