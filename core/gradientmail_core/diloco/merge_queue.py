@@ -29,13 +29,14 @@ class MergeQueue:
         self._committed_at: dict[str, float] = {}
         self._elements = sum(layout.size for layout in layouts)
         self._merges = Counter[int]()
-        self._model_seconds: deque[float] = deque(maxlen=MERGES_KEPT)
+        # With zeros to begin with, it takes several slow merges to make a run merge more rarely.
+        self._model_seconds = deque([0.0] * MERGES_KEPT, maxlen=MERGES_KEPT)
 
     @property
     def model_seconds(self) -> float:
         """How long this node would compute for a merge of all fragments; 0 until that is known."""
         # The median ignores a merge that was slow by accident, but not a processor that is busy with training.
-        return median_low(self._model_seconds or [0.0])
+        return median_low(self._model_seconds)
 
     def record_merge(self, layout: FragmentLayout, seconds: float) -> None:
         """Note how long a fragment took to merge. All share the estimate, so that all are merged equally often."""

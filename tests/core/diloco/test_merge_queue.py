@@ -51,6 +51,8 @@ def test_merge_time_is_shared_by_the_fragments_and_ignores_accidents():
     for layout in (small, large) * 2:
         queue.record_merge(layout, 60.0)
     assert queue.model_seconds == 0.0
-    for layout, seconds in ((small, 1.0), (large, 60.0), (large, 3.0)):
+    queue.record_merge(large, 60.0)
+    assert queue.model_seconds == 0.0, "one slow merge says little"
+    for layout, seconds in ((small, 1.0), (large, 60.0), (large, 3.0)) * 2:
         queue.record_merge(layout, seconds)
     assert queue.model_seconds == 4.0
