@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.engine.aggregator_election import choose_next_aggregator
 from gradientmail_core.engine.token_accounting import UNKNOWN_PARTICIPANTS
 from gradientmail_core.events import ObjectIgnored, SnapshotRefused
 from gradientmail_core.mailbox import MeteredMailbox
@@ -142,7 +143,11 @@ async def test_restored_payload_is_loaded(bench: Bench) -> None:
     assert (bench.state.parameters == 3.0).all()
 
 
-async def test_records_pass_aggregation_between_nodes(place: Place) -> None:
+async def test_records_pass_aggregation_between_nodes(place: Place, monkeypatch) -> None:
+    def choose_as_if_in_the_others_turn(me, *, fragment, **others):
+        return choose_next_aggregator(me, fragment="ba".index(me), **others)
+
+    monkeypatch.setattr("gradientmail_core.diloco.aggregator.choose_next_aggregator", choose_as_if_in_the_others_turn)
     first = await Bench.create(place, "a")
     second = Bench(place, place.host("b"), first.run, first.loaded)
     benches = (first, second)
