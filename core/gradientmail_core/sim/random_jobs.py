@@ -23,8 +23,10 @@ from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD
 from gradientmail_core.diloco.messages import Snapshot
 from gradientmail_core.events import Event, JobStepsFreed
-from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.protocol.job_records import Assignment, Job, assignment_key, parse_assignment
 from gradientmail_core.protocol.records import RoundRecord
+from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.sim import random_runs, scenario
 from gradientmail_core.sim.node import NodeProcess, SimulatedNode, ToyModel, TrainedStep
 from gradientmail_core.sim.random_runs import DEADLINE_SECONDS, RandomRun, RunResult
@@ -115,6 +117,8 @@ class RandomJob(RandomRun):
             await self._shut_down()
             finished = [self.nodes[0]]
         records = await read_commit_log(self.shared)
+        if records:
+            self._wrongly_gone.update(_find_returned_holders(await _read_assignments(self.shared, records[0].run)))
         for violation in (
             *_check_models(finished),
             *self._check_repetitions(records),
@@ -154,6 +158,27 @@ class RandomJob(RandomRun):
         last_process, last = self._trainings[-1]
         if last.position != self._job.steps and last_process in {node.process for node in finished}:
             yield f"the last step was trained at position {last.position} of {self._job.steps}"
+
+
+async def _read_assignments(mailbox: Mailbox, run: str) -> list[Assignment]:
+    found: list[Assignment | Rejected] = []
+    while (body := await mailbox.get(assignment_key(len(found)))) is not None:
+        found.append(parse_assignment(body, run))
+    return [one for one in found if isinstance(one, Assignment)]
+
+
+def _find_returned_holders(assignments: Sequence[Assignment]) -> Iterator[NodeProcess]:
+    """Yield the processes that have claimed again after their steps were given away.
+
+    No event tells of that if the node that gave them away was killed during its write.
+    """
+    freed: set[tuple[str, str]] = set()
+    for before, after in pairwise(assignments):
+        holders = {one.process for one in after.holders}
+        yield from (NodeProcess(*process) for process in freed & holders)
+        offered = [after.free, *(one.steps for one in after.holders)]
+        gone = (one for one in before.holders if one.process not in holders)
+        freed.update(one.process for one in gone if any(one.steps & steps for steps in offered))
 
 
 def _check_models(finished: Sequence[SimulatedNode]) -> Iterator[str]:

@@ -14,9 +14,10 @@ def find_violation(seeds):
 def test_jobs_survive_faults():
     """In 21, two nodes always miss each other's rounds. In 35 and 72, a commit lands after a crash.
 
-    In 470, a lone node is restarted, and finds its earlier snapshot and no free step.
+    In 470, a lone node is restarted, and finds its earlier snapshot and no free step. In 202, a node is killed
+    while it frees the steps of a frozen one.
     """
-    assert find_violation([*range(4), 21, 35, 72, 470]) is None
+    assert find_violation([*range(4), 21, 35, 72, 202, 470]) is None
 
 
 @pytest.mark.parametrize("seed", [77, 482, 500, 325])
