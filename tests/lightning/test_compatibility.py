@@ -22,6 +22,7 @@ from tests.lightning.nodes import QUIET, batches
 
 CRASHING_PROGRAM = """
 import os, signal, sys
+from gradientmail_core import DiLoCo
 from tests.lightning.nodes import batches, namespace
 pl = namespace("lightning.pytorch")
 from lightning.pytorch.callbacks import Callback, ModelCheckpoint
@@ -35,7 +36,8 @@ class Crash(Callback):
             os.kill(os.getpid(), signal.SIGKILL)
 
 folder = sys.argv[1]
-strategy = pl.gm.GradientMailStrategy(f"{folder}/run")
+# By default, a slow machine would merge before the crash, and the run would be ahead of the checkpoint.
+strategy = pl.gm.GradientMailStrategy(f"{folder}/run", DiLoCo(sync_every=100, fragments=1))
 callbacks = [ModelCheckpoint(save_last=True), Crash()]
 options = {"callbacks": callbacks, "enable_checkpointing": True, "default_root_dir": folder, "max_epochs": 2}
 pl.fit(pl.Module(), strategy, batches(), ckpt_path="last", **options)
