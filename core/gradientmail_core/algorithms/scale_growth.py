@@ -4,8 +4,8 @@ A new output layer begins with small weights, and its predictions are vague unti
 moves each weight by about its learning rate, so that takes many steps, and a node of a shared job has few. But the
 scale is a single direction, which all weights of the matrix measure together. A longer step along it adds little noise.
 
-The sign of such a matrix is the cosine between its weights and their change. In fine-tunes, it was 0.1 to 0.3 for new
-layers while they grew, and below 0.02 for pretrained ones. Nothing shrinks faster: that would multiply weight decay.
+The cosine between the weights and their change tells which matrices grow. In fine-tunes, it was 0.1 to 0.3 for new
+layers while they grew, and about 0.01 for pretrained ones. Nothing shrinks faster: that would multiply weight decay.
 
 This is only for samples that the model sees for the first time. Those that it has memorized always ask for larger
 weights, and would make it overconfident.
