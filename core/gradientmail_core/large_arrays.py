@@ -20,13 +20,14 @@ import asyncio
 import errno
 import functools
 import logging
+import mmap
 import os
 import shutil
 import sys
 import tempfile
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
 
@@ -121,7 +122,7 @@ class ArrayPool:
                 self._known_free -= {id(memory)}
                 return memory
         size = _round_up_size(needed)
-        return _allocate(size) if self._in_files else np.empty(size, np.uint8)
+        return _allocate(size) if self._in_files else _map_memory(size)
 
 
 class _PooledMemory:
@@ -140,6 +141,23 @@ class _PooledMemory:
         self._free_memories.append(
             self.memory
         )  # atomic and without a lock, because the garbage collector may call this at any time
+
+
+def _map_memory(size: int) -> Memory:
+    """Return new ordinary memory outside the heap, for an array of the training thread.
+
+    glibc would put an array of up to 32 MB into the gap that a step's activations have left. The next ones then lie at
+    the heap's end, which it returns to the system after each step. That slowed DistilGPT2 on a CPU by a tenth.
+    """
+    if sys.platform != "linux":
+        return np.empty(size, np.uint8)
+    try:
+        memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE)
+    except OSError as error:
+        raise MemoryError(f"There is no room for an array of {size:,} bytes.") from error
+    with suppress(OSError):  # not every kernel has large pages
+        memory.madvise(MADV_HUGEPAGE)
+    return np.frombuffer(memory, np.uint8)
 
 
 def _round_up_size(needed: int) -> int:

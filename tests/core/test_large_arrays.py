@@ -3,6 +3,8 @@
 import errno
 import gc
 import os
+import platform
+import subprocess
 import sys
 import threading
 from collections.abc import Callable
@@ -159,6 +161,21 @@ def test_memory_of_training_thread_is_not_in_files(disk: Path) -> None:
     array = ArrayPool(in_files=False).empty(16 * SIZE, np.float32)
     array.fill(1.5)
     assert anonymous_bytes() - before >= array.nbytes
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has this heap")
+def test_memory_of_training_thread_is_not_in_its_heap() -> None:
+    script = """
+from pathlib import Path
+import numpy as np
+from gradientmail_core.large_arrays import ArrayPool
+
+np.empty(2**24, np.uint8)  # once this is freed, glibc takes smaller arrays from the heap
+arrays = np.empty(2**23, np.uint8), ArrayPool(in_files=False).empty(2**23, np.uint8)
+heap = [line.split()[0].split("-") for line in Path("/proc/self/maps").read_text().splitlines() if "[heap]" in line]
+print([any(int(start, 16) <= one.ctypes.data < int(stop, 16) for start, stop in heap) for one in arrays])
+"""
+    assert subprocess.check_output([sys.executable, "-c", script], text=True).strip() == "[True, False]"
 
 
 FULL_DISKS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
