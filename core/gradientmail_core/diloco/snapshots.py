@@ -9,6 +9,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial
 
+import numpy as np
+
 from gradientmail_core.algorithms.default_codec import EXACT, FORMATS
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.diloco.aligner import subtract_part
@@ -110,7 +112,9 @@ def encode_snapshot(
         earlier = use_codec(feedback, _name_codec(run)).current
         residual = allocate_residual(layout.size, run.settings.residual_format)
         encoder = FeedbackEncoder(codec, earlier, residual, run.settings.feedback_decay or 0.0)
-        body = encode_payload(layout, codec, encoder.encode(layout.size, compute), make_metadata)
+        is_plain = snapshot.values.dtype == np.float32 and not snapshot.rounded_spans
+        operands = (snapshot.base, snapshot.values.view(np.float32)) if is_plain else None
+        body = encode_payload(layout, codec, encoder.encode(layout.size, compute, operands), make_metadata)
     trained = copy_as_fp32(snapshot.values) if keep_trained else None
     return EncodedSnapshot(digest(record_text), body, host.clock.now(), residual, trained, codec.name)
 

@@ -33,6 +33,9 @@ def encode_change(
     faulty: list[int] = []
 
     def encode_span(start: int, stop: int) -> None:
+        start = encoder.encode_difference(start, stop, (stepped, previous), parts, stepped)
+        if start == stop:
+            return
         old, new = previous[start:stop], stepped[start:stop]
         with np.errstate(invalid="ignore", over="ignore"):
             difference = np.subtract(new, old, out=scratch("computed", new.size, np.float32))

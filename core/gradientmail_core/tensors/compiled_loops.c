@@ -16,6 +16,7 @@ enum { LANES = 8, VECTORS = 2 };
 enum { LANES = 4, VECTORS = 4 };
 #endif
 enum { ROWS = 4, SIDE = 64, GROUP = 256 };
+enum { AHEAD = 2 * GROUP }; /* encoding so many values takes longer than memory needs to answer */
 
 #define INLINE static inline __attribute__((always_inline))
 #define SIGN 0x80000000u
@@ -130,6 +131,35 @@ int decode_int2(const uint8_t *packed, const uint8_t *scales, count groups, floa
         }
     }
     return 1;
+}
+
+/* Does all of the above for one group after the other, while the next ones arrive from memory. `earlier` and `sums`
+ * may be NULL, and `sums` may be `a`. Returns how many groups were encoded before the first one with unsafe sums. */
+count encode_difference(const float *a, const float *b, const uint16_t *earlier, float decay, count groups,
+                        uint8_t *scales, uint8_t *packed, uint16_t *residual, float *sums, float share, float low,
+                        float high) {
+    for (count group = 0, start = 0; group < groups; group++, start += GROUP, scales += 4, packed += GROUP / 4) {
+        float values[GROUP], decoded[GROUP], levels[2];
+        for (count at = start + AHEAD; at < least(start + AHEAD + GROUP, groups * GROUP); at += 16) {
+            __builtin_prefetch(a + at), __builtin_prefetch(b + at), __builtin_prefetch(residual + at);
+            if (earlier) __builtin_prefetch(earlier + at);
+        }
+        for (int at = 0; at < GROUP; at += LANES)
+            store(values + at, load(a + start + at, LANES) - load(b + start + at, LANES), LANES);
+        if (earlier) add_bf16(values, earlier + start, GROUP, decay);
+        if (!encode_int2(values, 1, levels, packed, share, low, high)) return group;
+        for (int level = 0; level < 2; level++) {
+            uint32_t bits;
+            memcpy(&bits, levels + level, 4);
+            uint16_t pattern = (bits + 0x7FFF + (bits >> 16 & 1)) >> 16; /* ties to even */
+            memcpy(scales + 2 * level, &pattern, 2);
+        }
+        decode_int2(packed, scales, 1, decoded);
+        subtract_to_bf16(values, decoded, residual + start, GROUP);
+        for (int at = 0; sums && at < GROUP; at += LANES)
+            store(sums + start + at, load(b + start + at, LANES) + load(decoded + at, LANES), LANES);
+    }
+    return groups;
 }
 
 /* -- products of blocks, which stay in the first-level cache ---------------------------------------------------- */

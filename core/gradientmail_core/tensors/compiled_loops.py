@@ -27,6 +27,7 @@ _ARGUMENTS: Final = {
     "subtract_to_bf16": "***n",
     "encode_int2": "*n**fff",
     "decode_int2": "**n*",
+    "encode_difference": "***fn****fff",
     "compute_grams": "*nnnni*",
     "find_roots": "*nn*nff**",
     "step_vector": "***n",
@@ -43,6 +44,7 @@ def load(instructions: str) -> ctypes.CDLL | None:
         return None
     for name, letters in _ARGUMENTS.items():
         getattr(library, name).argtypes = [_TYPES[letter] for letter in letters]
+    library.encode_difference.restype = ctypes.c_ssize_t
     return library if library.is_supported() else None
 
 
@@ -85,6 +87,29 @@ def decode_int2(packed: NDArray[np.uint8], scales: NDArray[np.uint8], rows: Floa
     if not (LIBRARY and _is_in(packed, size // 4) and _is_in(scales, 4 * len(rows)) and _is_out(rows, 4 * size)):
         return False
     return bool(LIBRARY.decode_int2(_find(packed), _find(scales), len(rows), _find(rows)))
+
+
+def encode_difference(
+    operands: tuple[Floats, Floats],
+    earlier: NDArray[Any] | None,
+    decay: float,
+    results: tuple[NDArray[np.uint8], NDArray[np.uint8], NDArray[Any]],
+    sums: Floats | None,
+    limits: tuple[float, float, float],
+) -> int:
+    """Encode ``a - b + decay * earlier`` in INT2 in one pass. Return how many values are done; the rest is unchanged.
+
+    The ``results`` are the scales, the codes and the new residual. Both residuals are bfloat16. ``sums`` gets ``b``
+    plus the decoded values, and may be ``a``. ``limits`` are the border's share and the safe sums.
+    """
+    (a, b), (scales, packed, residual), size = operands, results, operands[0].size
+    has_inputs = _is_in(a, 4 * size) and _is_in(b, 4 * size) and (earlier is None or _is_in(earlier, 2 * size))
+    has_room = _is_out(scales, size // GROUP * 4) and _is_out(packed, size // 4) and _is_out(residual, 2 * size)
+    if not (LIBRARY and size % GROUP == 0 and has_inputs and has_room and (sums is None or _is_out(sums, 4 * size))):
+        return 0
+    inputs = _find(a), _find(b), None if earlier is None else _find(earlier), decay, size // GROUP
+    outputs = *map(_find, results), None if sums is None else _find(sums)
+    return GROUP * int(LIBRARY.encode_difference(*inputs, *outputs, *limits))
 
 
 def compute_grams(slab: Floats, is_tall: bool, grams: Floats) -> bool:

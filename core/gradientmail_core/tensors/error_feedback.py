@@ -24,9 +24,10 @@ from numpy.typing import NDArray
 
 from gradientmail_core import large_arrays
 from gradientmail_core.tensors import compiled_loops
-from gradientmail_core.tensors.codec_base import Codec, Uint8Array
-from gradientmail_core.tensors.codec_buffers import encode_span
+from gradientmail_core.tensors.codec_base import Codec, Uint8Array, view_span
+from gradientmail_core.tensors.codec_buffers import ExactBuffers, encode_span
 from gradientmail_core.tensors.codec_float import widen_bf16
+from gradientmail_core.tensors.codec_integer import BORDER_SHARE, INT2, SAFE_SUMS
 from gradientmail_core.tensors.encoded_fragment import ComputeValues, InMemoryFragment
 from gradientmail_core.tensors.kernels import for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
@@ -93,17 +94,50 @@ class FeedbackEncoder:
     residual: Residual
     decay: float = 1.0
 
-    def encode(self, size: int, compute: ComputeValues) -> InMemoryFragment:
-        """Encode a fragment whose values never exist as a whole."""
+    def encode(
+        self, size: int, compute: ComputeValues, operands: tuple[FlatArray, FlatArray] | None = None
+    ) -> InMemoryFragment:
+        """Encode a fragment whose values never exist as a whole. They may be the difference of two ``operands``."""
         parts = [large_arrays.empty_bytes(part.nbytes) for part in self.codec.parts(size)]
 
         def compute_span(start: int, stop: int) -> None:
-            values = scratch("computed", stop - start, np.float32)
-            compute(start, values)
-            self.encode_span(start, values, parts)
+            start = start if operands is None else self.encode_difference(start, stop, operands, parts)
+            if start < stop:
+                values = scratch("computed", stop - start, np.float32)
+                compute(start, values)
+                self.encode_span(start, values, parts)
 
         for_spans(size, compute_span)
         return InMemoryFragment(self.codec, parts)
+
+    def encode_difference(
+        self,
+        start: int,
+        stop: int,
+        operands: tuple[FlatArray, FlatArray],
+        parts: Sequence[Uint8Array],
+        sums: FlatArray | None = None,
+    ) -> int:
+        """Encode as much of a span of ``a - b`` as a compiled loop can. Return where :meth:`encode_span` must go on.
+
+        Up to there, ``sums`` gets ``b`` plus the decoded values, which are finite. It may be ``a``.
+        """
+        codec, earlier, kept = self.codec, self.earlier.values, self.residual.values
+        if isinstance(codec, ExactBuffers):
+            stop = min([stop, *(max(span.start, start) for span in codec.spans if span.stop > start)])
+            codec, parts = codec.codec, parts[1:]
+        stop -= (stop - start) % INT2.group
+        if codec is not INT2 or kept is None or stop == start:
+            return start
+        (a, b), span, (scales, packed) = operands, slice(start, stop), view_span(INT2, parts, start, stop)
+        return start + compiled_loops.encode_difference(
+            (a[span], b[span]),
+            None if earlier is None else earlier[span],
+            self.decay,
+            (scales, packed, kept[span]),
+            None if sums is None else sums[span],
+            (float(BORDER_SHARE), *SAFE_SUMS),
+        )
 
     def encode_span(self, start: int, values: FlatArray, parts: Sequence[Uint8Array]) -> FlatArray:
         """Encode ``values``, which are overwritten, into the fragment's ``parts``; return them as they are decoded."""

@@ -9,9 +9,12 @@ import pytest
 
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, Isotropic, MeasuredMerge
 from gradientmail_core.tensors import compiled_loops
+from gradientmail_core.tensors.changes import encode_change
+from gradientmail_core.tensors.codec_buffers import ExactBuffers
 from gradientmail_core.tensors.codec_integer import INT2
 from gradientmail_core.tensors.encoded_fragment import encode_fragment
 from gradientmail_core.tensors.error_feedback import FeedbackEncoder, Residual, allocate_residual
+from gradientmail_core.tensors.kernels import SPAN
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 GUARD = 64
@@ -109,6 +112,50 @@ def test_error_feedback_keeps_the_same_residual(both, decay):
         return (residual.values.astype(np.uint32) << 16).view(np.float32)
 
     assert distance(*both(encode_twice)) < 1e-3
+
+
+@pytest.mark.parametrize("special", [0.5, 1e30, np.inf, np.nan])
+@pytest.mark.parametrize("buffers", [(), (slice(0, 3),), (slice(700, 900), slice(2000, 2010))], ids=str)
+@pytest.mark.parametrize("dtype", ["BF16", "F32"])
+def test_one_pass_gives_the_bytes_of_the_separate_ones(both, special, buffers, dtype):
+    size, codec = SPAN + 1000, ExactBuffers(INT2, buffers) if buffers else INT2
+    a, b = normal(size, 1), normal(size, 2)
+    a[256:512], a[1500] = b[256:512], special
+
+    def subtract(start, out):
+        np.subtract(a[start : start + out.size], b[start : start + out.size], out=out)
+
+    def compare():
+        results = []
+        for operands in (None, (a, b)):
+            residual, written = Residual(), []
+            for _ in range(2):
+                encoder = FeedbackEncoder(codec, residual, allocate_residual(size, dtype), 0.5)
+                with np.errstate(invalid="ignore"):
+                    parts, residual = encoder.encode(size, subtract, operands).parts, encoder.residual
+                written += [*map(bytes, parts), bytes(residual.values)]
+            results.append(written)
+        stepped = a.copy()
+        change = encode_change(codec, b, stepped, Residual(), dtype)
+        assert (change is not None) == np.isfinite(special)
+        if change is not None:
+            assert bytes(change.change.parts[-1]) == results[0][len(change.change.parts) - 1]
+            assert bytes(stepped) == bytes(b + change.change.read(0, size, np.empty(size, np.float32)))
+        return results[0] == results[1]
+
+    assert both(compare) == [True, True]
+
+
+def test_one_pass_stops_before_what_it_cannot_encode(both):
+    a, b = normal(2048, 1), normal(2048, 2)
+    a[1100] = np.nan
+
+    def find_end():
+        parts = [np.empty(part.nbytes, np.uint8) for part in INT2.parts(2048)]
+        encoder = FeedbackEncoder(INT2, Residual(), allocate_residual(2048, "BF16"))
+        return encoder.encode_difference(256, 2048, (a, b), parts)
+
+    assert both(find_end) == [1024, 256]
 
 
 SHAPES = [
