@@ -33,6 +33,19 @@ REPORTS: Final = Polling(share=1.0, floor=10.0)
 """When a wait is reported again: soon enough that nobody takes it for a hang, and then ever more rarely."""
 
 
+BUSY_PROCESSOR_LATENCIES: Final = 10
+"""A request to an S3 server takes a tenth of its round trip in processor time, so this many make that negligible."""
+
+
+def spare_processor(round_seconds: float | None, latency: float) -> Polling:
+    """Return :data:`FREE` for a node whose processor trains meanwhile, so that each request slows the training down.
+
+    The floor is that of paid requests, unless the store answers as quickly as a directory does.
+    """
+    floor = min(pay_for_rounds(round_seconds).floor, BUSY_PROCESSOR_LATENCIES * latency)
+    return Polling(FREE.share, max(floor, FREE.floor))
+
+
 def pay_for_rounds(round_seconds: float | None) -> Polling:
     """Return :data:`PAID` for the objects of rounds that are so far apart; None if that isn't known yet.
 

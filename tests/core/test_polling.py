@@ -1,6 +1,6 @@
 import pytest
 
-from gradientmail_core.polling import FREE, LISTING, PAID, PAUSED, REPORTS, pay_for_rounds
+from gradientmail_core.polling import FREE, LISTING, PAID, PAUSED, REPORTS, pay_for_rounds, spare_processor
 
 
 def poll_times(polling, seconds):
@@ -33,3 +33,12 @@ def test_waits_are_reported_ever_more_rarely():
 @pytest.mark.parametrize(("round_seconds", "pause"), [(0.01, 0.02), (None, 0.0625), (1.6, 0.1), (3600.0, 0.4)])
 def test_first_pause_is_shorter_for_quick_rounds(round_seconds, pause):
     assert pay_for_rounds(round_seconds).pause(0.0) == pytest.approx(pause)
+
+
+@pytest.mark.parametrize(
+    ("round_seconds", "latency", "pause"),
+    [(1.6, 0.04, 0.1), (60.0, 0.04, 0.4), (1.6, 0.002, 0.02), (1.6, 0.0, FREE.floor)],
+    ids=["quick rounds", "slow rounds", "directory", "unknown latency"],
+)
+def test_a_processor_that_trains_asks_a_server_less_often(round_seconds, latency, pause):
+    assert spare_processor(round_seconds, latency).pause(0.0) == pytest.approx(pause)

@@ -23,7 +23,7 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView, Waker
 from gradientmail_core.errors import DiskFailed
 from gradientmail_core.mapped_files import count_faults
-from gradientmail_core.polling import FREE, PAUSED, Polling, pay_for_rounds
+from gradientmail_core.polling import FREE, PAUSED, Polling, pay_for_rounds, spare_processor
 from gradientmail_core.protocol.keys import SnapshotKey, parse_live_key, snapshot_prefix
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
@@ -164,10 +164,11 @@ class FragmentState:
         paid = pay_for_rounds(self.latest.expected_interval)
         if self.waiting_since is None:  # then nothing here waits for them, and the first round may take an hour
             return paid, host.timeouts.heartbeat_interval if self.latest.expected_interval else host.timeouts.lease
-        if host.has_free_requests:
-            return FREE, min(1.0, host.timeouts.heartbeat_interval)
         has_stopped = bool(run_view.leaving) or run_view.resting_since is not None
         is_paused = has_stopped or self.run.settings.overlap_steps == 0 or host.clock.now() < self.round.paused_until
+        if host.has_free_requests:
+            spared = spare_processor(self.latest.expected_interval, host.uploader.latency)
+            return spared if host.trains_on_cpu and not is_paused else FREE, min(1.0, host.timeouts.heartbeat_interval)
         return PAUSED if is_paused else paid, host.timeouts.heartbeat_interval
 
     @property

@@ -57,6 +57,11 @@ class Uplink:
         """For which part of an upload's time the connection is busy. The rest is latency, which others can use."""
         return self._busy_share or 1.0
 
+    @property
+    def latency(self) -> float:
+        """How many seconds a small request takes; 0 before the first."""
+        return median_low(self._latencies) if self._latencies else 0.0
+
     async def upload(self, mailbox: Mailbox, clock: Clock, key: str, body: Body) -> None:
         """Upload ``body`` at once and measure the speed."""
         size, started_at = memoryview(body).nbytes, clock.now()
@@ -67,7 +72,7 @@ class Uplink:
             ended = self._count_upload(clock.now(), -1)
         self.record_speed(size, ended - started)
         if size >= MIN_MEASURED_BYTES and self._latencies and (seconds := clock.now() - started_at) > 0:
-            latency_share = min(median_low(self._latencies) / seconds, MAX_LATENCY_SHARE)
+            latency_share = min(self.latency / seconds, MAX_LATENCY_SHARE)
             self._busy_share = smooth(self._busy_share, 1 - latency_share)
 
     async def upload_in_turn(self, mailbox: Mailbox, clock: Clock, key: str, body: Body) -> None:
