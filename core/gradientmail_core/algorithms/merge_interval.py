@@ -12,6 +12,11 @@ MERGING_SHARE = 0.2
 """Merging may take this part of the time. More would delay the commits."""
 SHARED_MERGING_SHARE = 0.125
 """The same on a processor that trains, too. With encoding and transfers, training loses about twice as much."""
+EARLY_STEPS, MAX_THRIFT = 80, 2.0
+"""After so many steps, that share falls in proportion, down to half. Early merges are worth their time: with a third
+fewer, a job of 80 steps a node lost more than it saved. In one of 240, a third of the later ones hardly mattered."""
+END_STRETCH = 0.25
+"""The last interval may be longer by this part, which saves a round. Then five steps don't become more than eight."""
 
 
 def choose_interval(step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) -> int:
@@ -26,18 +31,26 @@ def choose_interval(step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) 
     return min(max(step // 100, needed, SHORTEST_INTERVAL), LONGEST_INTERVAL)
 
 
-def avoid_the_end(due_step: int, last_step: int | None, lag_steps: float) -> int:
-    """Return ``due_step``, or a step after the training's last one if the commit might not arrive before that.
+def avoid_the_end(due_step: int, last_step: int | None, lag_steps: float, reached_step: int | None = None) -> int:
+    """Return ``due_step``, or another step if the commit might not arrive before the training's last one.
 
-    The last snapshots would have to wait for such a commit, and then need a round of their own.
+    The last snapshots would have to wait for such a commit, and then need a round of their own. So the round is left
+    out. If the wait since the ``reached_step`` would grow too much by that, it comes earlier instead.
     """
     margin = round(lag_steps) + 1  # nodes don't end at the same step
-    return due_step if last_step is None or abs(due_step - last_step) > margin else last_step + margin + 1
+    if last_step is None or abs(due_step - last_step) > margin:
+        return due_step
+    earlier = last_step - margin - 1
+    if reached_step is None or earlier <= reached_step + lag_steps:
+        return last_step + margin + 1
+    return earlier if last_step - due_step > END_STRETCH * (due_step - reached_step) else last_step + margin + 1
 
 
-def count_busy_seconds(transfer_seconds: float, merge_seconds: float, *, trains_on_cpu: bool = False) -> float:
+def count_busy_seconds(
+    transfer_seconds: float, merge_seconds: float, *, trains_on_cpu: bool = False, step: int = 0
+) -> float:
     """Return how many seconds must lie between two merges of a model that take so long to transfer and to compute."""
-    share = SHARED_MERGING_SHARE if trains_on_cpu else MERGING_SHARE
+    share = SHARED_MERGING_SHARE / min(max(step / EARLY_STEPS, 1.0), MAX_THRIFT) if trains_on_cpu else MERGING_SHARE
     return max(transfer_seconds / LINK_SHARE, merge_seconds / share)
 
 

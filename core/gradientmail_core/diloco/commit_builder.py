@@ -334,6 +334,8 @@ def make_round_record(
         busy_seconds,
         min(max(published_step, latest.due_step), reached_step),
     )
+    if not run.settings.sync_every:
+        due_step = avoid_the_end(due_step, last_step, estimates.lag_steps, max(reached_step, latest.due_step))
     weights = _compute_weights(run, latest, collected.accepted)
     participants = tuple(
         Participant(
@@ -354,7 +356,7 @@ def make_round_record(
         nonce=host.new_nonce(),
         prev=latest.digest,
         step=min(latest.due_step, newest_step) if collected.accepted else latest.due_step,  # it may be merged early
-        next_step=due_step if run.settings.sync_every else avoid_the_end(due_step, last_step, estimates.lag_steps),
+        next_step=due_step,
         newest_step=newest_step,
         reached_step=reached_step,
         aggregator=aggregator,

@@ -22,5 +22,16 @@ def test_no_round_is_due_whose_commit_would_come_after_the_last_step() -> None:
     assert avoid_the_end(100, None, lag_steps=2.2) == 100
 
 
+@pytest.mark.parametrize(("reached", "due", "expected"), [(92, 97, 96), (93, 99, 104), (80, 97, 104), (95, 97, 104)])
+def test_a_round_near_the_end_comes_earlier_if_the_last_one_would_be_much_longer(reached, due, expected) -> None:
+    assert avoid_the_end(due, 100, 2.2, reached) == expected
+
+
 def test_processor_that_trains_merges_more_rarely() -> None:
     assert [count_busy_seconds(0.0, 1.0, trains_on_cpu=on_cpu) for on_cpu in (False, True)] == [5.0, 8.0]
+
+
+@pytest.mark.parametrize(("step", "seconds"), [(1, 8.0), (80, 8.0), (120, 12.0), (160, 16.0), (10**6, 16.0)])
+def test_later_merges_take_less_of_a_processor_that_trains(step, seconds):
+    assert count_busy_seconds(0.0, 1.0, trains_on_cpu=True, step=step) == pytest.approx(seconds)
+    assert count_busy_seconds(0.0, 1.0, step=step) == 5.0
