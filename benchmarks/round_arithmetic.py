@@ -85,7 +85,7 @@ def list_parts(layout: FragmentLayout, codec: Codec) -> Iterator[tuple[str, Call
 
     def encode_delta() -> InMemoryFragment:
         encoder = FeedbackEncoder(codec, residual, allocate_residual(layout.size, "BF16"))
-        return encoder.encode(layout.size, partial(subtract_part, parameters, earlier, ()))
+        return encoder.encode(layout.size, partial(subtract_part, parameters, earlier, ()), (parameters, earlier))
 
     def digest_payloads(*payloads: InMemoryFragment) -> list[bytes]:
         return [hashlib.sha256(part.data).digest() for payload in payloads for part in payload.parts]
