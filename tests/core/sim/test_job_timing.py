@@ -13,9 +13,9 @@ from gradientmail_core.sim.settings_search import make_fleet
 from gradientmail_core.sim.virtual_time import run_virtually
 
 
-def time_steps(bandwidth, parameters=20_000_000):
+def time_steps(bandwidth, parameters=20_000_000, **settings):
     options = {"nodes": 2, "latency": 0.03, "step_seconds": 1.0, "seconds": 0.0}
-    return time_job(make_fleet(DiLoCo(), parameters=parameters, bandwidth=bandwidth, **options), 200)
+    return time_job(make_fleet(DiLoCo(**settings), parameters=parameters, bandwidth=bandwidth, **options), 200)
 
 
 def test_fast_connection_halves_the_time():
@@ -25,7 +25,8 @@ def test_fast_connection_halves_the_time():
 
 def test_slow_connection_adds_joining_and_leaving():
     timing = time_steps(5e6)
-    assert timing.leaving_seconds > 0.5 * 20e6 / 5e6, "two bits for each parameter must travel each way"
+    assert timing.leaving_seconds > 0.25 * 20e6 / 5e6, "two bits travel each way, and fragments let both ways overlap"
+    assert time_steps(5e6, fragments=1).leaving_seconds > 0.5 * 20e6 / 5e6, "one way follows the other"
     assert timing.seconds > 100 + timing.joining_seconds / 2 + timing.leaving_seconds - 2
 
 
