@@ -147,7 +147,7 @@ def _map_memory(size: int) -> Memory:
     """Return new ordinary memory outside the heap, for an array of the training thread.
 
     glibc would put an array of up to 32 MB into the gap that a step's activations have left. The next ones then lie at
-    the heap's end, which it returns to the system after each step. That slowed DistilGPT2 on a CPU by a tenth.
+    the heap's end, which it returns to the system after each step. DistilGPT2 then has 30 % more page faults.
     """
     if sys.platform != "linux":
         return np.empty(size, np.uint8)

@@ -13,10 +13,10 @@ MERGING_SHARE = 0.2
 SHARED_MERGING_SHARE = 0.125
 """The same on a processor that trains, too. With encoding and transfers, training loses about twice as much."""
 EARLY_STEPS, MAX_THRIFT = 80, 2.0
-"""After so many steps, that share falls in proportion, down to half. Early merges are worth their time: with a third
-fewer, a job of 80 steps a node lost more than it saved. In one of 240, a third of the later ones hardly mattered."""
+"""After so many steps, that share falls, down to half. Early merges are worth their time: a job of 80 steps for each
+node lost more than it saved by merging a third less often. One of 240 steps hardly lost anything by fewer late ones."""
 END_STRETCH = 0.25
-"""The last interval may be longer by this part, which saves a round. Then five steps don't become more than eight."""
+"""The last interval may be longer by this part, which saves a round. The end is estimated, so it can be longer yet."""
 
 
 def choose_interval(step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) -> int:
