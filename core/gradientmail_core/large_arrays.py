@@ -48,8 +48,8 @@ from gradientmail_core.mapped_files import (
 S = TypeVar("S", bound=np.generic)
 Memory: TypeAlias = NDArray[np.uint8]
 
-MAX_POOLED_ARRAYS = 10
-"""Number of arrays whose memory is kept: enough for a round with momentum, and for its payloads."""
+MAX_POOLED_ARRAYS = 24
+"""Number of arrays whose memory is kept: enough for the rounds of several fragments at once, and for their payloads."""
 
 MAX_OVERSIZE = 1.5
 """An array may get memory that is so many times as large. At 2, bf16 payloads would take that of fp32 arrays."""

@@ -40,9 +40,11 @@ BUSY_PROCESSOR_LATENCIES: Final = 10
 def spare_processor(round_seconds: float | None, latency: float) -> Polling:
     """Return :data:`FREE` for a node whose processor trains meanwhile, so that each request slows the training down.
 
-    The floor is that of paid requests, unless the store answers as quickly as a directory does.
+    The floor is that of paid requests, unless the store answers as quickly as a directory does. The first round has
+    no known duration, and takes longest.
     """
-    floor = min(pay_for_rounds(round_seconds).floor, BUSY_PROCESSOR_LATENCIES * latency)
+    paid = pay_for_rounds(round_seconds) if round_seconds else PAID
+    floor = min(paid.floor, BUSY_PROCESSOR_LATENCIES * latency)
     return Polling(FREE.share, max(floor, FREE.floor))
 
 

@@ -37,8 +37,8 @@ def test_first_pause_is_shorter_for_quick_rounds(round_seconds, pause):
 
 @pytest.mark.parametrize(
     ("round_seconds", "latency", "pause"),
-    [(1.6, 0.04, 0.1), (60.0, 0.04, 0.4), (1.6, 0.002, 0.02), (1.6, 0.0, FREE.floor)],
-    ids=["quick rounds", "slow rounds", "directory", "unknown latency"],
+    [(1.6, 0.04, 0.1), (60.0, 0.04, 0.4), (None, 0.04, 0.2), (1.6, 0.002, 0.02), (1.6, 0.0, FREE.floor)],
+    ids=["quick rounds", "slow rounds", "first round", "directory", "unknown latency"],
 )
 def test_a_processor_that_trains_asks_a_server_less_often(round_seconds, latency, pause):
     assert spare_processor(round_seconds, latency).pause(0.0) == pytest.approx(pause)

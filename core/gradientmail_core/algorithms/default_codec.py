@@ -5,6 +5,7 @@ the coarsest delta in it. What a format leaves out is sent with the next round, 
 """
 
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from typing import Final
 
 from gradientmail_core.tensors.codecs import get_codec
@@ -24,6 +25,7 @@ MAX_EXACT_PARAMETERS: Final = 4 * 10**6
 """Beyond 16 MB, storing all parameters takes more processor time than encoding their change, on any connection."""
 
 
+@lru_cache
 def count_bytes(codec: str, parameters: int) -> int:
     """Return the size of so many values in a format."""
     return sum(part.nbytes for part in get_codec(codec).parts(parameters))

@@ -15,7 +15,7 @@ from gradientmail_core.protocol.step_sets import StepSet
 CLAIM_SECONDS = 20.0
 """Training in one claim. So a claim costs as many requests as a heartbeat, and outlasts short outages."""
 CLAIMS_PER_JOB = 50
-"""Fewest claims of a node. Others know only roughly how far it is in one, so the schedule is off by up to 1 %."""
+"""Claims of a node in a short job. Others know only roughly how far it is in one: the schedule is off by about 1 %."""
 FIRST_STEPS = 5
 """Nodes that start together race for their claims. So many steps bridge that, and even a slow node soon ends them."""
 LATENCY_MARGIN = 2.0
@@ -55,7 +55,7 @@ def choose_claim_size(
     by_time = max(CLAIM_SECONDS, len(others)) / own.step_seconds  # many nodes claim more rarely, to collide less
     # Only one claim succeeds at a time. If claims lasted shorter than one of each node takes, they would queue up.
     by_turns = (len(others) + 1) * claim_seconds / own.step_seconds
-    size = min(max(min(by_time, share * steps / CLAIMS_PER_JOB), by_turns), share * free / 2)
+    size = min(max(min(by_time, round(share * steps / CLAIMS_PER_JOB)), by_turns), share * free / 2)
     # Training shouldn't wait for claims. But the first steps say little about the speed.
     size = min(max(size, count_steps_ahead(own.step_seconds, claim_seconds) + 1), max(trained, first))
     return min(max(math.floor(size), 1), free)

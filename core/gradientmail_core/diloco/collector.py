@@ -157,7 +157,7 @@ class SnapshotCollector:
         likely to join shortly after this one.
         """
         usual, since_joined = self._state.latest.expected_interval or 0.0, now - self._state.joined_at
-        interval = min(max(usual / 2, PAID.pause(since_joined, ceiling=1.0)), self._host.timeouts.heartbeat_interval)
+        interval = min(max(usual, PAID.pause(since_joined, ceiling=1.0)), self._host.timeouts.heartbeat_interval)
         if self._run_view.leaving or now - self._run_view.nodes.listed_at < interval:
             return False
         known = set(self._run_view.nodes.live_learners())

@@ -34,7 +34,7 @@ from gradientmail_core.diloco.saved_counters import (
 )
 from gradientmail_core.diloco.split_work_claims import JobClaims
 from gradientmail_core.diloco.split_work_ledger import read_merged_steps
-from gradientmail_core.engine.initial_model_transfer import BaseUploader, find_held_parts, list_held_parts
+from gradientmail_core.engine.initial_model_transfer import BaseUploader, HeldPart, describe_base, find_held_parts
 from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.roles import Role
@@ -116,24 +116,25 @@ class Node(NodeBase[Learner]):
         if self._settings is not None:
             self._settings = self._settings.for_model(schema)
         heartbeats = asyncio.ensure_future(self._heartbeats.keep_sending())
+        described: Sequence[HeldPart] = ()
         try:
             if found is None:
                 assert self._settings is not None, "only a node with settings creates a run"
+                # Nodes that start together do this at the same time, and not one after the other.
+                described = await describe_base(self._host, self._settings, layouts, parameters)
                 found = await create_run(
-                    self._host, self._settings, schema, frozen, layouts, parameters, self._syncer, model
+                    self._host, self._settings, schema, frozen, layouts, parameters, self._syncer, model, described
                 )
             settings = self._settings or parse_diloco(found.manifest.algorithm)
-            frozen = await accept_model(self._host, found, schema, frozen, model)
+            if not found.is_own:
+                frozen = await accept_model(self._host, found, schema, frozen, model)
             self._run = run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
             report_adopted(self._host, found, settings, run.settings, schema)
             await run_together(self._apply_store_capabilities(run), self._heartbeats.list_nodes())
             check_split_work(self._host, run, self._role)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
             own = parameters if run.manifest.base and tuple(layouts) == run.layouts else ()
-            if found.is_own:
-                held = list_held_parts(run.manifest, run.layouts, own)
-            else:
-                held = await find_held_parts(self._host.clock, run.manifest, run.layouts, own)
+            held = await find_held_parts(self._host.clock, run.manifest, run.layouts, own, described)
             self._base = BaseUploader(self._host, run, self.run_view.nodes, held, self._note_lost_base)
             self._base_upload = self._start_task(self._base.upload())
             commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds, own, held)

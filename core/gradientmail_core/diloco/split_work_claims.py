@@ -73,6 +73,7 @@ class JobClaims:
         self._claiming: asyncio.Task[None] | None = None
         self._claim_seconds: float | None = None
         self._reserve = NO_STEPS
+        self._merged: tuple[tuple[StepSet, ...], StepSet] = (), NO_STEPS
         self._taken = self.trained = self._trained_at_read = 0
         self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
 
@@ -148,7 +149,10 @@ class JobClaims:
         return self._reserve
 
     def _find_merged(self) -> StepSet:
-        return intersect(map(read_merged_steps, self._get_commits()))
+        sets = tuple(map(read_merged_steps, self._get_commits()))
+        if sets != self._merged[0]:  # each step asks about ten times
+            self._merged = sets, intersect(sets)
+        return self._merged[1]
 
     def _describe_own(self, assignment: Assignment) -> Holder:
         steps = next((one.steps for one in assignment.holders if one.process == self._process), NO_STEPS)

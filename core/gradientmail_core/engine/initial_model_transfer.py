@@ -47,13 +47,32 @@ class HeldPart:
     part: BasePart
 
 
-async def store_initial_parameters(
+async def describe_base(
     host: Host, settings: AlgorithmSettings, layouts: Sequence[FragmentLayout], parameters: Sequence[FlatArray]
-) -> tuple[tuple[Section, ...], tuple[tuple[BasePart, ...], ...]]:
-    """Upload what must exist before a manifest does. Return the manifest's ``parameters`` and ``base``."""
-    compression = settings.compression if isinstance(settings, DiLoCo) else None
+) -> list[HeldPart]:
+    """Return the parts that a new run with these ``parameters`` would name; none if it uploads them all at once."""
     is_large = host.scale * sum(layout.size for layout in layouts) >= BACKGROUND_PARAMETERS
     if not (is_large and isinstance(settings, DiLoCo) and settings.master_dtype == "F32"):
+        return []
+    small, others = base_parts.divide_base(layouts)
+    groups = [[first, *rest] if first else rest for first, rest in zip(small, others, strict=True)]
+    return await host.clock.compute(partial(_describe_parts, layouts, parameters, groups))
+
+
+async def store_initial_parameters(
+    host: Host,
+    settings: AlgorithmSettings,
+    layouts: Sequence[FragmentLayout],
+    parameters: Sequence[FlatArray],
+    described: Sequence[HeldPart] = (),
+) -> tuple[tuple[Section, ...], tuple[tuple[BasePart, ...], ...]]:
+    """Upload what must exist before a manifest does. Return the manifest's ``parameters`` and ``base``.
+
+    ``described`` is the result of :func:`describe_base`, if the node has that already.
+    """
+    compression = settings.compression if isinstance(settings, DiLoCo) else None
+    held = described or await describe_base(host, settings, layouts, parameters)
+    if not held:
         put = partial(put_section, host.mailbox, host.clock, "parameters", uploader=host.uploader)
 
         async def upload(layout: FragmentLayout) -> Section:
@@ -61,9 +80,7 @@ async def store_initial_parameters(
             return await put(layout.fragment, host.node, layout, values, codec=codec, compression=compression)
 
         return tuple(await transfer_each(layouts, upload)), ()
-    small, others = base_parts.divide_base(layouts)
-    groups = [[first, *rest] if first else rest for first, rest in zip(small, others, strict=True)]
-    held = await host.clock.compute(partial(_describe_parts, layouts, parameters, groups))
+    small, _ = base_parts.divide_base(layouts)
     first_parts = [one for one in held if one.part.pieces == small[one.layout.fragment]]
     if not all(await transfer_each(first_parts, partial(_upload_part, host, compression))):
         raise DiskFailed(
@@ -90,13 +107,21 @@ def _list_keys(manifest: Manifest) -> set[str]:
 
 
 async def find_held_parts(
-    clock: Clock, manifest: Manifest, layouts: Sequence[FragmentLayout], own: Sequence[FlatArray]
+    clock: Clock,
+    manifest: Manifest,
+    layouts: Sequence[FragmentLayout],
+    own: Sequence[FlatArray],
+    described: Sequence[HeldPart] = (),
 ) -> list[HeldPart]:
-    """Return the parts of the initial parameters that equal those of a node's ``own`` model."""
+    """Return the parts of the initial parameters that equal those of a node's ``own`` model.
+
+    The model isn't read again if it was ``described`` in the same parts as the run's.
+    """
     if not own or not manifest.base:
         return []
     groups = [[part.pieces for part in parts] for parts in manifest.base]
-    described = await clock.compute(partial(_describe_parts, layouts, own, groups))
+    if groups != [[one.part.pieces for one in described if one.layout == layout] for layout in layouts]:
+        described = await clock.compute(partial(_describe_parts, layouts, own, groups))
     return [one for one in described if one.part in manifest.base[one.layout.fragment]]
 
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.settings_json import AlgorithmSettings
-from gradientmail_core.engine.initial_model_transfer import delete_unused_base, store_initial_parameters
+from gradientmail_core.engine.initial_model_transfer import HeldPart, delete_unused_base, store_initial_parameters
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run, list_lease_keys, open_manifest, read_manifest
@@ -48,11 +48,13 @@ async def create_run(
     parameters: Sequence[FlatArray],
     syncer: str | None = None,
     model: JoiningModel | None = None,
+    described: Sequence[HeldPart] = (),
 ) -> FoundRun:
     """Create the run with these initial ``parameters``, or wait for the node that creates it.
 
     If ``syncer`` is given, only that node creates the run, and it aggregates all rounds; then the store needs no
-    conditional writes. Otherwise raises :class:`MailboxUnsupported` if the store has none.
+    conditional writes. Otherwise raises :class:`MailboxUnsupported` if the store has none. For ``described`` see
+    :func:`store_initial_parameters`.
     """
     if syncer not in (None, host.node):
         return await _wait_for_syncer(host, syncer)
@@ -60,7 +62,9 @@ async def create_run(
     run_id = f"{host.random.getrandbits(128):032x}"
     if syncer is not None:
         capabilities = StoreCapabilities("none", needs_listing=False)
-        return await _create_manifest(host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model)
+        return await _create_manifest(
+            host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model, described
+        )
     claim = Claim(run_id, host.node, host.incarnation, host.new_nonce())
     number = 0
     while True:
@@ -68,7 +72,7 @@ async def create_run(
         if isinstance(outcome, Created):
             capabilities = await _probe_or_release_claim(host, creation_key(number))
             return await _create_manifest(
-                host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model
+                host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model, described
             )
         holder = parse_claim(outcome.body, None)
         if isinstance(holder, Claim) and not _is_from_earlier_process(holder, host):
@@ -113,12 +117,13 @@ async def _create_manifest(
     layouts: Sequence[FragmentLayout],
     parameters: Sequence[FlatArray],
     model: JoiningModel | None,
+    described: Sequence[HeldPart],
 ) -> FoundRun:
     """Upload what must exist before the manifest, then create it; return the run, which may be another node's."""
     existing = await find_run(host)
     if existing is not None:
         return existing
-    sections, base = await store_initial_parameters(host, settings, layouts, parameters)
+    sections, base = await store_initial_parameters(host, settings, layouts, parameters, described)
     manifest = Manifest(
         run=run_id,
         node=host.node,

@@ -6,7 +6,8 @@ from dataclasses import replace
 import pytest
 
 from gradientmail_core import mapped_files
-from gradientmail_core.events import CommitSkipped, InitialModelIncomplete
+from gradientmail_core.engine import initial_model_transfer
+from gradientmail_core.events import CommitSkipped, InitialModelIncomplete, RunCreated
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.sim.node import wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
@@ -23,6 +24,25 @@ def test_node_waits_only_for_the_tensors_in_which_it_differs(differs, most_steps
         assert max(node.started_at for node in nodes) <= most_steps * STEP_SECONDS
         assert await run.exports(*nodes)
         assert not [entry async for entry in run.shared.list("base/") if entry.key.endswith(".wanted")]
+
+    run_virtually(main)
+
+
+def test_nodes_that_start_together_compute_their_digests_once_and_before_the_run_exists(monkeypatch):
+    describe, has_run = initial_model_transfer._describe_parts, []
+
+    async def main(loop):
+        run = LargeRun(loop)
+
+        def note(*arguments):
+            has_run.append(any(list_events(node, RunCreated) for node in nodes))
+            return describe(*arguments)
+
+        monkeypatch.setattr(initial_model_transfer, "_describe_parts", note)
+        nodes = [run.start(name, min_nodes=2) for name in "ab"]
+        await wait_until_done(nodes)
+        assert has_run == [False, False]
+        assert await run.exports(*nodes)
 
     run_virtually(main)
 
