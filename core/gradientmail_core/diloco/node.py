@@ -123,8 +123,9 @@ class Node(NodeBase[Learner]):
                 # Nodes that start together do this at the same time, and not one after the other.
                 described = await describe_base(self._host, self._settings, layouts, parameters)
                 found = await create_run(
-                    self._host, self._settings, schema, frozen, layouts, parameters, self._syncer, model, described
-                )
+                    self._host, self._settings, schema, frozen, layouts, parameters, self._syncer, model,
+                    described, self._start_task,
+                )  # fmt: skip
             settings = self._settings or parse_diloco(found.manifest.algorithm)
             if not found.is_own:
                 frozen = await accept_model(self._host, found, schema, frozen, model)

@@ -18,6 +18,7 @@ from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import StoreCapabilities, adapt_mailbox, probe_capabilities
 from gradientmail_core.errors import ConfigurationError, MailboxError, RunMismatch
 from gradientmail_core.events import NodeWaiting, RunCreated
+from gradientmail_core.mailbox.conditional_write_probe import StartTask
 from gradientmail_core.polling import PAID, PAUSED
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.description_record import description_key
@@ -49,12 +50,13 @@ async def create_run(
     syncer: str | None = None,
     model: JoiningModel | None = None,
     described: Sequence[HeldPart] = (),
+    start_task: StartTask | None = None,
 ) -> FoundRun:
     """Create the run with these initial ``parameters``, or wait for the node that creates it.
 
     If ``syncer`` is given, only that node creates the run, and it aggregates all rounds; then the store needs no
     conditional writes. Otherwise raises :class:`MailboxUnsupported` if the store has none. For ``described`` see
-    :func:`store_initial_parameters`.
+    :func:`store_initial_parameters`, and for ``start_task`` :func:`probe_capabilities`.
     """
     if syncer not in (None, host.node):
         return await _wait_for_syncer(host, syncer)
@@ -70,7 +72,7 @@ async def create_run(
     while True:
         outcome = await create_once(host.mailbox, host.clock, creation_key(number), claim.encode())
         if isinstance(outcome, Created):
-            capabilities = await _probe_or_release_claim(host, creation_key(number))
+            capabilities = await _probe_or_release_claim(host, creation_key(number), start_task)
             return await _create_manifest(
                 host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model, described
             )
@@ -98,10 +100,10 @@ def _is_from_earlier_process(claim: Claim, host: Host) -> bool:
     return claim.node == host.node and claim.incarnation != host.incarnation
 
 
-async def _probe_or_release_claim(host: Host, claim_key: str) -> StoreCapabilities:
+async def _probe_or_release_claim(host: Host, claim_key: str, start_task: StartTask | None) -> StoreCapabilities:
     """Probe the store; if it can't be used, delete the claim before raising."""
     try:
-        return await probe_capabilities(host)
+        return await probe_capabilities(host, start_task)
     except MailboxError:
         await host.mailbox.delete(claim_key)
         raise

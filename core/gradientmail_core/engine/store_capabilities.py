@@ -22,10 +22,9 @@ from gradientmail_core.mailbox import (
     ProbeResult,
     ReadBackMailbox,
     SingleWriterMailbox,
-    probe_store,
 )
 from gradientmail_core.mailbox.base import CreateOutcome
-from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX, caches_missing_keys
+from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX, StartTask, caches_missing_keys, race_creates
 from gradientmail_core.protocol.parallel_transfers import run_together
 from gradientmail_core.protocol.records import Manifest
 
@@ -44,27 +43,31 @@ class StoreCapabilities:
     """True if the store may answer from a cache that an object is missing, so that nodes must list before they read."""
 
 
-async def probe_capabilities(host: Host) -> StoreCapabilities:
-    """Measure the store. Raises :class:`MailboxUnsupported` if a create can overwrite an existing object."""
-    result, needs_listing = await _probe_with_retries(host)
+async def probe_capabilities(host: Host, start_task: StartTask | None = None) -> StoreCapabilities:
+    """Measure the store. Raises :class:`MailboxUnsupported` if a create can overwrite an existing object.
+
+    ``start_task`` runs work for as long as the node does, see :func:`race_creates`.
+    """
+    result, needs_listing = await _probe_with_retries(host, start_task)
     if result.create_guarantee == "none":
         raise MailboxUnsupported(f"{host.mailbox.url} has no conditional writes: {result.reason}", REMEDY)
     return StoreCapabilities(result.create_guarantee, needs_listing)
 
 
-async def _probe_with_retries(host: Host) -> tuple[ProbeResult, bool]:
+async def _probe_with_retries(host: Host, start_task: StartTask | None) -> tuple[ProbeResult, bool]:
     """Return the first probe that comes to a result. Raises the error of the last attempt if none does."""
     for attempt in range(MIN_FAILED_READS - 1):
         try:
-            return await _probe(host, f"-{attempt}")
+            return await _probe(host, f"-{attempt}", start_task)
         except MailboxUnavailable:
             await host.clock.sleep(1.0)
-    return await _probe(host, "")
+    return await _probe(host, "", start_task)
 
 
-async def _probe(host: Host, suffix: str) -> tuple[ProbeResult, bool]:
+async def _probe(host: Host, suffix: str, start_task: StartTask | None) -> tuple[ProbeResult, bool]:
     race, absence = _probe_key(host, f"race{suffix}"), _probe_key(host, f"absence{suffix}")
-    return await run_together(probe_store(host.mailbox, key=race), caches_missing_keys(host.mailbox, absence))
+    creates = race_creates([host.mailbox], race, start_task=start_task)
+    return await run_together(creates, caches_missing_keys(host.mailbox, absence))
 
 
 def _probe_key(host: Host, purpose: str) -> str:

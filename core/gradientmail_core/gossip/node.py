@@ -106,7 +106,10 @@ class GossipNode(NodeBase[GossipLearner]):
         keeping_alive = asyncio.ensure_future(self._heartbeats.keep_sending())
         try:
             if found is None:
-                found = await create_run(self._host, self._settings, schema, frozen, layouts, parameters, model=model)
+                found = await create_run(
+                    self._host, self._settings, schema, frozen, layouts, parameters,
+                    model=model, start_task=self._start_task,
+                )  # fmt: skip
             frozen = await accept_model(self._host, found, schema, frozen, model)
             own = self._settings
             self._settings = check_same_run(found, own, schema, frozen, self._host.mailbox.url)

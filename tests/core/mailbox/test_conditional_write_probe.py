@@ -3,10 +3,11 @@ import secrets
 
 import pytest
 
-from gradientmail_core.errors import MailboxDenied, MailboxUnavailable
+from gradientmail_core.errors import MailboxDenied, MailboxUnavailable, MailboxUnsupported
 from gradientmail_core.mailbox import CreateOutcome, Mailbox, MemoryMailbox, probe_store
 from gradientmail_core.mailbox.base import Body
-from gradientmail_core.mailbox.conditional_write_probe import caches_missing_keys, make_probe_key
+from gradientmail_core.mailbox.conditional_write_probe import caches_missing_keys, make_probe_key, race_creates
+from gradientmail_core.sim.virtual_time import run_virtually
 from tests.core.mailbox.defective import NegativeCacheStore, OverwritingStore, RacyStore, UnconditionalStore
 
 
@@ -125,3 +126,42 @@ def test_probe_with_several_mailboxes() -> None:
     )
     assert asyncio.run(probe_store(first, second, contenders=4)).create_guarantee == "atomic"
     assert Counted.creates == 5
+
+
+class QueueingStore(MemoryMailbox):
+    """Answers the first ``prompt`` creates of a race at once, and the others a second apart."""
+
+    def __init__(self, prompt=2, last_wins=False):
+        super().__init__()
+        self.prompt, self.last_wins = prompt, last_wins
+
+    async def create(self, key, body):
+        number = 0 if body == b"late" else int(body.split()[0])
+        await asyncio.sleep(max(number + 1 - self.prompt, 0))
+        outcome = await super().create(key, body)
+        return CreateOutcome.CREATED if self.last_wins and number == 15 else outcome
+
+
+@pytest.mark.parametrize(("prompt", "seconds"), [(16, 0.0), (2, 0.2), (1, 1.2)])
+def test_node_does_not_wait_for_queued_creates(prompt, seconds):
+    async def main(loop):
+        store, tasks, started_at = QueueingStore(prompt), [], loop.time()
+        result = await race_creates([store], "probe/a", start_task=lambda work: tasks.append(loop.create_task(work)))
+        assert result.create_guarantee == "atomic"
+        assert loop.time() - started_at == pytest.approx(seconds)
+        await asyncio.gather(*tasks)
+        assert [entry async for entry in store.list("")] == []
+
+    run_virtually(main)
+
+
+def test_queued_create_that_succeeds_is_still_noticed():
+    async def main(loop):
+        store, rest = QueueingStore(last_wins=True), []
+        assert (await probe_store(store)).create_guarantee == "racy"
+        await race_creates([store], "probe/a", start_task=rest.append)
+        with pytest.raises(MailboxUnsupported, match="Two creates of one object"):
+            await rest[0]
+        assert [entry async for entry in store.list("")] == []
+
+    run_virtually(main)
