@@ -21,7 +21,6 @@ from benchmarks.finetune.rows import ROWS, Result, Rows, Trial, read_rows
 from benchmarks.finetune.speed_up import (
     Estimate,
     collect_curve,
-    compute_bits_per_second,
     compute_duration,
     compute_speed_up,
 )
@@ -68,7 +67,7 @@ def make_request(trial: Trial, result: Result, rows: Rows) -> PlanRequest:
     return PlanRequest(
         parameters=result.parameters,
         nodes=trial.nodes,
-        bandwidth=compute_bits_per_second(trial, rows) / 8,
+        bandwidth=result.parameters / (trial.steps_per_bit * result.step_seconds) / 8,  # one machine may be timed later
         latency=ROUND_TRIP_SECONDS,
         step_seconds=result.step_seconds,
         steps=trial.steps,
