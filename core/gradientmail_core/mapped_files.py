@@ -27,7 +27,7 @@ MAP_FIXED, SA_SIGINFO = 0x10, 4
 _ranges: dict[object, range] = {}
 _lost: list[object] = []
 _survivors: list[None] = []
-_installed = threading.Lock()
+_installing = threading.Lock()
 
 
 class MappedFile(mmap.mmap):
@@ -69,6 +69,8 @@ def touch_pages(memory: bytes | bytearray | memoryview) -> None:
 @contextmanager
 def surviving() -> Iterator[None]:
     """Inside this context, no fault kills the process, on any thread."""
+    if _ranges:
+        _install_handler()
     _survivors.append(None)
     try:
         yield
@@ -110,14 +112,25 @@ def _handle_signal(number: int, info_address: int, context: int) -> None:
 
 # A handler of the signal module only runs after the interrupted function has returned, which this one never would.
 _handler = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p)(_handle_signal)
-_previous_action = _SignalAction()
+_action, _previous_action = _SignalAction(), _SignalAction()
 
 
 def _install_handler() -> None:
+    """Install the handler the first time, and again if the signal was reset, as Lightning does after each run.
+
+    A handler that came after ours stays: it may pass the signal on to ours, which would pass it back.
+    """
     is_supported = sys.platform == "linux" and platform.machine() in ("x86_64", "aarch64") and sys.maxsize > 2**32
-    if is_supported and _installed.acquire(blocking=False):
-        action = _SignalAction(handler=ctypes.cast(_handler, ctypes.c_void_p), flags=SA_SIGINFO)
-        _load_libc().sigaction(signal.SIGBUS, ctypes.byref(action), ctypes.byref(_previous_action))
+    if not (is_supported and _installing.acquire(blocking=False)):  # a forked process may never get the lock
+        return
+    try:
+        libc, current = _load_libc(), _SignalAction()
+        libc.sigaction(signal.SIGBUS, None, ctypes.byref(current))
+        if _action.handler is None or current.handler is None:
+            _action.handler, _action.flags = ctypes.cast(_handler, ctypes.c_void_p), SA_SIGINFO
+            libc.sigaction(signal.SIGBUS, ctypes.byref(_action), ctypes.byref(_previous_action))
+    finally:
+        _installing.release()
 
 
 @functools.cache

@@ -102,6 +102,28 @@ file.truncate(0)
     assert ended.returncode == -signal.SIGBUS
 
 
+@pytest.mark.parametrize(
+    "steps",
+    ["own = map_file(); reset(); enter()", "map_file(); reset(); enter(); own = map_file()"],
+    ids=["earlier file", "later file"],
+)
+def test_handler_returns_after_all_signals_were_reset(steps: str, tmp_path: Path) -> None:
+    """Lightning does that after each ``fit`` or ``validate``."""
+    program = f"""
+import contextlib, signal
+from gradientmail_core.mapped_files import MappedFile, count_faults, surviving
+file, contexts = open("file", "w+b"), contextlib.ExitStack()
+file.truncate(10)
+map_file = lambda: MappedFile(file.fileno(), 10)
+reset = lambda: signal.signal(signal.SIGBUS, signal.getsignal(signal.SIGBUS))
+enter = lambda: contexts.enter_context(surviving())
+{steps}
+file.truncate(0)
+print(own[0], count_faults())
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path, timeout=60).split() == [b"0", b"1"]
+
+
 class AddingModel(ToyModel):
     """Gets prepared changes, like the models of PyTorch."""
 
