@@ -8,14 +8,25 @@
 #include <stdint.h>
 #include <string.h>
 
+/* A product keeps ROWS * VECTORS sums in registers. STREAM writes a vector to memory, past the caches. */
 #if defined(__AVX512F__)
-enum { LANES = 16, VECTORS = 4 }; /* a product keeps ROWS * VECTORS sums in registers */
+#include <immintrin.h>
+enum { LANES = 16, VECTORS = 4, CAN_STREAM = 1 };
+#define STREAM _mm512_stream_ps
+#define FINISH_STREAMS _mm_sfence
 #elif defined(__AVX2__)
-enum { LANES = 8, VECTORS = 2 };
+#include <immintrin.h>
+enum { LANES = 8, VECTORS = 2, CAN_STREAM = 1 };
+#define STREAM _mm256_stream_ps
+#define FINISH_STREAMS _mm_sfence
 #else
-enum { LANES = 4, VECTORS = 4 };
+enum { LANES = 4, VECTORS = 4, CAN_STREAM = 0 };
+#define STREAM(target, values) store(target, values, LANES)
+#define FINISH_STREAMS()
 #endif
 enum { ROWS = 4, SIDE = 64, GROUP = 256 };
+enum { LINE = 16 }; /* values in a cache line */
+enum { BEHIND = 2 * ROWS }; /* multiplying so many rows takes longer than memory needs to answer */
 enum { AHEAD = 2 * GROUP }; /* encoding so many values takes longer than memory needs to answer */
 
 #define INLINE static inline __attribute__((always_inline))
@@ -140,7 +151,7 @@ count encode_difference(const float *a, const float *b, const uint16_t *earlier,
                         float high) {
     for (count group = 0, start = 0; group < groups; group++, start += GROUP, scales += 4, packed += GROUP / 4) {
         float values[GROUP], decoded[GROUP], levels[2];
-        for (count at = start + AHEAD; at < least(start + AHEAD + GROUP, groups * GROUP); at += 16) {
+        for (count at = start + AHEAD; at < least(start + AHEAD + GROUP, groups * GROUP); at += LINE) {
             __builtin_prefetch(a + at), __builtin_prefetch(b + at), __builtin_prefetch(residual + at);
             if (earlier) __builtin_prefetch(earlier + at);
         }
@@ -305,7 +316,14 @@ typedef struct {
     floats product, squares; /* of the parameters with the delta, and with themselves */
 } scale_sums;
 
+/* Results that fill whole cache lines are streamed, so that the processor needn't first read what they replace. */
+INLINE int is_streamed(arrays all, count start, count size) {
+    uintptr_t borders = (uintptr_t)(all.new_earlier + start) | (uintptr_t)(all.new_parameters + start) | 4 * size;
+    return CAN_STREAM && borders % (4 * LINE) == 0;
+}
+
 INLINE void step_row(arrays all, count start, count size, const float *white, shares of, scale_sums *sums) {
+    int streams = is_streamed(all, start, size);
     for (count column = 0; column < size; column += LANES) {
         count at = start + column, left = size - column;
         floats delta = load(all.delta + at, left), earlier = load(all.earlier + at, left);
@@ -313,17 +331,19 @@ INLINE void step_row(arrays all, count start, count size, const float *white, sh
         floats change = earlier * of.earlier + delta * of.delta + even * of.white;
         words may_change = (words)(old != 0.0f) | (words)(delta != 0.0f);
         sums->product += old * delta, sums->squares += old * old;
-        store(all.new_earlier + at, earlier * of.momentum + even, left);
-        store(all.new_parameters + at, old - (floats)((words)change & may_change), left);
+        floats momentum = earlier * of.momentum + even, stepped = old - (floats)((words)change & may_change);
+        if (streams) STREAM(all.new_earlier + at, momentum), STREAM(all.new_parameters + at, stepped);
+        else store(all.new_earlier + at, momentum, left), store(all.new_parameters + at, stepped, left);
     }
 }
 
-/* Memory that is asked for before a product arrives during it. */
-INLINE void prefetch_row(arrays all, count start, count size) {
-    for (count at = start; at < start + size; at += 16) {
-        __builtin_prefetch(all.parameters + at);
-        __builtin_prefetch(all.new_earlier + at);
-        __builtin_prefetch(all.new_parameters + at);
+/* Memory that is asked for before a product arrives during it. The delta's next block begins so far `ahead`. */
+INLINE void prefetch_row(arrays all, count start, count size, count ahead) {
+    int streams = is_streamed(all, start, size);
+    for (count at = start; at < start + size; at += LINE) {
+        __builtin_prefetch(all.parameters + at), __builtin_prefetch(all.earlier + at);
+        __builtin_prefetch(all.delta + at + ahead, 0, 2);
+        if (!streams) __builtin_prefetch(all.new_earlier + at), __builtin_prefetch(all.new_parameters + at);
     }
 }
 
@@ -335,6 +355,7 @@ void step_vector(const arrays *all, const shares *of, double *totals, count size
     scale_sums sums = {0};
     step_row(*all, 0, size, all->delta, *of, &sums);
     add_sums(sums, totals);
+    FINISH_STREAMS();
 }
 
 void step_tiles(const arrays *all, const shares *of, double *totals, count stride, count length, count width,
@@ -347,15 +368,17 @@ void step_tiles(const arrays *all, const shares *of, double *totals, count strid
             count start = is_tall ? at * stride + tile * width : tile * width * stride + at;
             const float *left = is_tall ? lines : root, *right = is_tall ? root : lines;
             read_block(all->delta + start, stride, rows, columns, lines);
-            for (count row = 0; row < rows; row += ROWS) {
-                for (count next = row; next < least(row + ROWS, rows); next++)
-                    prefetch_row(*all, start + next * stride, columns);
-                multiply(left + row * SIDE, right, white + row * SIDE, ROWS, width, columns);
-            }
+            count ahead = at + 2 * SIDE > length ? 0 : is_tall ? SIDE * stride : SIDE;
             scale_sums sums = {0};
-            for (count row = 0; row < rows; row++)
-                step_row(*all, start + row * stride, columns, white + row * SIDE, *of, &sums);
+            for (count row = 0; row < rows + BEHIND; row += ROWS) {
+                for (count next = row; next < least(row + ROWS, rows); next++)
+                    prefetch_row(*all, start + next * stride, columns, ahead);
+                if (row < rows) multiply(left + row * SIDE, right, white + row * SIDE, ROWS, width, columns);
+                for (count done = row - BEHIND; 0 <= done && done < least(row - BEHIND + ROWS, rows); done++)
+                    step_row(*all, start + done * stride, columns, white + done * SIDE, *of, &sums);
+            }
             add_sums(sums, totals);
         }
     }
+    FINISH_STREAMS();
 }

@@ -197,6 +197,31 @@ def test_the_outer_step_is_the_same_and_stays_inside_of_its_arrays(both, shape, 
     assert distance(compiled, plain) < 1e-5
 
 
+@pytest.mark.parametrize("shape", [(1024,), (16, 576), (3000, 128), (70, 1024), (200, 48), (40, 72)], ids=str)
+@pytest.mark.parametrize("shifts", [(0, 0), (0, 8), (8, 0)], ids=str)
+@pytest.mark.parametrize("in_place", [False, True])
+def test_the_outer_step_is_the_same_where_it_writes_whole_cache_lines(both, shape, shifts, in_place):
+    size = int(np.prod(shape))
+    outer = Isotropic().for_round(5, 95, 100, MeasuredMerge(FragmentLayout(0, (Piece("weight", shape, 0),)), 1.7))
+
+    def place(seed, shift):
+        """Return values that begin so far behind the start of a cache line."""
+        memory = np.zeros(size + 32, np.float32)
+        values = memory[-memory.ctypes.data % 64 // 4 + shift :][:size]
+        values[:] = normal(size, seed)
+        return values
+
+    def step():
+        parameters, delta, earlier, stepped, momentum = map(place, range(5), (0, *shifts, *shifts))
+        earlier += delta
+        out = CommittedState(delta, (earlier,)) if in_place else CommittedState(stepped, (momentum,))
+        outer.step(parameters, delta, (earlier,), 2, 2, out)
+        assert all(np.count_nonzero(array.base) == np.count_nonzero(array) for array in (out.parameters, *out.state))
+        return np.stack([parameters, delta, earlier, stepped, momentum])
+
+    assert distance(*both(step)) < 1e-5
+
+
 def test_arrays_that_do_not_fit_are_left_to_numpy(both):
     rows, packed, scales = np.zeros((2, 256), np.float32), np.zeros(128, np.uint8), np.zeros(8, np.uint8)
     frozen = rows.copy()
