@@ -322,6 +322,9 @@ INLINE int is_streamed(arrays all, count start, count size) {
     return CAN_STREAM && borders % (4 * LINE) == 0;
 }
 
+/* Returns how many values come before the first whole cache line. Once they are done, the others can be streamed. */
+INLINE count measure_head(arrays all) { return CAN_STREAM ? -(uintptr_t)all.new_parameters % (4 * LINE) / 4 : 0; }
+
 INLINE void step_row(arrays all, count start, count size, const float *white, shares of, scale_sums *sums) {
     int streams = is_streamed(all, start, size);
     for (count column = 0; column < size; column += LANES) {
@@ -353,7 +356,10 @@ INLINE void add_sums(scale_sums sums, double *totals) {
 
 void step_vector(const arrays *all, const shares *of, double *totals, count size) {
     scale_sums sums = {0};
-    step_row(*all, 0, size, all->delta, *of, &sums);
+    count head = least(measure_head(*all), size), tail = size - (size - head) % LINE;
+    step_row(*all, 0, head, all->delta, *of, &sums);
+    step_row(*all, head, tail - head, all->delta + head, *of, &sums);
+    step_row(*all, tail, size - tail, all->delta + tail, *of, &sums);
     add_sums(sums, totals);
     FINISH_STREAMS();
 }
@@ -361,14 +367,16 @@ void step_vector(const arrays *all, const shares *of, double *totals, count size
 void step_tiles(const arrays *all, const shares *of, double *totals, count stride, count length, count width,
                 count tiles, int is_tall, const float *roots) {
     block root, lines, white;
+    count head = is_tall || stride % LINE ? 0 : measure_head(*all);
     for (count tile = 0; tile < tiles; tile++, roots += width * width) {
         read_block(roots, width, width, width, root);
-        for (count at = 0; at < length; at += SIDE) {
-            count some = least(length - at, SIDE), rows = is_tall ? some : width, columns = is_tall ? width : some;
+        for (count at = 0, some; at < length; at += some) {
+            some = least(length - at, at < head ? head : SIDE);
+            count rows = is_tall ? some : width, columns = is_tall ? width : some;
             count start = is_tall ? at * stride + tile * width : tile * width * stride + at;
             const float *left = is_tall ? lines : root, *right = is_tall ? root : lines;
             read_block(all->delta + start, stride, rows, columns, lines);
-            count ahead = at + 2 * SIDE > length ? 0 : is_tall ? SIDE * stride : SIDE;
+            count ahead = at + 2 * some > length ? 0 : is_tall ? some * stride : some;
             scale_sums sums = {0};
             for (count row = 0; row < rows + BEHIND; row += ROWS) {
                 for (count next = row; next < least(row + ROWS, rows); next++)

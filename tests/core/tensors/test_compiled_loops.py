@@ -197,8 +197,8 @@ def test_the_outer_step_is_the_same_and_stays_inside_of_its_arrays(both, shape, 
     assert distance(compiled, plain) < 1e-5
 
 
-@pytest.mark.parametrize("shape", [(1024,), (16, 576), (3000, 128), (70, 1024), (200, 48), (40, 72)], ids=str)
-@pytest.mark.parametrize("shifts", [(0, 0), (0, 8), (8, 0)], ids=str)
+@pytest.mark.parametrize("shape", [(9,), (1030,), (16, 576), (3000, 128), (70, 1024), (200, 48), (40, 72)], ids=str)
+@pytest.mark.parametrize("shifts", [(0, 0), (0, 8), (8, 0), (4, 4), (15, 15)], ids=str)
 @pytest.mark.parametrize("in_place", [False, True])
 def test_the_outer_step_is_the_same_where_it_writes_whole_cache_lines(both, shape, shifts, in_place):
     size = int(np.prod(shape))
