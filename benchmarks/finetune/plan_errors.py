@@ -75,6 +75,7 @@ def make_request(trial: Trial, result: Result, rows: Rows) -> PlanRequest:
         trains_on_cpu=trial.timing != "virtual",
         dtype="BF16" if is_lora and result.hardware.endswith("bf16") else "F32",
         is_lora=is_lora,
+        slowdown=1.0 if trial.timing == "virtual" else result.slowdown,
     )
 
 

@@ -45,6 +45,7 @@ class Result:
         node_steps: The steps that each node made.
         is_one_model: Whether all nodes ended with the same parameters.
         commit: The version of this repository.
+        slowdown: What ``gradientmail plan --cpu`` measured of the processor, just before the trial.
     """
 
     loss: float
@@ -56,6 +57,7 @@ class Result:
     is_one_model: bool = True
     hardware: str = ""
     commit: str = ""
+    slowdown: float = 1.0
 
 
 Rows: TypeAlias = Mapping[Trial, Result]

@@ -31,6 +31,7 @@ from gradientmail_core.mailbox.doctor_checks import (
 )
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
 from gradientmail_core.sim.forecast import Forecast, forecast_job, make_steady_request
+from gradientmail_core.sim.processor_speed import measure_slowdown
 from gradientmail_core.sim.settings_search import (
     CHOSEN,
     INTERVAL_TOLERANCE,
@@ -125,7 +126,7 @@ def plan_run(
         step_seconds: Duration of an optimizer step on one machine.
         steps: Optimizer steps of the whole training, as on one machine. The machines share them.
         tokens: Tokens in each step of a machine.
-        cpu: The machines train on their processors, so merging takes time from training.
+        cpu: The machines train on processors like this computer's, so merging takes time from training.
         store: Whose prices count: s3, r2, gcs, azure, b2, or own for a directory or a server of yours.
         measure: Measure this machine's connection to a mailbox, such as s3://my-bucket/test, and use its prices.
         max_cost: Budget of each machine for the store, such as 20/day.
@@ -154,6 +155,7 @@ def plan_run(
         trains_on_cpu=cpu,
         dtype=dtype,
         is_lora=lora,
+        slowdown=measure_slowdown() if cpu else 1.0,
     )
     if measure is not None:
         request = asyncio.run(_measure_connection(request, measure))

@@ -50,7 +50,8 @@ class Fleet:
 
     ``tokens`` is the number per training step. Step times vary by ``jitter``, as a fraction of ``step_seconds``.
     Payloads count as many bytes as those of a model with so many ``parameters``; 0 is the tiny model itself.
-    ``stride`` steps are simulated at once. A budget is spent at these ``prices``.
+    ``stride`` steps are simulated at once. A budget is spent at these ``prices``. Where merging takes time, that is
+    multiplied by ``slowdown``.
 
     With ``cycles``, the steady state is measured: the initial parameters take no time to load, and after a warm-up the
     whole model is merged so many times. ``seconds`` is then only a limit.
@@ -71,6 +72,7 @@ class Fleet:
     faults: Schedule = ()
     seed: int = 0
     trains_on_cpu: bool = False
+    slowdown: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)

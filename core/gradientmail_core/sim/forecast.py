@@ -8,7 +8,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
+from gradientmail_core.sim.computing import MERGE_SECONDS
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.settings_search import (
     BYTES_MERGED,
@@ -101,7 +103,8 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
         tokens=request.tokens,
     )
     strides = max(round(own_steps * nodes / stride), 1)
-    fleet = replace(fleet, stride=stride, prices=request.prices, jitter=0.02, trains_on_cpu=request.trains_on_cpu)
+    fleet = replace(fleet, stride=stride, prices=request.prices, jitter=0.02)
+    fleet = replace(fleet, trains_on_cpu=request.trains_on_cpu, slowdown=request.slowdown)
     timing = time_job(fleet, strides, request.initial_bits)
     simulated_steps = strides * stride / nodes
     later_steps = max(request.steps / request.nodes - simulated_steps, 0.0)
@@ -110,13 +113,15 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
     useful_share = min(max(steady.useful_share, 0.01), 1.0)
     if request.mtbf is not None:  # a few merges may well pass without a crash
         useful_share = min(useful_share, request.mtbf / (request.mtbf + request.down))
-    later_merges = later_steps / max(steady.interval, 1)
+    interval = _find_later_interval(request, steady)
+    later_merges = later_steps / interval
     training_seconds = (timing.seconds - timing.joining_seconds - timing.leaving_seconds) * speed
     merge_seconds = max(training_seconds - timing.most_steps * request.step_seconds, 0.0) / max(timing.merges, 1.0)
     later_seconds = (later_steps + exposed_steps * (1 / useful_share - 1)) * request.step_seconds
     later_seconds += later_merges * merge_seconds
     seconds = timing.seconds * speed + later_seconds
-    traffic, prices, later_days = timing.traffic, request.prices, later_seconds / SECONDS_PER_DAY
+    traffic, prices = timing.traffic, request.prices
+    later_egress = steady.egress_dollars * later_seconds / SECONDS_PER_DAY * max(steady.interval, 1) / interval
     return Forecast(
         request=request,
         seconds=seconds,
@@ -125,7 +130,17 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
         most_steps=min(timing.most_steps + later_steps, request.steps),
         # The first merges come before the run knows its pace. Nothing is gained from them if no others follow.
         merges=min(timing.merges + later_merges, 1 + 2 * request.steps / request.nodes / max(steady.interval, 1)),
-        egress_dollars=prices.cost(0, 0, traffic.bytes_down) * speed / nodes + steady.egress_dollars * later_days,
+        egress_dollars=prices.cost(0, 0, traffic.bytes_down) * speed / nodes + later_egress,
         request_dollars=prices.cost(traffic.puts + traffic.lists, traffic.gets, 0) / nodes
         + steady.request_dollars * (seconds - timing.seconds) / SECONDS_PER_DAY,
     )
+
+
+def _find_later_interval(request: PlanRequest, steady: Estimate) -> float:
+    """Return the steps between the later merges. The ``steady`` state is simulated without their processor time."""
+    if steady.settings.sync_every:
+        return max(steady.interval, 1)
+    merge_seconds = request.parameters * request.slowdown * MERGE_SECONDS
+    middle = request.steps // request.nodes // 2
+    busy_seconds = count_busy_seconds(0.0, merge_seconds, trains_on_cpu=request.trains_on_cpu, step=middle)
+    return max(steady.interval, min(busy_seconds / request.step_seconds, LONGEST_INTERVAL), 1)

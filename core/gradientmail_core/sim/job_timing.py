@@ -56,6 +56,7 @@ class _TimedNode(SimulatedNode):
     """
 
     last_step_at = 0.0
+    request_seconds = REQUEST_SECONDS
     _lost_seconds = 0.0
 
     async def _count_step(self, engine: Node, learner: StridingLearner) -> None:
@@ -65,7 +66,7 @@ class _TimedNode(SimulatedNode):
         await super()._count_step(engine, learner)
         seconds = (sum(learner.versions) - versions) * self.clock.parameters * ALIGN_SECONDS
         if self.trains_on_cpu and isinstance(self.mailbox, SimulatedStore):
-            lost = self.clock.busy_seconds + REQUEST_SECONDS * self.mailbox.traffic.requests
+            lost = self.clock.busy_seconds + self.request_seconds * self.mailbox.traffic.requests
             seconds, self._lost_seconds = seconds + lost - self._lost_seconds, lost
         await self.clock.sleep(seconds)
 
@@ -85,13 +86,14 @@ class _JobRun(FleetRun):
         return round(size * self._initial_bits / 32) if key.startswith(BASE) else size
 
     def _make_clock(self, number: int) -> VirtualClock:
-        return ComputingClock(self.loop, self._fleet.parameters / self._fragments)
+        return ComputingClock(self.loop, self._fleet.slowdown * self._fleet.parameters / self._fragments)
 
     def _start(self, node: SimulatedNode) -> SimulatedNode:
         transfer_seconds = self._fleet.parameters / self._fleet.network.bandwidth
         node.rest_seconds = max(node.rest_seconds, REST_SHARE * max(node.stride * node.step_seconds, transfer_seconds))
         values = {name: getattr(node, name) for name in SimulatedNode.__slots__}
         timed = _TimedNode(**values | {"job": Job(self._strides), "min_nodes": self._fleet.nodes})
+        timed.request_seconds *= self._fleet.slowdown
         return timed.launch()
 
     async def time(self) -> JobTiming:

@@ -53,7 +53,8 @@ class PlanRequest:
     """The run to plan. ``bandwidth`` is in bytes per second, all times are in seconds.
 
     ``max_cost`` is the budget in dollars for each node and day, at the store's ``prices``. The middle of a training of
-    so many ``steps`` is simulated. The trained parameters begin with the precision of ``dtype``.
+    so many ``steps`` is simulated. The trained parameters begin with the precision of ``dtype``. For ``slowdown``,
+    see :mod:`gradientmail_core.sim.processor_speed`.
     """
 
     parameters: int
@@ -71,6 +72,7 @@ class PlanRequest:
     trains_on_cpu: bool = False
     dtype: Literal["F32", "BF16"] = "F32"
     is_lora: bool = False
+    slowdown: float = 1.0
 
     @property
     def initial_bits(self) -> float:

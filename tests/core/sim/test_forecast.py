@@ -21,6 +21,20 @@ def test_more_machines_finish_sooner():
     assert 1.6 < two.speed_up < 2 < four.speed_up < 4
 
 
+def test_slow_processor_takes_more_of_the_training():
+    fast = PlanRequest(80_000_000, 2, bandwidth=5e6, step_seconds=2.0, steps=160, trains_on_cpu=True)
+    assert 160 < predict(fast).seconds < predict(replace(fast, slowdown=5.0)).seconds / 1.1
+
+
+def test_later_merges_are_as_rare_as_the_processor_needs(monkeypatch):
+    request = PlanRequest(10**9, 2, bandwidth=125e6, step_seconds=2.0, steps=3000, trains_on_cpu=True, slowdown=3.0)
+    short = predict(request)
+    monkeypatch.setattr(forecast, "LEAST_STEPS", 10**6)
+    whole = predict(request)
+    assert short.seconds == pytest.approx(whole.seconds, rel=0.05)
+    assert (short.merges, short.egress_dollars) == pytest.approx((whole.merges, whole.egress_dollars), rel=0.3)
+
+
 def test_shortcuts_agree_with_a_simulation_of_all_steps(monkeypatch):
     request = replace(ADAPTERS, parameters=250_000_000, steps=5000)
     short = predict(request)
