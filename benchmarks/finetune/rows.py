@@ -45,7 +45,7 @@ class Result:
         node_steps: The steps that each node made.
         is_one_model: Whether all nodes ended with the same parameters.
         commit: The version of this repository.
-        slowdown: What ``gradientmail plan --cpu`` measured of the processor, just before the trial.
+        slowdown: What ``gradientmail plan --cpu`` measured of the processor, just before the trial; 1 if unknown.
     """
 
     loss: float

@@ -274,6 +274,8 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
             f"At ${machine_price / 24:,.2f} an hour for a machine, the training costs ${alone:,.2f} on one, and "
             f"${together:,.2f} on {nodes}, including the store."
         )
+    if request.trains_on_cpu:
+        lines.append("Merging is timed for this computer's processor. If the machines differ, plan on one of them.")
     if request.max_cost is not None and chosen.dollars > request.max_cost:
         lines.append(f"The run can't keep a budget of ${request.max_cost:g} a day.")
     if nodes > (simulated := chosen.outcome.fleet.nodes):

@@ -113,12 +113,13 @@ def test_plan_promises_little_of_four_machines_in_a_short_job(capsys: pytest.Cap
 
 
 def test_only_training_on_the_processor_depends_on_this_computer(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def plan_seconds(slowdown: float, *flags: str) -> float:
         monkeypatch.setattr("gradientmail_core.cli.plan.measure_slowdown", lambda: slowdown)
         options = "plan --parameters 10M --step-seconds 0.2 --steps 100 --bandwidth 1Gbit --store own"
         assert run_command([*options.split(), *flags, "--json", str(tmp_path / "plan.json")]) == 0
+        assert ("this computer's processor" in capsys.readouterr().out) == ("--cpu" in flags)
         return json.loads((tmp_path / "plan.json").read_text(encoding="utf-8"))["seconds"]
 
     assert 1.2 * plan_seconds(5.0) < 1.2 * plan_seconds(1.0, "--cpu") < plan_seconds(5.0, "--cpu")
