@@ -22,7 +22,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
 
 from gradientmail_core.adapters import torch_deepspeed, torch_optimizer_state, torch_shards
 from gradientmail_core.adapters.frozen_fingerprint import combined_digest
@@ -192,7 +191,7 @@ class TorchModel:
         _reshard(self.module)
         if self.uses_deepspeed:
             return torch.distributed.get_world_size() > 1
-        return any(isinstance(tensor.parameter, DTensor) for tensor in self._trainable.values())
+        return any(torch_shards.is_dtensor(tensor.parameter) for tensor in self._trainable.values())
 
     @property
     def uses_deepspeed(self) -> bool:

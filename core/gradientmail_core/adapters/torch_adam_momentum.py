@@ -9,6 +9,7 @@ The value is changed only inside ``optimizer.step()``, so schedulers and checkpo
 
 import functools
 import re
+import sys
 import threading
 from typing import Any, Final
 from weakref import WeakSet
@@ -40,7 +41,8 @@ def set_stride(stride: int) -> None:
     """Say for how many steps of a job each optimizer step on this thread stands from now on. 1 changes nothing."""
     _restore_betas()  # a step that raises doesn't get to that
     _step.stride = min(stride, MAX_STRIDE)
-    if stride > 1:
+    # Each optimizer loads PyTorch's compiler. Until there is one, the hooks would only stop training for that import.
+    if stride > 1 and "torch._dynamo" in sys.modules:
         _register_hooks()
 
 

@@ -10,11 +10,10 @@ from typing import Final
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor
 
 from gradientmail_core.adapters.torch_device_copies import overwrite, to_host
 from gradientmail_core.adapters.torch_fingerprint import wraps_tensors
-from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of
+from gradientmail_core.adapters.torch_shards import gather, is_divided, is_dtensor, shape_of
 
 _PROBED_VALUES: Final = 256
 _WATCHED: Final = 8
@@ -42,7 +41,7 @@ def find_copies(frozen: Mapping[str, Tensor], trained: Mapping[str, Tensor]) -> 
             sources[shape_of(tensor), _probe(tensor)].append(name)
     copies = {}
     for name, tensor in frozen.items():
-        is_plain = tensor.is_floating_point() and (isinstance(tensor, DTensor) or not wraps_tensors(tensor))
+        is_plain = tensor.is_floating_point() and (is_dtensor(tensor) or not wraps_tensors(tensor))
         if shape_of(tensor) not in shapes or tensor.is_meta or not is_plain:
             continue
         values = _probe(tensor)

@@ -12,7 +12,6 @@ from typing import Final, cast
 
 import torch
 from torch import Tensor, nn
-from torch.distributed.tensor import DTensor
 
 from gradientmail_core.adapters import torch_deepspeed
 from gradientmail_core.adapters.torch_fingerprint import wraps_tensors
@@ -24,6 +23,7 @@ from gradientmail_core.adapters.torch_parameter_names import (
     is_a,
     strip_attribute_prefix,
 )
+from gradientmail_core.adapters.torch_shards import is_dtensor
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
 from gradientmail_core.tensors.schema import OUTSIDE_MODEL
@@ -99,7 +99,7 @@ def _is_trainable(group: Sequence[TensorLocation]) -> bool:
 
 def _identity(parameter: nn.Parameter) -> object:
     """Return a key that is equal for tied parameters: the same object, or another view of the same memory."""
-    if isinstance(parameter, DTensor) or parameter.layout != torch.strided or wraps_tensors(parameter):
+    if is_dtensor(parameter) or parameter.layout != torch.strided or wraps_tensors(parameter):
         return id(parameter)
     if parameter.numel() == 0 or parameter.device.type == "meta":
         return id(parameter)
@@ -146,7 +146,7 @@ def refuse_untrainable(tensor: ModelTensor) -> None:
         raise ConfigurationError(
             f"{tensor.name} is on the meta device.", "Materialize the model before you join the run."
         )
-    is_quantized = wraps_tensors(parameter) and not isinstance(parameter, DTensor)
+    is_quantized = wraps_tensors(parameter) and not is_dtensor(parameter)
     if is_quantized or getattr(parameter, "quant_state", None) is not None or parameter.dtype not in _TRAINABLE_DTYPES:
         raise ConfigurationError(
             f"{tensor.name} is trainable, but a {type(parameter.data).__name__} of {parameter.dtype} can't be merged.",

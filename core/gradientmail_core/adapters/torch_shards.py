@@ -1,17 +1,26 @@
 """Parameters that are divided among processes, by FSDP2, tensor parallelism or DeepSpeed."""
 
+import sys
 from collections.abc import Sequence
+from typing import TYPE_CHECKING, TypeGuard
 
 from torch import Tensor
-from torch.distributed.tensor import DTensor, distribute_tensor
 
 from gradientmail_core.adapters import torch_deepspeed
 from gradientmail_core.adapters.torch_device_copies import overwrite, to_host
 
+if TYPE_CHECKING:
+    from torch.distributed.tensor import DTensor
+
+
+def is_dtensor(tensor: Tensor) -> TypeGuard["DTensor"]:
+    """Return whether this is a ``DTensor``, without importing its module, which can take a second."""
+    return isinstance(tensor, getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ()))
+
 
 def is_divided(parameter: Tensor) -> bool:
     """Return whether reading the parameter is a collective operation."""
-    return isinstance(parameter, DTensor) or torch_deepspeed.is_managed(parameter)
+    return is_dtensor(parameter) or torch_deepspeed.is_managed(parameter)
 
 
 def shape_of(parameter: Tensor) -> tuple[int, ...]:
@@ -24,7 +33,7 @@ def gather(parameter: Tensor) -> Tensor:
     if torch_deepspeed.is_managed(parameter):
         return torch_deepspeed.gather(parameter)
     tensor = parameter.detach()
-    if not isinstance(tensor, DTensor):
+    if not is_dtensor(tensor):
         return tensor
     if tensor.device.type != tensor.device_mesh.device_type:  # NCCL can't gather shards that are offloaded to the CPU
         tensor = tensor.to(tensor.device_mesh.device_type)
@@ -33,7 +42,9 @@ def gather(parameter: Tensor) -> Tensor:
 
 def scatter(parameter: Tensor, values: Tensor) -> None:
     """Collective. Overwrite a divided parameter with ``values``, which all processes have."""
-    if isinstance(parameter, DTensor):
+    if is_dtensor(parameter):
+        from torch.distributed.tensor import distribute_tensor
+
         shards = distribute_tensor(values.to(parameter.dtype), parameter.device_mesh, parameter.placements)
         overwrite(local_shard(parameter), shards.to_local())
     else:
@@ -43,7 +54,7 @@ def scatter(parameter: Tensor, values: Tensor) -> None:
 def local_shard(parameter: Tensor) -> Tensor:
     """Return the part of the parameter that this process computes with."""
     tensor = parameter.detach()
-    return tensor.to_local() if isinstance(tensor, DTensor) else tensor
+    return tensor.to_local() if is_dtensor(tensor) else tensor
 
 
 def copy_local_parts(parameter: Tensor) -> tuple[Tensor, ...]:

@@ -1,3 +1,5 @@
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -68,3 +70,19 @@ def test_checkpoints_have_the_betas_of_the_script():
             optimizer.step(lambda: 1 / 0)
     saved.append(optimizer.state_dict())
     assert [state["param_groups"][0]["betas"] for state in saved] == [(0.9, 0.999)] * 2
+
+
+def test_training_does_not_stop_for_imports_before_there_is_an_optimizer():
+    program = """
+import sys, torch
+import gradientmail_core.adapters.torch
+from gradientmail_core.adapters.torch_adam_momentum import set_stride
+
+set_stride(2)
+print({"torch._dynamo", "torch.distributed.tensor"} & set(sys.modules))
+optimizer = torch.optim.Adam([torch.nn.Parameter(torch.ones(1))])
+set_stride(2)
+optimizer.step(lambda: print(optimizer.param_groups[0]["betas"]))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert done.stdout.splitlines() == ["set()", str((0.9**2, 0.999))]
