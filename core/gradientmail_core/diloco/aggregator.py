@@ -267,8 +267,9 @@ class Aggregator:
         codec = min(codecs, key=lambda name: count_bytes(name, 2**16))
         link_seconds = pace.find_transfer_seconds(codec) * self._host.uploader.busy_share
         merge_seconds = self._state.merges.model_seconds
+        slows_training = self._host.trains_on_cpu and not self._host.load.is_idle
         busy_seconds = count_busy_seconds(
-            link_seconds, merge_seconds, trains_on_cpu=self._host.trains_on_cpu, step=self._find_newest_step(collected)
+            link_seconds, merge_seconds, trains_on_cpu=slows_training, step=self._find_newest_step(collected)
         )
         if run_view.nodes.is_alone and not self._state.reported_nodes - {self._host.node}:
             busy_seconds = max(busy_seconds, lone_interval(self._host.clock.now() - self._state.joined_at))

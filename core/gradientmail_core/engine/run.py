@@ -7,6 +7,7 @@ from typing import Protocol
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import Clock
 from gradientmail_core.engine.reported_loss import TrainingLoss
+from gradientmail_core.engine.training_load import TrainingLoad
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
@@ -53,9 +54,10 @@ class Host:
     splits_work: bool = False
     """Whether this process trains a share of a job, instead of all its steps."""
     trains_on_cpu: bool = False
-    """Whether merging takes processor time from training."""
+    """Whether merging can take processor time from training. It does unless the ``load`` is idle."""
     scale: float = 1.0
     """How many parameters each one of the model stands for. A simulation lets a tiny model behave like a large one."""
+    load: TrainingLoad = field(default_factory=TrainingLoad)
 
     def can_commit(self, node: str) -> bool:
         """Return False if ``node`` hasn't got the run's secret, which commits need."""

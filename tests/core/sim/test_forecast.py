@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from gradientmail_core.engine.training_load import TrainingLoad
 from gradientmail_core.sim import forecast
 from gradientmail_core.sim.forecast import forecast_job, make_steady_request
 from gradientmail_core.sim.settings_search import INITIAL_BITS, PlanRequest, simulate_default
@@ -24,6 +25,13 @@ def test_more_machines_finish_sooner():
 def test_slow_processor_takes_more_of_the_training():
     fast = PlanRequest(80_000_000, 2, bandwidth=5e6, step_seconds=2.0, steps=160, trains_on_cpu=True)
     assert 160 < predict(fast).seconds < predict(replace(fast, slowdown=5.0)).seconds / 1.1
+
+
+def test_processor_is_not_spared_for_a_training_that_leaves_it_idle(monkeypatch):
+    request = PlanRequest(80_000_000, 2, bandwidth=5e7, step_seconds=1.0, steps=160, trains_on_cpu=True, slowdown=5.0)
+    busy = predict(request).merges
+    monkeypatch.setattr(TrainingLoad, "is_idle", True)
+    assert predict(request).merges > 1.2 * busy
 
 
 def test_later_merges_are_as_rare_as_the_processor_needs(monkeypatch):
