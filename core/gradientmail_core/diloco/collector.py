@@ -38,7 +38,7 @@ from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.create_once import get_payload
 from gradientmail_core.protocol.keys import LIVE, SnapshotKey, parse_live_key
 from gradientmail_core.protocol.records import Refusal
-from gradientmail_core.tensors.kernels import sum_of_squares
+from gradientmail_core.tensors.kernels import dot
 
 LISTING = "/"  # names the listing among the requests; no node has this name
 LISTING_MIN_MISSING = int(S3.write / S3.read)  # a listing costs about as much as this many reads
@@ -60,7 +60,7 @@ class SnapshotCollector:
         self._spool = Spool(self._run.settings.merge_memory)
         # Only the first versions are compared with it, before the usual norm of a delta is known.
         is_warmup = state.latest.version < WARMUP_VERSIONS
-        self.parameter_norm = math.sqrt(sum_of_squares(state.parameters)) if is_warmup else math.inf
+        self.parameter_norm = math.sqrt(dot(state.parameters, state.parameters)) if is_warmup else math.inf
         self._commit_checks = 0
         self._opened_at = self._commit_checked_at = self._host.clock.now()
 
