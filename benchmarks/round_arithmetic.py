@@ -78,7 +78,7 @@ def list_parts(layout: FragmentLayout, codec: Codec) -> Iterator[tuple[str, Call
     noise = np.random.default_rng(0).standard_normal(2**20 + 7, np.float32)
     parameters, delta, earlier, stepped, momentum = (np.resize(np.roll(noise, n), layout.size) for n in range(5))
     deltas = [encode_fragment(codec, values) for values in (delta, earlier)]
-    shares = [Contribution(str(n), 1.0, each.read, encoded_squares(each, layout)) for n, each in enumerate(deltas)]
+    shares = [Contribution(str(n), 1.0, one.read, encoded_squares(one, layout), one) for n, one in enumerate(deltas)]
     outer = settings.outer.for_round(5, merge=MeasuredMerge(layout, 1.5))
     residual = allocate_residual(layout.size, "BF16")
     FeedbackEncoder(codec, Residual(), residual).encode(layout.size, partial(subtract_part, delta, earlier, ()))

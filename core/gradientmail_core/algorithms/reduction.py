@@ -18,10 +18,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core import large_arrays
-from gradientmail_core.tensors import kernels
+from gradientmail_core.tensors import compiled_loops, kernels
 from gradientmail_core.tensors.codec_buffers import ExactBuffers
 from gradientmail_core.tensors.codec_integer import INT2, sum_int2_squares
-from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
+from gradientmail_core.tensors.encoded_fragment import EncodedFragment, InMemoryFragment
+from gradientmail_core.tensors.encoded_sums import add_encoded
 from gradientmail_core.tensors.kernels import BLOCK, SPAN
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
@@ -58,12 +59,14 @@ class Contribution:
     * ``read``: returns a range of its values, like
       :meth:`~gradientmail_core.tensors.encoded_fragment.EncodedFragment.read`.
     * ``squares``: the result of :func:`piece_squares`, if it is already known, so that it isn't computed twice.
+    * ``encoded``: the fragment that ``read`` decodes, if there is one. Some formats are added up faster from it.
     """
 
     node: str
     weight: float
     read: ReadSpan
     squares: PieceTotals | None = None
+    encoded: EncodedFragment | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,11 +225,14 @@ def weighted_sum(
     delta = _result(measured.layout, out)
     factors = coefficients.astype(np.float32)
     partial = np.zeros(_segment_count(measured.segments))
+    is_uniform = cosine is None and factors.size and (factors == factors[:, :1]).all()
+    encoded = [contribution.encoded for contribution in measured.contributions]
 
     def span(start: int, stop: int) -> None:
         segments, total = measured.segments[start // SPAN], delta[start:stop]
         unit = cosine.unit_buffer(stop - start) if cosine is not None else None
-        _accumulate(measured, factors, segments, start, total, cosine, unit)
+        if not (is_uniform and add_encoded(encoded, factors[:, 0].tolist(), start, total)):
+            _accumulate(measured, factors, segments, start, total, cosine, unit)
         _store_square_sums(total, segments, partial)
         if cosine is not None:
             cosine.store_sum(start, unit)
@@ -452,21 +458,25 @@ def _square_sums(values: FlatArray, places: Sequence[slice]) -> list[float]:
     They are computed in fp32, which is twice as fast, with a relative error of at most 8e-6 and usually 1e-8. If fp32
     can't represent the squares, or a value is not finite, fp64 is used.
     """
-    squares = _scratch("merge.squares", values.size)
     with np.errstate(over="ignore", invalid="ignore", under="ignore"):  # callers check whether the result is finite
-        np.multiply(values, values, out=squares)
-        sums = [_lane_sum(squares[place]) for place in places]
+        sums = [_lane_sum(values[place]) for place in places]
         return [
             total if _MIN_FP32_SQUARES <= total < math.inf else _exact_sum(values[place])
             for total, place in zip(sums, places, strict=True)
         ]
 
 
-def _lane_sum(squares: FlatArray) -> float:
-    """Return the sum of at most one span of squares."""
-    whole = squares.size // LANES * LANES
-    lanes = np.add.reduce(squares[:whole].reshape(-1, LANES), axis=0)
-    return float(np.add.reduce(lanes.astype(np.float64)) + np.add.reduce(squares[whole:].astype(np.float64)))
+def _lane_sum(values: FlatArray) -> float:
+    """Return the sum of squares of at most one span."""
+    whole = values.size // LANES * LANES
+    total = np.add.reduce(np.square(values[whole:]).astype(np.float64)) if whole < values.size else 0.0
+    if whole:
+        lanes = np.zeros(LANES, np.float32)
+        if not compiled_loops.add_squares(values[:whole], lanes):
+            squares = np.square(values[:whole], out=_scratch("merge.squares", whole))
+            np.add.reduce(squares.reshape(-1, LANES), axis=0, out=lanes)
+        total += np.add.reduce(lanes.astype(np.float64))
+    return float(total)
 
 
 def _exact_sum(values: FlatArray) -> float:

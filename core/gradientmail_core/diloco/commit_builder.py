@@ -123,7 +123,7 @@ def merge_snapshots(
         merge = WeightedMean(merge.clip)
     weights = _compute_weights(run, latest, accepted)
     contributions = [
-        Contribution(snapshot.record.node, weight, snapshot.delta.read, np.array(snapshot.squares))
+        Contribution(snapshot.record.node, weight, snapshot.delta.read, np.array(snapshot.squares), snapshot.delta)
         for snapshot, weight in zip(accepted, weights, strict=True)
     ]
     merged = merge(contributions, layout, large_arrays.empty(layout.size))

@@ -40,6 +40,7 @@ from gradientmail_core.protocol.records import LEAN_FORMAT, Manifest, Section
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codecs import Codec, get_codec
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment, is_plain_fp32
+from gradientmail_core.tensors.encoded_sums import add_encoded
 from gradientmail_core.tensors.kernels import SPAN, checksum, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
@@ -299,7 +300,8 @@ def apply_change(
 
     def apply(start: int, stop: int) -> None:
         part = result[start:stop]
-        np.add(parameters[start:stop], change.read(start, stop, part), out=part)
+        if not add_encoded([change], [1.0], start, part, parameters[start:stop]):
+            np.add(parameters[start:stop], change.read(start, stop, part), out=part)
         round_trip(part, master)
 
     for_spans(result.size, apply)

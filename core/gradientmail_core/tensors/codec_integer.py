@@ -135,17 +135,20 @@ class FourLevelCoder:
 
 def sum_int2_squares(parts: Sequence[Uint8Array], start: int, stop: int) -> NDArray[np.float64]:
     """Return the sums of squares of the whole groups ``start`` to ``stop`` in INT2, without decoding them."""
-    words = INT2.group // 32
+    words, sums = INT2.group // 32, np.empty(stop - start)
+    scales, packed = parts[0][4 * start : 4 * stop], parts[1][8 * words * start : 8 * words * stop]
+    if compiled_loops.sum_int2_squares(packed, scales, sums):
+        return sums
     # Count the high levels: in each half of a byte, in each byte, in each word, and in each group.
-    counts = parts[1][8 * words * start : 8 * words * stop].view(np.uint64) & np.uint64(0x5555555555555555)
+    counts = packed.view(np.uint64) & np.uint64(0x5555555555555555)
     for shift, mask in ((2, 0x3333333333333333), (4, 0x0F0F0F0F0F0F0F0F)):
         counts = (counts & np.uint64(mask)) + (counts >> np.uint64(shift) & np.uint64(mask))
     counts *= np.uint64(0x0101010101010101)
     counts >>= np.uint64(56)
     high = np.einsum("ij->i", counts.view(np.int64).reshape(-1, words))
     with np.errstate(invalid="ignore"):
-        squares = np.square(_read_scales(parts[0][4 * start : 4 * stop]), dtype=np.float64)
-        sums: NDArray[np.float64] = squares[::2] * (INT2.group - high) + squares[1::2] * high
+        squares = np.square(_read_scales(scales), dtype=np.float64)
+        np.add(squares[::2] * (INT2.group - high), squares[1::2] * high, out=sums)
     return sums
 
 

@@ -27,6 +27,7 @@ enum { LANES = 4, VECTORS = 4, CAN_STREAM = 0 };
 enum { ROWS = 4, SIDE = 64, GROUP = 256 };
 enum { LINE = 16 }; /* values in a cache line */
 enum { BEHIND = 2 * ROWS }; /* multiplying so many rows takes longer than memory needs to answer */
+enum { STRIP_ROWS = 16, STRIP_TILES = 16 }; /* with rows of only four tiles, a step takes a fifth longer */
 enum { AHEAD = 2 * GROUP }; /* encoding so many values takes longer than memory needs to answer */
 
 #define INLINE static inline __attribute__((always_inline))
@@ -171,6 +172,79 @@ count encode_difference(const float *a, const float *b, const uint16_t *earlier,
             store(sums + start + at, load(b + start + at, LANES) + load(decoded + at, LANES), LANES);
     }
     return groups;
+}
+
+/* -- sums with the bits that numpy gives ------------------------------------------------------------------------ */
+
+/* `base` may be NULL. Levels are multiplied before they are chosen, so no product is fused with its sum. */
+int add_int2(const uint8_t *const *packed, const uint8_t *const *scales, const float *factors, count terms,
+             count groups, const float *base, float *sums) {
+    words zeros = {0}, high_bits = {0};
+    for (int lane = 0; lane < LANES; lane++) high_bits[lane] = 1u << 2 * lane;
+    for (count group = 0, start = 0; group < groups; group++, start += GROUP) {
+        for (count at = start + AHEAD; at < least(start + AHEAD + GROUP, groups * GROUP); at += LINE) {
+            __builtin_prefetch(sums + at);
+            if (base) __builtin_prefetch(base + at);
+        }
+        for (count term = 0; term < terms; term++) {
+            uint32_t both;
+            memcpy(&both, scales[term] + 4 * group, 4);
+            if (both << 16 >= INFINITE || both >= INFINITE) return 0;
+            words low = zeros + (both << 16), high = zeros + (both & 0xFFFF0000u);
+            words signs = choose((words)(low != 0), zeros + SIGN, zeros); /* a level of zero has no sign */
+            words high_signs = choose((words)(high != 0), zeros + SIGN, zeros);
+            low = (words)((floats)low * factors[term]), high = (words)((floats)high * factors[term]);
+            const float *before = term ? sums : base;
+            for (count at = start; at < start + GROUP; at += LANES) {
+                uint32_t codes = 0;
+                memcpy(&codes, packed[term] + at / 4, LANES / 4);
+                words is_high = (words)((high_bits & codes) != 0), is_negative = (words)((high_bits << 1 & codes) != 0);
+                floats sum = (floats)(choose(is_high, high, low) ^ (is_negative & choose(is_high, high_signs, signs)));
+                if (before) sum += load(before + at, LANES);
+                store(sums + at, sum, LANES);
+            }
+        }
+    }
+    return 1;
+}
+
+/* `size` is a multiple of `columns`, and that one of LINE. */
+void add_squares(const float *values, count size, count columns, float *sums) {
+    volatile uint32_t unknown = 0; /* keeps the compiler from fusing product and sum, which rounds differently */
+    uint32_t zero = unknown;
+    for (; size; size -= columns, values += columns)
+        for (count at = 0; at < columns; at += LANES) {
+            floats some = load(values + at, LANES);
+            *(floats *)(sums + at) += (floats)((words)(some * some) | zero);
+        }
+}
+
+/* The products are exact. */
+void sum_int2_squares(const uint8_t *packed, const uint8_t *scales, count groups, double *sums) {
+    for (; groups--; packed += GROUP / 4, scales += 4) {
+        uint64_t codes[GROUP / 32];
+        uint32_t both, patterns[2];
+        float levels[2];
+        memcpy(codes, packed, sizeof codes), memcpy(&both, scales, 4);
+        patterns[0] = both << 16, patterns[1] = both & 0xFFFF0000u;
+        memcpy(levels, patterns, sizeof levels);
+        int highs = 0;
+        for (int at = 0; at < GROUP / 32; at++) highs += __builtin_popcountll(codes[at] & 0x5555555555555555u);
+        *sums++ = (double)levels[0] * levels[0] * (GROUP - highs) + (double)levels[1] * levels[1] * highs;
+    }
+}
+
+/* Writes the sum of each row, and behind them that of each column. */
+void sum_table(const uint8_t *restrict table, count rows, count columns, uint64_t *restrict sums) {
+    uint64_t *restrict of_columns = memset(sums + rows, 0, 8 * columns);
+    for (count row = 0; row < rows; row++) {
+        uint64_t total = 0, value;
+        for (count at = 0; at < columns; at++, table += 8) {
+            memcpy(&value, table, 8);
+            total += value, of_columns[at] += value;
+        }
+        sums[row] = total;
+    }
 }
 
 /* -- products of blocks, which stay in the first-level cache ---------------------------------------------------- */
@@ -323,7 +397,7 @@ INLINE int is_streamed(arrays all, count start, count size) {
 }
 
 /* Returns how many values come before the first whole cache line. Once they are done, the others can be streamed. */
-INLINE count measure_head(arrays all) { return CAN_STREAM ? -(uintptr_t)all.new_parameters % (4 * LINE) / 4 : 0; }
+INLINE count measure_head(const float *values) { return CAN_STREAM ? -(uintptr_t)values % (4 * LINE) / 4 : 0; }
 
 INLINE void step_row(arrays all, count start, count size, const float *white, shares of, scale_sums *sums) {
     int streams = is_streamed(all, start, size);
@@ -338,6 +412,13 @@ INLINE void step_row(arrays all, count start, count size, const float *white, sh
         if (streams) STREAM(all.new_earlier + at, momentum), STREAM(all.new_parameters + at, stepped);
         else store(all.new_earlier + at, momentum, left), store(all.new_parameters + at, stepped, left);
     }
+}
+
+INLINE void step_long_row(arrays all, count start, count size, const float *white, shares of, scale_sums *sums) {
+    count head = least(measure_head(all.new_parameters + start), size), tail = size - (size - head) % LINE;
+    step_row(all, start, head, white, of, sums);
+    step_row(all, start + head, tail - head, white + head, of, sums);
+    step_row(all, start + tail, size - tail, white + tail, of, sums);
 }
 
 /* Memory that is asked for before a product arrives during it. The delta's next block begins so far `ahead`. */
@@ -356,18 +437,40 @@ INLINE void add_sums(scale_sums sums, double *totals) {
 
 void step_vector(const arrays *all, const shares *of, double *totals, count size) {
     scale_sums sums = {0};
-    count head = least(measure_head(*all), size), tail = size - (size - head) % LINE;
-    step_row(*all, 0, head, all->delta, *of, &sums);
-    step_row(*all, head, tail - head, all->delta + head, *of, &sums);
-    step_row(*all, tail, size - tail, all->delta + tail, *of, &sums);
+    step_long_row(*all, 0, size, all->delta, *of, &sums);
     add_sums(sums, totals);
+    FINISH_STREAMS();
+}
+
+/* Tall tiles lie side by side. One after the other, they would read memory in short pieces that are far apart. So a few
+ * rows of several are whitened, and then stepped as whole rows. */
+void step_strips(const arrays *all, const shares *of, double *totals, count stride, count length, count width,
+                 count tiles, const float *roots) {
+    block root, lines, white;
+    float strip[STRIP_ROWS][STRIP_TILES * SIDE] __attribute__((aligned(64)));
+    for (count at = 0; at < length; at += STRIP_ROWS)
+        for (count first = 0; first < tiles; first += STRIP_TILES) {
+            count rows = least(length - at, STRIP_ROWS), some = least(tiles - first, STRIP_TILES);
+            count start = at * stride + first * width, columns = some * width;
+            for (count tile = 0; tile < some; tile++) {
+                const float *right = roots + (first + tile) * width * width;
+                if (width < SIDE) read_block(right, width, width, width, root), right = root;
+                read_block(all->delta + start + tile * width, stride, rows, width, lines);
+                multiply(lines, right, white, rows, width, width);
+                write_block(white, rows, width, strip[0] + tile * width, STRIP_TILES * SIDE);
+            }
+            scale_sums sums = {0};
+            for (count row = 0; row < rows; row++)
+                step_long_row(*all, start + row * stride, columns, strip[row], *of, &sums);
+            add_sums(sums, totals);
+        }
     FINISH_STREAMS();
 }
 
 void step_tiles(const arrays *all, const shares *of, double *totals, count stride, count length, count width,
                 count tiles, int is_tall, const float *roots) {
     block root, lines, white;
-    count head = is_tall || stride % LINE ? 0 : measure_head(*all);
+    count head = is_tall || stride % LINE ? 0 : measure_head(all->new_parameters);
     for (count tile = 0; tile < tiles; tile++, roots += width * width) {
         read_block(roots, width, width, width, root);
         for (count at = 0, some; at < length; at += some) {

@@ -28,9 +28,14 @@ _ARGUMENTS: Final = {
     "encode_int2": "*n**fff",
     "decode_int2": "**n*",
     "encode_difference": "***fn****fff",
+    "add_int2": "***nn**",
+    "add_squares": "*nn*",
+    "sum_int2_squares": "**n*",
+    "sum_table": "*nn*",
     "compute_grams": "*nnnni*",
     "find_roots": "*nn*nff**",
     "step_vector": "***n",
+    "step_strips": "***nnnn*",
     "step_tiles": "***nnnni*",
 }
 
@@ -112,6 +117,55 @@ def encode_difference(
     return GROUP * int(LIBRARY.encode_difference(*inputs, *outputs, *limits))
 
 
+def add_int2(
+    terms: Sequence[Sequence[NDArray[np.uint8]]], factors: Sequence[float], base: Floats | None, sums: Floats
+) -> bool:
+    """Write the sum of ``base`` and of the ``terms`` times their factors. A term is the scales and the codes of INT2.
+
+    All levels must be finite, and none negative; otherwise a part of ``sums`` may be written.
+    """
+    size, count = sums.size, len(terms)
+    has_terms = all(_is_in(scales, size // GROUP * 4) and _is_in(packed, size // 4) for scales, packed in terms)
+    if not (LIBRARY and size % GROUP == 0 and has_terms and 0 < count == len(factors) and _is_out(sums, 4 * size)):
+        return False
+    if base is not None and not _is_in(base, 4 * size):
+        return False
+    scales, packed = ((ctypes.c_void_p * count)(*map(_find, parts)) for parts in zip(*terms, strict=True))
+    arrays = None if base is None else _find(base), _find(sums)
+    return bool(LIBRARY.add_int2(packed, scales, (ctypes.c_float * count)(*factors), count, size // GROUP, *arrays))
+
+
+def add_squares(values: Floats, sums: Floats) -> bool:
+    """See the values as rows as long as ``sums``, and add their squares to it, from the first row to the last."""
+    size, columns = values.size, sums.size
+    if not (LIBRARY and columns % GROUP == 0 < columns and size % columns == 0):
+        return False
+    if not (_is_in(values, 4 * size) and _is_out(sums, 4 * columns)):
+        return False
+    LIBRARY.add_squares(_find(values), size, columns, _find(sums))
+    return True
+
+
+def sum_int2_squares(packed: NDArray[np.uint8], scales: NDArray[np.uint8], sums: NDArray[np.float64]) -> bool:
+    """Write the sum of squares of each group."""
+    groups = sums.size
+    if not (LIBRARY and _is_in(packed, groups * GROUP // 4) and _is_in(scales, 4 * groups)):
+        return False
+    if not (_is_out(sums, 8 * groups) and sums.flags.aligned):
+        return False
+    LIBRARY.sum_int2_squares(_find(packed), _find(scales), groups, _find(sums))
+    return True
+
+
+def sum_table(table: NDArray[np.uint64], sums: NDArray[np.uint64]) -> bool:
+    """Write the sums of all rows, and then those of all columns. They wrap around."""
+    if not (LIBRARY and _is_in(table, 8 * table.size) and _is_out(sums, 8 * sum(table.shape)) and sums.flags.aligned):
+        return False
+    rows, columns = table.shape
+    LIBRARY.sum_table(_find(table), rows, columns, _find(sums))
+    return True
+
+
 def compute_grams(slab: Floats, is_tall: bool, grams: Floats) -> bool:
     """Write the inner products of the lines of each tile. ``grams`` has the shape (tiles, width, width)."""
     tiling = _describe_tiles(slab, is_tall, grams)
@@ -159,7 +213,10 @@ def step_outer(
     if roots is None and first.flags.c_contiguous:
         LIBRARY.step_vector(*common, first.size)
     elif roots is not None and (tiling := _describe_tiles(first, is_tall, roots)):
-        LIBRARY.step_tiles(*common, *tiling, _find(roots))
+        if is_tall and len(roots) > 1:
+            LIBRARY.step_strips(*common, *tiling[:-1], _find(roots))
+        else:
+            LIBRARY.step_tiles(*common, *tiling, _find(roots))
     else:
         return False
     if totals is not None:

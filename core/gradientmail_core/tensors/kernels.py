@@ -22,6 +22,7 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.user_text import read_variable
 
@@ -227,8 +228,10 @@ def checksum(values: FlatArray) -> str:
     def hash_span(start: int, stop: int) -> None:
         whole = stop - (stop - start) % (2 * CHECKSUM_COLUMNS)
         table = values[start:whole].view(np.uint64).reshape(-1, CHECKSUM_COLUMNS)
-        sums = np.einsum("ij->i", table).tobytes() + np.add.reduce(table, axis=0).tobytes()
-        digests[start // SPAN] = hashlib.sha256(sums + values[whole:stop].tobytes()).digest()
+        sums = np.empty(sum(table.shape), np.uint64)
+        if not compiled_loops.sum_table(table, sums):
+            sums = np.concatenate([np.einsum("ij->i", table), np.add.reduce(table, axis=0)])
+        digests[start // SPAN] = hashlib.sha256(sums.tobytes() + values[whole:stop].tobytes()).digest()
 
     for_spans(values.size, hash_span)
     return hashlib.sha256(b"".join(digests)).hexdigest()

@@ -168,6 +168,7 @@ SHAPES = [
     (47, 130),
     (130, 47),
     (3000, 70),
+    (1210, 1200),
     (70, 9000),
     (33, 5, 3),
 ]
@@ -197,7 +198,9 @@ def test_the_outer_step_is_the_same_and_stays_inside_of_its_arrays(both, shape, 
     assert distance(compiled, plain) < 1e-5
 
 
-@pytest.mark.parametrize("shape", [(9,), (1030,), (16, 576), (3000, 128), (70, 1024), (200, 48), (40, 72)], ids=str)
+@pytest.mark.parametrize(
+    "shape", [(9,), (1030,), (16, 576), (3000, 128), (1100, 1088), (70, 1024), (200, 48), (40, 72)], ids=str
+)
 @pytest.mark.parametrize("shifts", [(0, 0), (0, 8), (8, 0), (4, 4), (15, 15)], ids=str)
 @pytest.mark.parametrize("in_place", [False, True])
 def test_the_outer_step_is_the_same_where_it_writes_whole_cache_lines(both, shape, shifts, in_place):
