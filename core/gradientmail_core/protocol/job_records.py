@@ -151,7 +151,7 @@ async def find_newer_assignment(mailbox: Mailbox, run: str, count: int) -> tuple
             is_growing = False
         else:
             count, body = count + stride, found
-        stride = stride * 2 if is_growing else stride // 2
+        stride = count - known if is_growing else stride // 2  # most often there is one new one, of the other node
     for number in reversed(range(known, count)):
         # An invalid one is read twice, because the answer may have been damaged.
         for _ in range(2):

@@ -41,6 +41,17 @@ async def test_newest_valid_assignment_is_found_with_few_requests(loop):
     assert await find_newer_assignment(mailbox, "abc", 1000) == (1001, None)
 
 
+async def test_any_number_of_new_assignments_is_found_and_one_takes_two_requests(loop):
+    mailbox, requests = MeteredMailbox(MemoryMailbox()), []
+    for number in range(40):
+        await mailbox.put(assignment_key(number), replace(ASSIGNMENT, nonce=f"{number}").encode())
+    for new in range(1, 41):
+        before = mailbox.usage.gets
+        assert await find_newer_assignment(mailbox, "abc", 40 - new) == (40, replace(ASSIGNMENT, nonce="39"))
+        requests.append(mailbox.usage.gets - before)
+    assert requests[:3] == [2, 4, 4] and max(requests) <= 12
+
+
 async def test_first_proposal_is_the_order(clock):
     mailbox = MemoryMailbox()
     await mailbox.put("job/orders/epoch-0-0", b"garbage")
