@@ -13,7 +13,7 @@ import os
 import time
 from collections import defaultdict
 from concurrent.futures import ProcessPoolExecutor
-from itertools import pairwise
+from itertools import chain, pairwise
 from statistics import fmean
 
 import torch
@@ -27,13 +27,17 @@ NODES, WIDTH = 2, 1000
 START_SECONDS = 15.0  # until both processes have imported PyTorch
 
 
-def train(options: argparse.Namespace, endpoint: str, start_at: float) -> tuple[list[int], float]:
-    """Return the node's steps from each merge of a fragment to its next, and the seconds that weren't steps."""
+def train(options: argparse.Namespace, endpoint: str, start_at: float) -> tuple[list[list[int]], float, float]:
+    """Return the node's steps up to each merge of each fragment, and the seconds that weren't steps.
+
+    Those are first the seconds before the first step and after the last, and then all of them.
+    """
     torch.set_num_threads(1)
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(options.millions)))
     noise = torch.randn(2 * WIDTH, WIDTH, generator=torch.Generator().manual_seed(os.getpid()))
     merged_at, steps = defaultdict[int, list[int]](lambda: [0]), 0
+    trained_at: list[float] = []
 
     def note(event: object) -> None:
         if isinstance(event, FragmentAligned) and event.merged and event.participants == NODES:
@@ -44,13 +48,15 @@ def train(options: argparse.Namespace, endpoint: str, start_at: float) -> tuple[
     with Session(model, mailbox=url, split_work=True, min_nodes=NODES, callbacks=[note]) as session:
         for batch in session.split(torch.utils.data.DataLoader(range(options.steps)), epochs=1):  # type: ignore[arg-type]
             ends_at = time.monotonic() + options.step_seconds
+            trained_at += [ends_at - options.step_seconds, ends_at]
             for layer, parameter in enumerate(model.parameters()):
                 parameter.data.add_(noise[(int(batch) * 31 + layer) % WIDTH :][:WIDTH], alpha=1e-4)
             time.sleep(max(ends_at - time.monotonic(), 0.0))
             steps += 1
             session.step()
-    gaps = [later - earlier for merges in merged_at.values() for earlier, later in pairwise(merges)]
-    return gaps, time.monotonic() - started_at - steps * options.step_seconds
+    gaps = [[later - earlier for earlier, later in pairwise(merges)] for merges in merged_at.values()]
+    seconds = time.monotonic() - started_at
+    return gaps, seconds - (trained_at[-1] - trained_at[0]), seconds - steps * options.step_seconds
 
 
 def main() -> None:
@@ -69,10 +75,12 @@ def main() -> None:
         pool = stack.enter_context(ProcessPoolExecutor(NODES, multiprocessing.get_context("spawn")))
         start_at = time.time() + START_SECONDS
         for result in [pool.submit(train, options, link, start_at) for link in links]:
-            gaps, seconds = result.result()
+            by_fragment, ends, seconds = result.result()
+            gaps, later = (list(chain.from_iterable(one[first:] for one in by_fragment)) for first in (0, 1))
             print(
-                f"merged every {fmean(gaps):.1f} steps, at most {max(gaps)}; joining, leaving and all waits took "
-                f"{seconds:.1f} s, as long as {seconds / bit_seconds:.1f} bits for each parameter"
+                f"merged every {fmean(gaps):.1f} steps, at most {max(gaps)}, and {max(later, default=0)} after a first "
+                f"merge; joining and leaving took {ends:.1f} s, as long as {ends / bit_seconds:.1f} bits for each "
+                f"parameter, and with all waits {seconds:.1f} s or {seconds / bit_seconds:.1f} bits"
             )
 
 
