@@ -9,9 +9,12 @@ LONGEST_INTERVAL = 500
 LINK_SHARE = 0.75
 """Merges may occupy a connection for this part of the time. The rest is for full copies. If queues form, merges lag."""
 MERGING_SHARE = 0.2
-"""Merging may take this part of the time. More would delay the commits."""
+"""The merges that a node aggregates may take this part of its time. More would delay the commits."""
+LEAST_AGGREGATED = 0.5
+"""No node counts as aggregating less of the model: each encodes and applies all of it, which takes about as long."""
 SHARED_MERGING_SHARE = 0.125
-"""The same on a processor that trains, too. With encoding and transfers, training loses about twice as much."""
+"""The same for a merge of the whole model, on a processor that trains, too. With encoding and transfers, training
+loses about twice as much, however many nodes share the aggregating."""
 EARLY_STEPS, MAX_THRIFT = 80, 2.0
 """After so many steps, that share falls, down to half. Early merges are worth their time: a job of 80 steps for each
 node lost more than it saved by merging a third less often. One of 240 steps hardly lost anything by fewer late ones."""
@@ -47,10 +50,16 @@ def avoid_the_end(due_step: int, last_step: int | None, lag_steps: float, reache
 
 
 def count_busy_seconds(
-    transfer_seconds: float, merge_seconds: float, *, trains_on_cpu: bool = False, step: int = 0
+    transfer_seconds: float, merge_seconds: float, *, trains_on_cpu: bool = False, step: int = 0, aggregators: int = 1
 ) -> float:
-    """Return how many seconds must lie between two merges of a model that take so long to transfer and to compute."""
-    share = SHARED_MERGING_SHARE / min(max(step / EARLY_STEPS, 1.0), MAX_THRIFT) if trains_on_cpu else MERGING_SHARE
+    """Return how many seconds must lie between two merges of a model that take so long to transfer and to compute.
+
+    So many ``aggregators`` share its fragments.
+    """
+    if trains_on_cpu:
+        share = SHARED_MERGING_SHARE / min(max(step / EARLY_STEPS, 1.0), MAX_THRIFT)
+    else:
+        share = MERGING_SHARE / max(1 / aggregators, LEAST_AGGREGATED)
     return max(transfer_seconds / LINK_SHARE, merge_seconds / share)
 
 

@@ -268,8 +268,9 @@ class Aggregator:
         link_seconds = pace.find_transfer_seconds(codec) * self._host.uploader.busy_share
         merge_seconds = self._state.merges.model_seconds
         slows_training = self._host.trains_on_cpu and not self._host.load.is_idle
+        step, aggregators = self._find_newest_step(collected), len(set(run_view.aggregators.values()))
         busy_seconds = count_busy_seconds(
-            link_seconds, merge_seconds, trains_on_cpu=slows_training, step=self._find_newest_step(collected)
+            link_seconds, merge_seconds, trains_on_cpu=slows_training, step=step, aggregators=aggregators
         )
         if run_view.nodes.is_alone and not self._state.reported_nodes - {self._host.node}:
             busy_seconds = max(busy_seconds, lone_interval(self._host.clock.now() - self._state.joined_at))

@@ -142,5 +142,8 @@ def _find_later_interval(request: PlanRequest, steady: Estimate) -> float:
         return max(steady.interval, 1)
     merge_seconds = request.parameters * request.slowdown * MERGE_SECONDS
     middle = request.steps // request.nodes // 2
-    busy_seconds = count_busy_seconds(0.0, merge_seconds, trains_on_cpu=request.trains_on_cpu, step=middle)
+    aggregators = min(request.nodes, steady.settings.fragments)
+    busy_seconds = count_busy_seconds(
+        0.0, merge_seconds, trains_on_cpu=request.trains_on_cpu, step=middle, aggregators=aggregators
+    )
     return max(steady.interval, min(busy_seconds / request.step_seconds, LONGEST_INTERVAL), 1)

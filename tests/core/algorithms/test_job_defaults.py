@@ -3,11 +3,13 @@
 import math
 from dataclasses import replace
 from itertools import pairwise
+from statistics import median
 
 import pytest
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.records import Estimates
+from gradientmail_core.sim.computing import MERGE_SECONDS
 from gradientmail_core.sim.job_timing import _JobRun
 from gradientmail_core.sim.settings_search import make_fleet
 from gradientmail_core.sim.virtual_time import run_virtually
@@ -55,6 +57,22 @@ def test_24m_parameters_at_one_step_per_bit_merge_every_few_steps():
         steps = [record.step for record in records if record.round % 8 == fragment]
         assert steps[-1] / len(steps) <= 6 and max(b - a for a, b in pairwise(steps)) <= 9
     assert timing.joining_seconds + timing.leaving_seconds <= 20 * step_seconds
+
+
+def test_slow_processors_count_only_the_fragments_that_they_aggregate():
+    parameters, slowdown = 10**8, 6.0
+    fleet = make_fleet(
+        DiLoCo(), nodes=2, parameters=parameters, bandwidth=10**9, latency=0.04, step_seconds=0.5, seconds=math.inf
+    )
+
+    async def train(loop):
+        run = _JobRun(loop, replace(fleet, slowdown=slowdown), 400)
+        await run.time()
+        return await run._read_merges()
+
+    steps = [record.step for record in run_virtually(train) if record.round % 8 == 0]
+    merge_steps = parameters * slowdown * MERGE_SECONDS / 0.5
+    assert 2 * merge_steps <= median(b - a for a, b in pairwise(steps)) <= 3.5 * merge_steps
 
 
 @pytest.mark.parametrize("parameters", [5 * 10**6, 5 * 10**8])

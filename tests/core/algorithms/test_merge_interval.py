@@ -31,6 +31,12 @@ def test_processor_that_trains_merges_more_rarely() -> None:
     assert [count_busy_seconds(0.0, 1.0, trains_on_cpu=on_cpu) for on_cpu in (False, True)] == [5.0, 8.0]
 
 
+@pytest.mark.parametrize(("aggregators", "seconds"), [(1, 5.0), (2, 2.5), (8, 2.5)])
+def test_nodes_that_share_the_aggregating_merge_up_to_twice_as_often(aggregators, seconds):
+    assert count_busy_seconds(0.0, 1.0, aggregators=aggregators) == seconds
+    assert count_busy_seconds(0.0, 1.0, trains_on_cpu=True, aggregators=aggregators) == 8.0
+
+
 @pytest.mark.parametrize(("step", "seconds"), [(1, 8.0), (80, 8.0), (120, 12.0), (160, 16.0), (10**6, 16.0)])
 def test_later_merges_take_less_of_a_processor_that_trains(step, seconds):
     assert count_busy_seconds(0.0, 1.0, trains_on_cpu=True, step=step) == pytest.approx(seconds)
