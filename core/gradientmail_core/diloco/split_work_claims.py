@@ -33,6 +33,7 @@ from gradientmail_core.protocol.job_records import (
     find_newer_assignment,
     parse_assignment,
 )
+from gradientmail_core.protocol.keys import HeartbeatKey
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 LATE_COMMIT_SECONDS = 15.0
@@ -40,6 +41,8 @@ LATE_COMMIT_SECONDS = 15.0
 name has to wait for that, because it takes the steps of the earlier process without waiting for its lease."""
 
 Process = tuple[str, str]
+Absence = tuple[Process, HeartbeatKey | None]
+"""A process that is gone, with its last heartbeat. If it comes back and goes again, that is another absence."""
 
 
 class JobClaims:
@@ -68,7 +71,7 @@ class JobClaims:
         self._settled_at = self._read_at + (LATE_COMMIT_SECONDS if follows_crash else 0.0)
         self._first_seen: dict[Process, float] = {}
         self._replaced_at: dict[Process, float] = {}
-        self._last_rounds: dict[Process, Mapping[int, int]] = {}
+        self._last_rounds: dict[Absence, Mapping[int, int]] = {}
         """For processes that are gone, the last round of each fragment that may merge something of them."""
         self._claiming: asyncio.Task[None] | None = None
         self._claim_seconds: float | None = None
@@ -186,7 +189,7 @@ class JobClaims:
         freed = [
             holder.process
             for holder in self._split_holders(self._assignment)[1]
-            if (rounds := self._last_rounds.get(holder.process)) is not None
+            if (rounds := self._last_rounds.get(self._name_absence(holder))) is not None
             and all(open_rounds[fragment] > round for fragment, round in rounds.items())
         ]
         assignment = split_work_claim_sizes.release(self._assignment, self._find_merged(), freed)
@@ -273,13 +276,15 @@ class JobClaims:
             self._connected_at = now
         return self._connected_at
 
-    def _find_newly_gone(self) -> list[Holder]:
-        gone = self._split_holders(self._assignment)[1]
-        self._last_rounds = {
-            one.process: self._last_rounds[one.process] for one in gone if one.process in self._last_rounds
-        }
+    def _name_absence(self, holder: Holder) -> Absence:
+        heartbeat = self._run_view.nodes.known.heartbeats.get(holder.node)
+        return holder.process, heartbeat if heartbeat and heartbeat.incarnation == holder.incarnation else None
+
+    def _find_newly_gone(self) -> list[Absence]:
+        gone = {self._name_absence(holder): holder.node for holder in self._split_holders(self._assignment)[1]}
+        self._last_rounds = {absence: rounds for absence, rounds in self._last_rounds.items() if absence in gone}
         unsettled = self._host.node if self._host.clock.now() < self._settled_at else None  # a read may have missed it
-        return [holder for holder in gone if holder.process not in self._last_rounds and holder.node != unsettled]
+        return [absence for absence, node in gone.items() if absence not in self._last_rounds and node != unsettled]
 
     async def _find_last_rounds(self) -> None:
         """Find out which rounds must end before the steps of a node that is gone are known to be unmerged."""
@@ -295,9 +300,9 @@ class JobClaims:
         for latest in self._get_commits() if gone else ():
             newer = await find_latest_commit(self._host.mailbox, self._run.id, latest.fragment, count, latest.version)
             committed.append(latest.round if newer is None else newer.record.round)
-        for holder in gone:
+        for absence in gone:
             # A snapshot for a later round than the next one is no snapshot of this run.
-            self._last_rounds[holder.process] = {
+            self._last_rounds[absence] = {
                 round % count: round + count if round + count in waiting else round for round in committed
             }
 

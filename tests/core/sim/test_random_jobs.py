@@ -29,6 +29,11 @@ def test_jobs_end_although_nodes_without_steps_wait_for_each_other(seed):
     assert find_violation([seed]) is None
 
 
+def test_node_that_was_gone_before_keeps_its_steps_until_its_newer_snapshots_are_merged():
+    """A node is cut off, comes back, and is then preempted. Another one claims nothing in between."""
+    assert find_violation([142]) is None
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_many_jobs_survive_faults():
