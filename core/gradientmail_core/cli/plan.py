@@ -20,6 +20,7 @@ from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.shared_options import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.events import BudgetLimitsMerges
 from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.doctor_checks import (
     LATENCY,
@@ -30,7 +31,7 @@ from gradientmail_core.mailbox.doctor_checks import (
     run_checks,
 )
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
-from gradientmail_core.sim.forecast import Forecast, forecast_job, make_steady_request
+from gradientmail_core.sim.forecast import Forecast, forecast_budget_limit, forecast_job, make_steady_request
 from gradientmail_core.sim.processor_speed import measure_slowdown
 from gradientmail_core.sim.settings_search import (
     CHOSEN,
@@ -286,20 +287,23 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
 def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
     """What to do: how to start, or to stay with one machine, and what would make more of them worth more."""
     request, lines = forecast.request, [""]
+    limit = forecast_budget_limit(request, chosen)
     if not forecast.is_worth_it:
         others = "A second machine isn't" if request.nodes == 2 else f"{request.nodes} machines aren't"
-        return ["", f"{others} worth it: train on one. {_explain_little_worth(forecast, chosen)}"]
-    if forecast.merges < FEW_MERGES:
+        return ["", f"{others} worth it: train on one. {_explain_little_worth(forecast, chosen, limit)}"]
+    if limit is not None:
+        lines.append(_describe_limit(limit))
+    elif forecast.merges < FEW_MERGES:
         lines.append("Merges are few. A faster connection or fewer trained parameters, as with LoRA, allow more.")
-    elif chosen.interval > INTERVAL_TOLERANCE * LONGEST_INTERVAL:
-        limit = "connection" if request.max_cost is None else "connection and budget"
+    if forecast.merges >= FEW_MERGES and chosen.interval > INTERVAL_TOLERANCE * LONGEST_INTERVAL:
+        cause = "connection" if request.max_cost is None and limit is None else "connection and budget"
         lines.append(
-            f"Expect a higher loss: with this {limit}, the model is merged only every {chosen.interval:,} steps, "
+            f"Expect a higher loss: with this {cause}, the model is merged only every {chosen.interval:,} steps, "
             f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
         )
     if request.nodes > 2 and forecast.most_steps < LONG_JOB_STEPS / 2:
         lines.append("Each machine makes few steps, so more than two may add little. Compare with --nodes 2.")
-    if forecast.egress_dollars > 1.0 and request.max_cost is None:
+    if forecast.egress_dollars > 1.0 and request.max_cost is None and limit is None:
         lines.append(
             f"The run keeps a budget of ${DEFAULT_BUDGET:g} a day for each machine; max_cost changes that. "
             "Downloads from Cloudflare R2 are free."
@@ -312,12 +316,22 @@ def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
     return lines
 
 
-def _explain_little_worth(forecast: Forecast, chosen: Estimate) -> str:
+def _describe_limit(limit: BudgetLimitsMerges) -> str:
+    return (
+        f"The default budget of ${limit.budget:g} a day for each machine allows a merge only every {limit.steps:,} "
+        f"steps instead of every {limit.wanted_steps:,}. Compare with --max-cost {int(limit.needed) + 1}/day, or with "
+        "--store r2: downloads from Cloudflare R2 are free."
+    )
+
+
+def _explain_little_worth(forecast: Forecast, chosen: Estimate, limit: BudgetLimitsMerges | None) -> str:
     remedy = "That changes with a longer training, a faster connection, or fewer trained parameters, as with LoRA."
     if forecast.request.mtbf is not None and chosen.useful_share < LEAST_USEFUL_SHARE:
         return f"Crashes cost {1 - chosen.useful_share:.0%} of the machines' time."
     if forecast.alone_seconds / forecast.seconds < LEAST_SPEED_UP:
         return f"Joining and leaving take the time that sharing the steps saves. {remedy}"
+    if limit is not None:
+        return _describe_limit(limit)
     if forecast.merges >= FEW_MERGES and forecast.request.max_cost is None:
         return f"The higher loss takes most of what sharing the steps saves. {remedy}"
     if forecast.request.max_cost is not None:

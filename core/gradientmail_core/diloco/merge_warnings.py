@@ -5,11 +5,13 @@ import math
 from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL, RESERVE
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.merge_cost import Pace
+from gradientmail_core.diloco.merge_cost import MergeCost, Pace
 from gradientmail_core.diloco.merge_weights import count_per_step, find_mixed_units
 from gradientmail_core.diloco.rejected_updates import WARMUP_VERSIONS
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import BudgetLimitsMerges, BudgetTooSmall, IdenticalData, MixedUnits, RareMerges
+from gradientmail_core.mailbox.prices import Prices
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import RoundRecord
 
 IDENTICAL_COSINE = 0.9999
@@ -54,13 +56,22 @@ def find_shortfall(pace: Pace, latest: LatestCommit) -> BudgetTooSmall | BudgetL
         return BudgetTooSmall(budget, least)
     if settings.sync_every:
         return None
-    affordable = math.ceil(pace.find_affordable_interval(codec) / step_seconds)
     busy = count_busy_seconds(pace.find_transfer_seconds(codec), 0.0) / step_seconds
     wanted = settings.find_wanted_interval(record.step, busy, record.estimates.lag_steps)
-    if settings.max_cost is None and budget is not None and affordable > 2 * wanted:  # less hardly shows in a loss
-        needed = cost.find_daily_cost(wanted * step_seconds, host.prices, host.timeouts) / (1 - RESERVE)
-        return BudgetLimitsMerges(budget, affordable, wanted, needed)
+    if (limit := find_budget_limit(cost, wanted, step_seconds, host.prices, host.timeouts)) is not None:
+        return limit
     steps = min(participant.steps for participant in record.participants)
     if latest.version > WARMUP_VERSIONS and steps > 2 * LONGEST_INTERVAL:  # the first merges take longer
         return RareMerges(steps, settings.max_cost is not None)
     return None
+
+
+def find_budget_limit(
+    cost: MergeCost, wanted: int, step_seconds: float, prices: Prices, timeouts: Timeouts
+) -> BudgetLimitsMerges | None:
+    """Return a warning if the default budget makes the interval much longer than the ``wanted`` steps."""
+    affordable, budget = math.ceil(cost.find_affordable_interval(prices, timeouts) / step_seconds), cost.settings.budget
+    if cost.settings.max_cost is not None or budget is None or affordable <= 2 * wanted:  # less hardly shows in a loss
+        return None
+    needed = cost.find_daily_cost(wanted * step_seconds, prices, timeouts) / (1 - RESERVE)
+    return BudgetLimitsMerges(budget, affordable, wanted, needed)

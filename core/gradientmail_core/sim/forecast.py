@@ -7,9 +7,14 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final
 
+from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
+from gradientmail_core.diloco.merge_cost import MergeCost
+from gradientmail_core.diloco.merge_warnings import find_budget_limit
+from gradientmail_core.events import BudgetLimitsMerges
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.computing import MERGE_SECONDS
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.settings_search import (
@@ -140,10 +145,24 @@ def _find_later_interval(request: PlanRequest, steady: Estimate) -> float:
     """Return the steps between the later merges. The ``steady`` state is simulated without their processor time."""
     if steady.settings.sync_every:
         return max(steady.interval, 1)
-    merge_seconds = request.parameters * request.slowdown * MERGE_SECONDS
-    middle = request.steps // request.nodes // 2
-    aggregators = min(request.nodes, steady.settings.fragments)
-    busy_seconds = count_busy_seconds(
-        0.0, merge_seconds, trains_on_cpu=request.trains_on_cpu, step=middle, aggregators=aggregators
+    return max(steady.interval, min(_count_busy_steps(request, steady.settings, 0.0), LONGEST_INTERVAL), 1)
+
+
+def forecast_budget_limit(request: PlanRequest, steady: Estimate) -> BudgetLimitsMerges | None:
+    """Return what the default budget takes from the middle of the training, if that is much."""
+    cost = MergeCost(steady.settings, request.parameters, request.nodes, FORMATS[0])
+    busy_steps = _count_busy_steps(request, steady.settings, cost.link_bytes / request.bandwidth)
+    lag_steps = BYTES_MERGED * request.parameters / request.bandwidth / request.step_seconds
+    wanted = steady.settings.find_wanted_interval(request.steps // request.nodes // 2, busy_steps, lag_steps)
+    return find_budget_limit(cost, wanted, request.step_seconds, request.prices, Timeouts())
+
+
+def _count_busy_steps(request: PlanRequest, settings: DiLoCo, transfer_seconds: float) -> float:
+    seconds = count_busy_seconds(
+        transfer_seconds,
+        request.parameters * request.slowdown * MERGE_SECONDS,
+        trains_on_cpu=request.trains_on_cpu,
+        step=request.steps // request.nodes // 2,
+        aggregators=min(request.nodes, settings.fragments),
     )
-    return max(steady.interval, min(busy_seconds / request.step_seconds, LONGEST_INTERVAL), 1)
+    return seconds / request.step_seconds

@@ -48,6 +48,19 @@ def test_plan_advises_against_a_second_machine(options: str, reason: str, capsys
     assert "day" not in output and "Use:" not in output
 
 
+@pytest.mark.parametrize(("steps", "is_worth_it"), [(300, False), (1000, True)])
+def test_plan_names_the_default_budget_if_that_makes_merges_rare(steps, is_worth_it, capsys):
+    options = ["plan", "--parameters", "1B", "--bandwidth", "1Gbit", "--steps", str(steps)]
+    assert run_command(options) == 0
+    output = " ".join(capsys.readouterr().out.split())
+    assert ("Use:" in output) == is_worth_it and "faster connection" not in output
+    remedy = re.search(r"The default budget of \$25 a day .* Compare with (--max-cost \d+/day)", output)[1]
+
+    assert run_command([*options, *remedy.split()]) == 0
+    output = capsys.readouterr().out
+    assert "Use:" in output and "budget" not in output
+
+
 def test_long_training_shows_the_price_of_a_day(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["plan", "--parameters", "40M", "--steps", "500000", "--step-seconds", "2"]) == 0
     output = capsys.readouterr().out
