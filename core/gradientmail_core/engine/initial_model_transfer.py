@@ -244,6 +244,7 @@ class BaseReader:
         self._missing = [[part for part in parts if (p, part) not in have] for p, parts in enumerate(manifest.base)]
         self._own = {one.layout.fragment: one.values for one in held}
         self._values: dict[int, FlatArray] = {}
+        self._has_reported_wait = False
 
     async def read(self, layout: FragmentLayout) -> FlatArray | Rejected:
         """Return a fragment's initial parameters, or why they can't be read now. Arrived parts aren't read again."""
@@ -268,12 +269,14 @@ class BaseReader:
 
     async def wait_for(self, host: Host, layout: FragmentLayout, *, asks: bool) -> FlatArray | Rejected:
         """Read a fragment for as long as parts keep arriving. With ``asks``, other nodes upload the missing first."""
-        requests: set[str] = set()
+        requests, lease = set[str](), host.timeouts.lease
 
         async def ask(_: Rejected) -> None:
             keys = {base_key(part.sha256, wanted=True) for part in self._missing[layout.fragment]} - requests
-            if asks and not requests and not layout.fragment:
-                host.emit(NodeWaiting("waiting for the run's initial parameters, because this model's differ"))
+            if not self._has_reported_wait:
+                self._has_reported_wait = True
+                cause = "this model's differ" if asks else f"they aren't all uploaded: up to {lease:g} s for each"
+                host.emit(NodeWaiting(f"waiting for the run's initial parameters, because {cause}"))
             for key in sorted(keys) if asks else ():
                 await self._mailbox.put(key, b"{}")
                 requests.add(key)

@@ -15,7 +15,7 @@ from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointS
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.errors import ConfigurationError, RunMismatch, SchemaMismatch
-from gradientmail_core.events import Callback, combine_callbacks, log_event
+from gradientmail_core.events import Callback, Event, NodeWaiting, combine_callbacks, log_event, logger
 from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.fragment_plan import manifest_schema
@@ -113,13 +113,21 @@ def download_remote_checkpoint(
         return loop.run(RemoteCheckpointStore(host, found.manifest.run).load_newest()) if found is not None else None
 
 
+def _log_for_reader(event: Event) -> None:
+    """A reader shows no progress, so a wait would look like a hang."""
+    if isinstance(event, NodeWaiting):
+        logger.warning("%s", event)
+    else:
+        log_event(event)
+
+
 @contextmanager
 def _open_run(
     mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None
 ) -> Iterator[tuple[BackgroundLoop, Host, FoundRun]]:
     """Find the newest stage of the run at ``mailbox``, and provide what is needed to read it."""
     store = resolve_mailbox(mailbox, must_exist=True)
-    with open_read_only(store, "reader", secret=secret) as (loop, host):
+    with open_read_only(store, "reader", (_log_for_reader,), secret) as (loop, host):
         host = loop.run(open_newest_stage(host, store, secret))
         host, found = loop.run(read_any_layout(host, find_run))
         if found is None:

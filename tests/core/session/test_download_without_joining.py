@@ -1,3 +1,4 @@
+import logging
 from pathlib import Path
 
 import pytest
@@ -5,6 +6,7 @@ import torch
 
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch import TorchModel
+from gradientmail_core.session.download_without_joining import download_model
 
 
 def network(seed: int = 0) -> torch.nn.Module:
@@ -24,6 +26,26 @@ def test_newest_parameters_are_loaded() -> None:
     other = network(seed=1)
     gm.load_latest(other, mailbox=mailbox)
     assert all(torch.equal(one, two) for one, two in zip(module.parameters(), other.parameters(), strict=True))
+
+
+def test_reader_says_that_it_waits_for_the_initial_model(tmp_path, caplog, monkeypatch):
+    module = torch.nn.Sequential(*(torch.nn.Linear(512, 512) for _ in range(9)))
+    with gm.Session(module, mailbox=tmp_path / "run"):
+        pass
+    part = max((tmp_path / "run" / "base").iterdir(), key=lambda path: path.stat().st_size)
+    aside = part.rename(tmp_path / "part")
+
+    def upload_late(record):
+        if "waiting for the run's initial parameters" in record.getMessage():
+            aside.rename(part)
+        return True
+
+    monkeypatch.setattr(logging.getLogger("gradientmail"), "filters", [upload_late])
+    caplog.clear()
+    with caplog.at_level(logging.WARNING, "gradientmail"):
+        model = download_model(tmp_path / "run")
+    assert ["aren't all uploaded" in message for message in caplog.messages] == [True]
+    assert all((model.tensors[name] == value.numpy()).all() for name, value in module.state_dict().items())
 
 
 def test_merged_buffers_are_loaded() -> None:
