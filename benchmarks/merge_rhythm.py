@@ -19,6 +19,7 @@ from statistics import fmean
 import torch
 
 from benchmarks.finetune.link import throttle
+from benchmarks.stolen_time import read_ticks
 from gradientmail_core import Session
 from gradientmail_core.events import FragmentAligned
 from tests.core.mailbox import servers
@@ -73,7 +74,7 @@ def main() -> None:
         server, rate = stack.enter_context(servers.seaweedfs()), options.millions * WIDTH**2 / bit_seconds
         links = [stack.enter_context(throttle(server.endpoint_url, rate)) for _ in range(NODES)]
         pool = stack.enter_context(ProcessPoolExecutor(NODES, multiprocessing.get_context("spawn")))
-        start_at = time.time() + START_SECONDS
+        start_at, ticks = time.time() + START_SECONDS, read_ticks()
         for result in [pool.submit(train, options, link, start_at) for link in links]:
             by_fragment, ends, seconds = result.result()
             gaps, later = (list(chain.from_iterable(one[first:] for one in by_fragment)) for first in (0, 1))
@@ -82,6 +83,7 @@ def main() -> None:
                 f"merge; joining and leaving took {ends:.1f} s, as long as {ends / bit_seconds:.1f} bits for each "
                 f"parameter, and with all waits {seconds:.1f} s or {seconds / bit_seconds:.1f} bits"
             )
+        print(f"the host withheld {read_ticks().find_stolen_share(ticks):.0%} of the processor time")
 
 
 if __name__ == "__main__":

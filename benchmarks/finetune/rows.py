@@ -46,6 +46,7 @@ class Result:
         is_one_model: Whether all nodes ended with the same parameters.
         commit: The version of this repository.
         slowdown: What ``gradientmail plan --cpu`` measured of the processor, just before the trial; 1 if unknown.
+        stolen_share: The part of the processor time that a shared host withheld during the trial; None if unknown.
     """
 
     loss: float
@@ -58,6 +59,7 @@ class Result:
     hardware: str = ""
     commit: str = ""
     slowdown: float = 1.0
+    stolen_share: float | None = None
 
 
 Rows: TypeAlias = Mapping[Trial, Result]

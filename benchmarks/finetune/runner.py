@@ -23,6 +23,7 @@ from benchmarks.finetune.speed_up import compute_bits_per_second, find_step_seco
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script, prepare
 from benchmarks.finetune.virtual import train_virtually
+from benchmarks.stolen_time import read_ticks
 from gradientmail_core.sim.processor_speed import measure_slowdown
 from tests.core.mailbox import servers
 
@@ -46,7 +47,7 @@ def run_trial(trial: Trial, rows: Rows, setup: Setup) -> Result:
     """Return the trial's result. ``rows`` are needed for the duration of a step, which sets the link."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(PRELOADED)
-    commit, slowdown = _find_commit(), round(measure_slowdown(), 1)
+    commit, slowdown, ticks = _find_commit(), round(measure_slowdown(), 1), read_ticks()
     with contextlib.ExitStack() as stack:
         endpoints = []
         if trial.steps_per_bit and trial.timing != "virtual":
@@ -56,7 +57,8 @@ def run_trial(trial: Trial, rows: Rows, setup: Setup) -> Result:
         result = pool.submit(_run_in_process, trial, rows, setup, endpoints).result()
     if trial.steps_per_bit:
         result = replace(result, step_seconds=find_step_seconds(trial.task, rows))
-    return replace(result, hardware=_describe_hardware(), commit=commit, slowdown=slowdown)
+    stolen_share = round(read_ticks().find_stolen_share(ticks), 2)
+    return replace(result, hardware=_describe_hardware(), commit=commit, slowdown=slowdown, stolen_share=stolen_share)
 
 
 def _run_in_process(trial: Trial, rows: Rows, setup: Setup, endpoints: Sequence[str]) -> Result:

@@ -1,0 +1,25 @@
+"""How much processor time a shared host withholds from a virtual machine. Nothing inside it shows that it is busy."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True, slots=True)
+class Ticks:
+    """The time in which all processors have ``worked``, and the time that was ``stolen`` while they wanted to."""
+
+    worked: int = 0
+    stolen: int = 0
+
+    def find_stolen_share(self, earlier: "Ticks") -> float:
+        """Return the part of the wanted time that was withheld since the ``earlier`` reading."""
+        worked, stolen = self.worked - earlier.worked, self.stolen - earlier.stolen
+        return stolen / max(worked + stolen, 1)
+
+
+def read_ticks(statistics: Path = Path("/proc/stat")) -> Ticks:
+    """Return Linux's counts; zeros on other systems."""
+    if not statistics.exists():
+        return Ticks()
+    user, nice, system, _, _, hard, soft, stolen = map(int, statistics.read_text(encoding="ascii").split()[1:9])
+    return Ticks(user + nice + system + hard + soft, stolen)
