@@ -292,7 +292,7 @@ def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
         others = "A second machine isn't" if request.nodes == 2 else f"{request.nodes} machines aren't"
         return ["", f"{others} worth it: train on one. {_explain_little_worth(forecast, chosen, limit)}"]
     if limit is not None:
-        lines.append(_describe_limit(limit))
+        lines.append(_describe_limit(limit, chosen))
     elif forecast.merges < FEW_MERGES:
         lines.append("Merges are few. A faster connection or fewer trained parameters, as with LoRA, allow more.")
     if forecast.merges >= FEW_MERGES and chosen.interval > INTERVAL_TOLERANCE * LONGEST_INTERVAL:
@@ -316,11 +316,12 @@ def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
     return lines
 
 
-def _describe_limit(limit: BudgetLimitsMerges) -> str:
+def _describe_limit(limit: BudgetLimitsMerges, chosen: Estimate) -> str:
+    other_store = ", or with --store r2: downloads from Cloudflare R2 are free" if chosen.egress_dollars else ""
     return (
         f"The default budget of ${limit.budget:g} a day for each machine allows a merge only every {limit.steps:,} "
-        f"steps instead of every {limit.wanted_steps:,}. Compare with --max-cost {int(limit.needed) + 1}/day, or with "
-        "--store r2: downloads from Cloudflare R2 are free."
+        f"steps instead of every {limit.wanted_steps:,}. Compare with --max-cost {int(limit.needed) + 1}/day"
+        f"{other_store}."
     )
 
 
@@ -331,7 +332,7 @@ def _explain_little_worth(forecast: Forecast, chosen: Estimate, limit: BudgetLim
     if forecast.alone_seconds / forecast.seconds < LEAST_SPEED_UP:
         return f"Joining and leaving take the time that sharing the steps saves. {remedy}"
     if limit is not None:
-        return _describe_limit(limit)
+        return _describe_limit(limit, chosen)
     if forecast.merges >= FEW_MERGES and forecast.request.max_cost is None:
         return f"The higher loss takes most of what sharing the steps saves. {remedy}"
     if forecast.request.max_cost is not None:

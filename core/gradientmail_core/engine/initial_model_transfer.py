@@ -269,13 +269,13 @@ class BaseReader:
 
     async def wait_for(self, host: Host, layout: FragmentLayout, *, asks: bool) -> FlatArray | Rejected:
         """Read a fragment for as long as parts keep arriving. With ``asks``, other nodes upload the missing first."""
-        requests, lease = set[str](), host.timeouts.lease
+        requests: set[str] = set()
 
         async def ask(_: Rejected) -> None:
             keys = {base_key(part.sha256, wanted=True) for part in self._missing[layout.fragment]} - requests
             if not self._has_reported_wait:
                 self._has_reported_wait = True
-                cause = "this model's differ" if asks else f"they aren't all uploaded: up to {lease:g} s for each"
+                cause = "this model's differ" if asks else "they aren't all uploaded. This can take minutes"
                 host.emit(NodeWaiting(f"waiting for the run's initial parameters, because {cause}"))
             for key in sorted(keys) if asks else ():
                 await self._mailbox.put(key, b"{}")
