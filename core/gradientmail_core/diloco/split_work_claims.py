@@ -6,8 +6,8 @@ same step. An assignment only divides the work: the commits alone say which step
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from dataclasses import dataclass, replace
 from statistics import median
 
 from gradientmail_core.algorithms import split_work_claim_sizes
@@ -45,6 +45,24 @@ Absence = tuple[Process, HeartbeatKey | None]
 """A process that is gone, with its last heartbeat. If it comes back and goes again, that is another absence."""
 
 
+@dataclass(frozen=True, slots=True)
+class LastRound:
+    """A fragment's round that was open when a process was found gone, and whether the store had snapshots for it."""
+
+    number: int
+    has_snapshots: bool
+
+    def may_follow(self, latest: LatestCommit, own_steps: StepSet) -> bool:
+        """Return whether the round is still to come after ``latest``, and may merge something of that process.
+
+        A commit that the process wrote before it died may land until another one has its place. But a round without
+        snapshots only ends if this node's ``own_steps`` give it one.
+        """
+        if latest.next_round != self.number:
+            return latest.next_round < self.number
+        return self.has_snapshots or bool(own_steps - read_merged_steps(latest))
+
+
 class JobClaims:
     """One node's claims. All methods run on its event loop.
 
@@ -71,7 +89,7 @@ class JobClaims:
         self._settled_at = self._read_at + (LATE_COMMIT_SECONDS if follows_crash else 0.0)
         self._first_seen: dict[Process, float] = {}
         self._replaced_at: dict[Process, float] = {}
-        self._last_rounds: dict[Absence, Mapping[int, int]] = {}
+        self._last_rounds: dict[Absence, Sequence[LastRound]] = {}
         """For processes that are gone, the last round of each fragment that may merge something of them."""
         self._claiming: asyncio.Task[None] | None = None
         self._claim_seconds: float | None = None
@@ -185,12 +203,12 @@ class JobClaims:
 
     def _plan_claim(self) -> Assignment | None:
         """Return the assignment after a claim of this node; None if it shouldn't claim anything."""
-        open_rounds = self._run_view.open_rounds
+        commits, own_steps = self._get_commits(), self._describe_own(self._assignment).steps
         freed = [
             holder.process
             for holder in self._split_holders(self._assignment)[1]
             if (rounds := self._last_rounds.get(self._name_absence(holder))) is not None
-            and all(open_rounds[fragment] > round for fragment, round in rounds.items())
+            and not any(round.may_follow(latest, own_steps) for round, latest in zip(rounds, commits, strict=True))
         ]
         assignment = split_work_claim_sizes.release(self._assignment, self._find_merged(), freed)
         own = self._describe_own(assignment)
@@ -296,15 +314,13 @@ class JobClaims:
         # But only another node would merge one that an earlier process of this node has left.
         ignored = set() if {*self._run_view.nodes.live_aggregators()} - {self._host.node} else {self._host.node}
         waiting = {round for round, nodes in self._run_view.snapshot_nodes.items() if nodes - ignored}
-        committed: list[int] = []
+        rounds: list[LastRound] = []
         for latest in self._get_commits() if gone else ():
             newer = await find_latest_commit(self._host.mailbox, self._run.id, latest.fragment, count, latest.version)
-            committed.append(latest.round if newer is None else newer.record.round)
-        for absence in gone:
             # A snapshot for a later round than the next one is no snapshot of this run.
-            self._last_rounds[absence] = {
-                round % count: round + count if round + count in waiting else round for round in committed
-            }
+            number = latest.next_round if newer is None else newer.record.round + count
+            rounds.append(LastRound(number, number in waiting))
+        self._last_rounds.update(dict.fromkeys(gone, rounds))
 
     def _report_freed(self, before: Assignment, after: Assignment) -> None:
         merged, remaining = self._find_merged(), {one.process for one in after.holders}

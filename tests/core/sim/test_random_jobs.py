@@ -34,6 +34,11 @@ def test_node_that_was_gone_before_keeps_its_steps_until_its_newer_snapshots_are
     assert find_violation([142]) is None
 
 
+def test_commit_that_lands_a_whole_lease_after_its_node_crashed_repeats_no_step():
+    """The store has no snapshot for that round, because the node merged its own from memory."""
+    assert find_violation([627]) is None
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
 def test_many_jobs_survive_faults():
