@@ -155,7 +155,7 @@ class SessionSummary:
     ``refusals`` says why work of this node was not merged, each reason once. ``dollars`` is the price of its requests
     and downloads at the list prices of the ``store``, which is empty if the store is your own.
     ``tokens_of_others`` is how much training of other nodes the merges brought into the model. ``still_training``
-    are the nodes that continue.
+    are the nodes that continue. So many ``fragments`` are merged separately.
     """
 
     node: str
@@ -173,6 +173,7 @@ class SessionSummary:
     store: str = ""
     tokens_of_others: int = 0
     still_training: tuple[str, ...] = ()
+    fragments: int = 1
 
     @property
     def trained_alone(self) -> bool:
@@ -183,9 +184,11 @@ class SessionSummary:
         alone = (
             f" and {self.lone_merges:,} while no other node trained" if self.shared_merges and self.lone_merges else ""
         )
+        has_parts = self.shared_merges and self.fragments > 1
+        parts = f" (a merge covers one of the model's {self.fragments} fragments)" if has_parts else ""
         text = (
             f"trained {count_of(self.steps, 'step')} with {count_of(self.merges, 'merge')}, "
-            f"{self.shared_merges:,} of them with other nodes{alone}; "
+            f"{self.shared_merges:,} of them with other nodes{alone}{parts}; "
             f"waited {format_duration(self.waited_seconds)} for the run; "
             f"{self.bytes_up / 1e6:,.1f} MB sent, {self.bytes_down / 1e6:,.1f} MB received"
         )

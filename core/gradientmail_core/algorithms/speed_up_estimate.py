@@ -38,6 +38,15 @@ def estimate_equivalent_steps(steps: float, most_steps: float, merges: float) ->
     return float(most_steps * 2 ** (gain * doublings))
 
 
+def estimate_equivalent_part(steps: float, most_steps: float, merges: float, all_steps: float) -> float:
+    """Return :func:`estimate_equivalent_steps` for the last ``steps`` of a training, as if ``all_steps`` went alike.
+
+    A node that joins late sees few merges, but the loss depends on those of the whole training.
+    """
+    scale = all_steps / steps if steps else 1.0
+    return estimate_equivalent_steps(steps * scale, most_steps * scale, merges * scale) / scale
+
+
 def estimate_alone_seconds(
     step_seconds: Sequence[float], steps: int, thread_seconds: float, background_seconds: float
 ) -> float:

@@ -1,5 +1,6 @@
 """What a session tells its user at the end."""
 
+from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.events import SessionSummary
 from gradientmail_core.session.wiring import Parts
@@ -25,4 +26,5 @@ def summarize(parts: Parts, learner: LearnerInterface, *, is_job_complete: bool)
         other_nodes=tuple(name for name in statistics.other_nodes if name != node),
         refusals=tuple(statistics.refusals),
         still_training=tuple(name for name in training if name != node),
+        fragments=len(learner.versions) if isinstance(learner, Learner) else 1,  # gossip merges all at once
     )

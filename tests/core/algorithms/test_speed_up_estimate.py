@@ -1,6 +1,10 @@
 import pytest
 
-from gradientmail_core.algorithms.speed_up_estimate import estimate_alone_seconds, estimate_equivalent_steps
+from gradientmail_core.algorithms.speed_up_estimate import (
+    estimate_alone_seconds,
+    estimate_equivalent_part,
+    estimate_equivalent_steps,
+)
 
 
 def test_worth_grows_with_merges_and_machines_but_never_exceeds_these():
@@ -13,6 +17,13 @@ def test_worth_grows_with_merges_and_machines_but_never_exceeds_these():
 def test_four_machines_gain_little_more_than_two_in_a_short_job():
     assert 1.8 * 80 < estimate_equivalent_steps(320, 80, 20) < 2.2 * 80
     assert estimate_equivalent_steps(32_000, 8000, 20) > 2.8 * 8000
+
+
+def test_node_that_joins_for_the_last_tenth_finds_a_tenth_of_the_worth():
+    whole = estimate_equivalent_steps(400, 200, 20)
+    assert estimate_equivalent_part(400, 200, 20, 400) == whole
+    assert estimate_equivalent_part(40, 20, 2, 400) == pytest.approx(whole / 10)
+    assert estimate_equivalent_part(40, 20, 0, 400) == 20
 
 
 @pytest.mark.parametrize(

@@ -40,3 +40,9 @@ def test_summary_says_how_much_training_of_others_a_dollar_bought() -> None:
     statistics.add_event(FragmentAligned(0, 1, 5, participants=3, tokens=90, merged=True, cosine=None))
     summary = SessionSummary("a", "", 5, 1, 1, 0, 0.0, 0, 0, (), (), 0.5, "Shop", statistics.tokens_of_others)
     assert "(120 samples or tokens of other nodes per dollar)" in str(summary)
+
+
+def test_summary_says_that_merges_count_fragments():
+    whole, parts = (SessionSummary("a", "", 5, 16, 16, 0, 0.0, 0, 0, (), (), fragments=count) for count in (1, 8))
+    assert "16 of them with other nodes; " in str(whole)
+    assert "16 of them with other nodes (a merge covers one of the model's 8 fragments); " in str(parts)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Protocol, TypeVar
 
-from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
+from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_part
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
@@ -127,7 +127,8 @@ class SessionJob:
         alone_seconds = self.times.estimate_alone(finished)
         others = max(len(self._statistics.other_nodes.keys() - {self._host.node}), 1)
         most_steps = max(share.trained, (finished - share.trained) / others, 1)
-        equivalent = estimate_equivalent_steps(finished, most_steps, self._statistics.shared_merges / self._fragments)
+        merges = self._statistics.shared_merges / self._fragments
+        equivalent = estimate_equivalent_part(finished, most_steps, merges, done)
         return JobSummary(
             steps=share.job.steps,
             finished_steps=finished,
