@@ -529,12 +529,16 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
             self.stages.finish(self._trainer.state.global_step, self._model, sample_weights(self._model))
             self._refresh_metrics()
             self._forget_run()
+            sigterm.restore_default_sigterm()
 
     def _abort(self, reason: str) -> None:
         node = self._node_session
         self._forget_run()
-        if node is not None:
-            self.stages.abort(node, reason, self._model, is_restartable=self.remote_checkpoint_every is not None)
+        try:
+            if node is not None:
+                self.stages.abort(node, reason, self._model, is_restartable=self.remote_checkpoint_every is not None)
+        finally:
+            sigterm.restore_default_sigterm()  # any sooner, the signal would end the process while it leaves
 
     def _forget_run(self) -> None:
         if self._job is not None:
@@ -543,7 +547,6 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         if self._step_hook is not None:
             self._step_hook.remove()
         self._step_hook, self._has_overflow = None, False
-        sigterm.restore_default_sigterm()
 
     def _open_session(self, model: Model) -> Session:
         checkpoint = self._remote_checkpoint

@@ -20,7 +20,7 @@ from gradientmail_core.session.notebook_reruns import note_finished
 from gradientmail_core.session.program_end import can_close_at_exit
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.several_models_in_one_process import NewModelGuard
-from gradientmail_core.session.sigterm import MAX_STEP_SHARE, OPEN_SESSIONS, TERMINATION
+from gradientmail_core.session.sigterm import MAX_STEP_SHARE, OPEN_SESSIONS, TERMINATION, postpone_sigterm
 from gradientmail_core.session.split_work.trainer_interface import set_stride
 from gradientmail_core.session.spot_notices import WATCHER
 from gradientmail_core.session.state import SessionState
@@ -204,10 +204,12 @@ class Exit:
                 self._leave(leaving)
         else:
             self._leaving, self._state.has_ended = leaving, True
-            if self._state.joined is not None:
-                self._state.joined.patterns.stop()
             try:
-                self._state.waiting.loop.run(self._parts.engine.abort(reason))
+                # If one rank fails, its launcher terminates the others just when they release the lease.
+                with postpone_sigterm():
+                    if self._state.joined is not None:
+                        self._state.joined.patterns.stop()
+                    self._state.waiting.loop.run(self._parts.engine.abort(reason))
             finally:
                 self._shut_down()
 

@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import FrameType
 from typing import Final, Literal, NoReturn
 
@@ -51,6 +51,24 @@ def restore_default_sigterm() -> None:
     """Undo :func:`exit_on_sigterm`, unless the program has set another handler since. Safe to call twice."""
     if on_main_thread() and signal.getsignal(signal.SIGTERM) is _note_signal:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+@contextmanager
+def _postponed() -> Iterator[None]:
+    received: list[int] = []
+    handler = signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+        if received:
+            signal.raise_signal(signal.SIGTERM)
+
+
+def postpone_sigterm() -> AbstractContextManager[None]:
+    """Return a context at whose end a SIGTERM takes effect, with whatever handler the program has."""
+    can_restore = on_main_thread() and signal.getsignal(signal.SIGTERM) is not None  # None: not set by Python
+    return _postponed() if can_restore else nullcontext()
 
 
 def send_sigterm() -> None:

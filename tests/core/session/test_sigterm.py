@@ -153,6 +153,30 @@ def test_sigterm_does_not_wait_for_a_long_step() -> None:
     assert end.value.code == 143 and session.has_ended and not sigterm.TERMINATION.is_requested
 
 
+class SignallingMailbox(gm.DirectoryMailbox):
+    """Sends this process SIGTERM, as a launcher would, while a node writes that it has left."""
+
+    async def put(self, key, *args, **options):
+        if "/heartbeats/" in key and key.rpartition("/")[2].split("-")[1][0] == "x":
+            sigterm.send_sigterm()
+            await asyncio.sleep(0.2)
+        return await super().put(key, *args, **options)
+
+
+@pytest.mark.parametrize("is_own_handler", [False, True])
+def test_sigterm_waits_until_a_failed_node_has_released_its_lease(tmp_path, monkeypatch, is_own_handler):
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    if is_own_handler:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+    before = signal.getsignal(signal.SIGTERM)
+    session = gm.Session(ToyModel(), mailbox=SignallingMailbox(tmp_path), node="a", callbacks=[]).join()
+    with pytest.raises(SystemExit) as end:
+        session.abort("another rank has failed")
+    assert end.value.code == (7 if is_own_handler else 143)
+    assert max(path.name for path in (tmp_path / "live/heartbeats/a").iterdir()).split("-")[1][0] == "x"
+    assert signal.getsignal(signal.SIGTERM) == before and not sigterm.TERMINATION.is_requested
+
+
 def test_session_keeps_an_existing_handler() -> None:
     def own(number: int, frame: object) -> None: ...
 
