@@ -28,9 +28,9 @@ from gradientmail_core.algorithms.whitening import (
     Matrix,
     Stack,
     Whitener,
-    compute_grams,
     find_whiteners,
     group_bands,
+    measure_slab,
 )
 from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.codecs import Codec
@@ -270,12 +270,8 @@ class _BandSums(NamedTuple):
 
 
 def _measure_band(band: Band, slabs: list[_Slab]) -> _BandSums:
-    grams, squares, product = [], 0.0, 0.0
-    for slab in slabs:
-        product += dot(slab.earlier, slab.delta)  # first, because it reads the memory in order
-        squares += dot(slab.earlier, slab.earlier)
-        grams.append(compute_grams(band, slab.delta))
-    return _BandSums(reduce(add, grams), squares, product)
+    grams, products, squares = zip(*(measure_slab(band, slab.delta, slab.earlier) for slab in slabs), strict=True)
+    return _BandSums(reduce(add, grams), sum(squares), sum(products))
 
 
 def _scratch_like(name: str, slab: Matrix, dtype: type[S]) -> NDArray[S]:

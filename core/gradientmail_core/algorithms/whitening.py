@@ -126,11 +126,20 @@ def compute_grams(band: Band, slab: Matrix) -> Stack:
     """Return the inner products of all lines of each tile. Those of a band are the sum of those of its slabs."""
     if band.width == 1:
         return np.full((1, 1, 1), dot(slab, slab), np.float32)
-    grams: Stack = np.empty((band.tiles, band.width, band.width), np.float32)
-    if not compiled_loops.compute_grams(slab, band.is_tall, grams):
-        products = (np.matmul(chunks.swapaxes(2, 3), chunks) for chunks in _view_chunks(band, slab))
-        grams = reduce(np.add, (each[0] if len(each) == 1 else each.sum(axis=0) for each in products))
+    products = (np.matmul(chunks.swapaxes(2, 3), chunks) for chunks in _view_chunks(band, slab))
+    grams: Stack = reduce(np.add, (each[0] if len(each) == 1 else each.sum(axis=0) for each in products))
     return grams
+
+
+def measure_slab(band: Band, slab: Matrix, earlier: Matrix) -> tuple[Stack, float, float]:
+    """Return :func:`compute_grams`, and the inner products of ``earlier`` with the slab and with itself."""
+    if band.width > 1:
+        grams: Stack = np.empty((band.tiles, band.width, band.width), np.float32)
+        totals: list[float] = []
+        if compiled_loops.measure_tiles(slab, earlier, band.is_tall, grams, totals):
+            return grams, totals[0], totals[1]
+    product, squares = dot(earlier, slab), dot(earlier, earlier)  # first, because they read the memory in order
+    return compute_grams(band, slab), product, squares
 
 
 def find_whiteners(bands: Sequence[Band], grams_of_bands: Sequence[Stack]) -> list[Whitener]:

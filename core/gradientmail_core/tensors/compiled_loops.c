@@ -1,7 +1,7 @@
 /* The loops that take most of a merge's time. compiled_loops.py checks their arguments, and says what they compute.
  *
  * They are written with the vector types of GCC and Clang, and compiled once for each instruction set. Inputs may
- * lie at any address. Little-endian processors only.
+ * lie at any address. Little-endian processors only. A call needs up to 420 KB of its thread's stack.
  */
 
 #include <stddef.h>
@@ -26,9 +26,13 @@ enum { LANES = 4, VECTORS = 4, CAN_STREAM = 0 };
 #endif
 enum { ROWS = 4, SIDE = 64, GROUP = 256 };
 enum { LINE = 16 }; /* values in a cache line */
-enum { BEHIND = 2 * ROWS }; /* multiplying so many rows takes longer than memory needs to answer */
-enum { STRIP_ROWS = 16, STRIP_TILES = 16 }; /* with rows of only four tiles, a step takes a fifth longer */
-enum { AHEAD = 2 * GROUP }; /* encoding so many values takes longer than memory needs to answer */
+enum { SLICE = VECTORS * LANES }; /* columns that a product works on at once */
+enum { STRIP_ROWS = 16 };         /* with 8, a step takes a quarter longer; 32 gain nothing */
+enum { PANEL = 1024 };            /* columns of a strip; with 256, a step takes a fifth longer */
+enum { BLOCKS = 8 };              /* are read side by side; 4 take a third longer for rows of 384, and 16 gain little */
+enum { TURN = 128 };              /* values that are read or stepped between products; 64 and 256 are a little slower */
+enum { AHEAD = 2 * GROUP };       /* encoding so many values takes longer than memory needs to answer */
+enum { TURNS_AHEAD = 2 * TURN };  /* and so do the products for so many */
 
 #define INLINE static inline __attribute__((always_inline))
 #define SIGN 0x80000000u
@@ -36,6 +40,7 @@ enum { AHEAD = 2 * GROUP }; /* encoding so many values takes longer than memory 
 
 typedef ptrdiff_t count;
 typedef float floats __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
+typedef float four __attribute__((vector_size(16), may_alias));
 typedef uint32_t words __attribute__((vector_size(4 * LANES)));
 typedef uint16_t halves __attribute__((vector_size(2 * LANES), aligned(1), may_alias));
 typedef float block[SIDE * SIDE] __attribute__((aligned(64)));
@@ -69,7 +74,6 @@ INLINE void store(float *target, floats values, count size) {
 }
 
 INLINE float add_lanes(floats values) {
-    typedef float four __attribute__((vector_size(16)));
     union {
         floats whole;
         four parts[LANES / 4];
@@ -249,12 +253,17 @@ void sum_table(const uint8_t *restrict table, count rows, count columns, uint64_
 
 /* -- products of blocks, which stay in the first-level cache ---------------------------------------------------- */
 
+/* Fills the last vector with zeros. */
+INLINE void copy_vectors(const float *source, count size, float *target) {
+    for (count at = 0; at < size; at += LANES) store(target + at, load(source + at, size - at), LANES);
+}
+
 /* Copies a matrix into a block, and fills its rows and columns up to whole vectors with zeros. */
 static void read_block(const float *source, count stride, count rows, count columns, float *target) {
-    for (count row = 0; row < round_up(rows, LANES); row++)
-        for (count at = 0; at < columns; at += LANES)
-            *(floats *)(target + row * SIDE + at) =
-                row < rows ? load(source + row * stride + at, columns - at) : (floats){0};
+    for (count row = 0; row < rows; row++, source += stride, target += SIDE)
+        if (columns == SIDE) copy_vectors(source, SIDE, target);
+        else copy_vectors(source, columns, target);
+    memset(target, 0, 4 * SIDE * (round_up(rows, LANES) - rows));
 }
 
 static void write_block(const float *source, count rows, count columns, float *target, count stride) {
@@ -263,73 +272,166 @@ static void write_block(const float *source, count rows, count columns, float *t
             store(target + row * stride + at, load(source + row * SIDE + at, LANES), columns - at);
 }
 
-static void interleave(const float *restrict source, float *restrict target) {
-    for (int at = 0; at < SIDE * SIDE / 2; at++)
-        target[2 * at] = source[at], target[2 * at + 1] = source[SIDE * SIDE / 2 + at];
+/* Transposes four rows and columns of a block. */
+INLINE void transpose_four(const float *source, float *target) {
+    const four *from = (const four *)source;
+    four a = from[0], b = from[SIDE / 4], c = from[2 * SIDE / 4], d = from[3 * SIDE / 4], *to = (four *)target;
+    four ab = {a[0], b[0], a[1], b[1]}, cd = {c[0], d[0], c[1], d[1]};
+    to[0] = (four){ab[0], ab[1], cd[0], cd[1]}, to[SIDE / 4] = (four){ab[2], ab[3], cd[2], cd[3]};
+    ab = (four){a[2], b[2], a[3], b[3]}, cd = (four){c[2], d[2], c[3], d[3]};
+    to[2 * SIDE / 4] = (four){ab[0], ab[1], cd[0], cd[1]}, to[3 * SIDE / 4] = (four){ab[2], ab[3], cd[2], cd[3]};
 }
 
-/* Interleaving the halves of a block rotates the bits of each index by one, and six of them name the column. */
-static void transpose(float *values, float *spare) {
-    for (int pair = 0; pair < 3; pair++) interleave(values, spare), interleave(spare, values);
+static void transpose(const float *source, count rows, count columns, float *target) {
+    for (count row = 0; row < rows; row += 4)
+        for (count at = 0; at < columns; at += 4) transpose_four(source + row * SIDE + at, target + at * SIDE + row);
 }
 
-/* ROWS rows and some vectors of a product. An element of `a` is at row * down + index * along. */
-INLINE void multiply_part(const float *a, int down, int along, const float *b, float *c, count depth, int vectors,
-                          int adds) {
+/* Completes a symmetric matrix of which the lower half is known, up to the squares of four on its diagonal. */
+static void mirror(float *matrix, count width) {
+    for (count row = 4; row < round_up(width, LANES); row += 4)
+        for (count at = 0; at < row; at += 4) transpose_four(matrix + row * SIDE + at, matrix + at * SIDE + row);
+}
+
+/* ROWS rows and some vectors of a product. An element of `a` is at row * down + index * along. The rows of `b` and `c`
+ * are a pitch apart. */
+INLINE void multiply_part(const float *a, int down, int along, const float *b, count b_pitch, float *c, count c_pitch,
+                          count depth, int vectors, int adds) {
     floats sums[ROWS][VECTORS];
     for (int row = 0; row < ROWS; row++)
         for (int at = 0; at < vectors; at++)
-            sums[row][at] = adds ? load(c + row * SIDE + at * LANES, LANES) : (floats){0};
-    for (; depth--; a += along, b += SIDE)
+            sums[row][at] = adds ? load(c + row * c_pitch + at * LANES, LANES) : (floats){0};
+#pragma GCC unroll 4 /* a third faster where another thread shares the core, as on most rented machines */
+    for (const float *end = b + depth * b_pitch; b != end; a += along, b += b_pitch) {
         for (int row = 0; row < ROWS; row++)
             for (int at = 0; at < vectors; at++) sums[row][at] += a[row * down] * load(b + at * LANES, LANES);
+        __asm__ volatile("" ::: "memory"); /* or GCC loads for all four turns at once, and runs out of registers */
+    }
     for (int row = 0; row < ROWS; row++)
-        for (int at = 0; at < vectors; at++) store(c + row * SIDE + at * LANES, sums[row][at], LANES);
+        for (int at = 0; at < vectors; at++) store(c + row * c_pitch + at * LANES, sums[row][at], LANES);
 }
 
-INLINE void multiply_rows(const float *a, int down, int along, const float *b, float *c, count depth, count columns,
-                          int adds) {
-    count at = 0, end = round_up(columns, LANES);
-    for (; at + VECTORS * LANES <= end; at += VECTORS * LANES)
-        multiply_part(a, down, along, b + at, c + at, depth, VECTORS, adds);
-    if (VECTORS > 3 && end - at == 3 * LANES) multiply_part(a, down, along, b + at, c + at, depth, VECTORS - 1, adds);
-    else if (end - at == 2 * LANES) multiply_part(a, down, along, b + at, c + at, depth, 2, adds);
-    else if (end - at == LANES) multiply_part(a, down, along, b + at, c + at, depth, 1, adds);
+INLINE void multiply_rows(const float *a, int down, int along, const float *b, count b_pitch, float *c, count c_pitch,
+                          count depth, count columns, int adds) {
+    count left = round_up(columns, LANES) / LANES;
+    for (; left >= VECTORS; left -= VECTORS, b += SLICE, c += SLICE)
+        multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, VECTORS, adds);
+    if (VECTORS > 3 && left == 3) multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, VECTORS - 1, adds);
+    else if (left == 2) multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, 2, adds);
+    else if (left == 1) multiply_part(a, down, along, b, b_pitch, c, c_pitch, depth, 1, adds);
 }
 
-static void multiply(const float *a, const float *b, float *c, count rows, count depth, count columns) {
-    for (count row = 0; row < rows; row += ROWS)
-        multiply_rows(a + row * SIDE, SIDE, 1, b, c + row * SIDE, depth, columns, 0);
-}
-
-/* Adds the lower half of the inner products of a block's columns. */
-static void add_gram(const float *lines, count length, count width, float *gram) {
-    for (count row = 0; row < width; row += ROWS)
-        multiply_rows(lines + row, 1, SIDE, lines, gram + row * SIDE, length, row + ROWS, 1);
+/* For matrices whose product is symmetric, as that of polynomials of one symmetric matrix is. */
+static void multiply_symmetric(const float *a, const float *b, float *c, count width) {
+    for (count row = 0; row < round_up(width, LANES); row += ROWS)
+        multiply_rows(a + row * SIDE, SIDE, 1, b, SIDE, c + row * SIDE, SIDE, width, row + ROWS, 0);
+    mirror(c, width);
 }
 
 /* -- whitening. The tiles of a tall slab lie side by side, and those of another one below each other. ----------- */
 
-void compute_grams(const float *slab, count stride, count length, count width, count tiles, int is_tall, float *grams) {
-    block lines = {0}, spare, gram;
-    for (count tile = 0; tile < tiles; tile++, grams += width * width) {
-        memset(gram, 0, 4 * SIDE * round_up(width, ROWS));
-        for (count at = 0; at < length; at += SIDE) {
-            count some = least(length - at, SIDE);
-            const float *source = is_tall ? slab + at * stride + tile * width : slab + tile * width * stride + at;
-            read_block(source, stride, is_tall ? some : width, is_tall ? width : some, lines);
-            if (!is_tall) transpose(lines, spare);
-            add_gram(lines, some, width, gram);
+typedef struct {
+    count stride, length, width, tiles;
+    int is_tall;
+} tiling;
+
+/* Some blocks that lie side by side, each `wide` columns wide. They are read in the order of their memory, while the
+ * products of those before are computed. `row` and `column` say how far that is. */
+typedef struct {
+    const float *delta, *earlier;
+    count stride, rows, columns, wide;
+    block *blocks;
+    count row, column, index;
+    floats product, squares; /* of the earlier deltas with the delta, and with themselves */
+} panel;
+
+INLINE void read_piece(panel *next, count size) {
+    count at = next->row * next->stride + next->column;
+    const float *delta = next->delta + at, *earlier = next->earlier + at;
+    count ahead = TURNS_AHEAD + (next->column + TURNS_AHEAD < next->columns ? 0 : next->stride - next->columns);
+    float *target = next->blocks[next->index] + next->row * SIDE;
+    floats product = {0}, squares = {0};
+    for (at = ahead; at < ahead + size; at += LINE) __builtin_prefetch(delta + at), __builtin_prefetch(earlier + at);
+    for (at = 0; at < size; at += LANES) {
+        floats own = load(delta + at, size - at), old = load(earlier + at, size - at);
+        product += old * own, squares += old * old;
+        store(target + at, own, LANES);
+    }
+    next->product += product, next->squares += squares, next->index++;
+    if ((next->column += size) == next->columns) next->row++, next->column = next->index = 0;
+}
+
+/* Reads about TURN values, if any are left. */
+static void read_on(panel *next) {
+    for (int pieces = TURN / SIDE; pieces-- && next->row < next->rows;) {
+        count size = least(next->columns - next->column, next->wide);
+        if (size == SIDE) read_piece(next, SIDE);
+        else read_piece(next, size);
+    }
+}
+
+/* Adds the lower half of the inner products of a block's columns. */
+static void add_gram(const float *lines, count length, count width, float *gram, panel *next) {
+    for (count row = 0; row < width; row += ROWS)
+        for (count at = 0; at < row + ROWS; at += SLICE) {
+            count columns = least(row + ROWS - at, SLICE);
+            multiply_rows(lines + row, 1, SIDE, lines + at, SIDE, gram + row * SIDE + at, SIDE, length, columns, 1);
+            for (count turn = 0; turn < columns; turn += LINE) read_on(next);
         }
-        for (count row = 0; row < width; row++)
-            for (count column = 0; column <= row; column++)
-                grams[row * width + column] = grams[column * width + row] = gram[row * SIDE + column];
+}
+
+/* Adds the products of each block of a panel to its tile's sums, and reads the next panel meanwhile. */
+static void add_panel(panel ready, count width, int is_tall, block *sums, panel *next) {
+    block lines;
+    count padded = round_up(width, LANES);
+    for (count index = 0, at = 0; at < ready.columns; index++, at += ready.wide) {
+        float *values = ready.blocks[index];
+        if (is_tall) {
+            add_gram(values, ready.rows, width, sums[index], next);
+            continue;
+        }
+        count columns = least(ready.columns - at, SIDE);
+        memset(values + width * SIDE, 0, 4 * SIDE * (padded - width));
+        transpose(values, padded, columns, lines);
+        add_gram(lines, columns, width, sums[0], next);
+    }
+}
+
+/* Returns the panel that begins so far into a tile. A tall one also has blocks of the tiles that follow. */
+static panel find_panel(const float *delta, const float *earlier, tiling of, count tile, count at, block *blocks) {
+    count start = of.is_tall ? at * of.stride + tile * of.width : tile * of.width * of.stride + at;
+    panel found = {.delta = delta + start, .earlier = earlier + start, .stride = of.stride, .blocks = blocks};
+    found.rows = of.is_tall ? least(of.length - at, SIDE) : of.width;
+    found.columns = of.is_tall ? least(of.tiles - tile, BLOCKS) * of.width : least(of.length - at, BLOCKS * SIDE);
+    found.wide = of.is_tall ? of.width : SIDE;
+    return found;
+}
+
+void measure_tiles(const float *delta, const float *earlier, double *totals, count stride, count length, count width,
+                   count tiles, int is_tall, float *grams) {
+    block blocks[2][BLOCKS], sums[BLOCKS];
+    tiling of = {stride, length, width, tiles, is_tall};
+    count together = is_tall ? BLOCKS : 1, along = is_tall ? SIDE : BLOCKS * SIDE, turn = 0;
+    panel next = find_panel(delta, earlier, of, 0, 0, blocks[turn]);
+    for (count tile = 0; tile < tiles; tile += together) {
+        count some = least(tiles - tile, together);
+        for (count index = 0; index < some; index++) memset(sums[index], 0, 4 * SIDE * round_up(width, LANES));
+        for (count at = 0; at < length; at += along) {
+            while (next.row < next.rows) read_on(&next);
+            totals[0] += add_lanes(next.product), totals[1] += add_lanes(next.squares);
+            panel ready = next;
+            if (at + along < length) next = find_panel(delta, earlier, of, tile, at + along, blocks[turn ^= 1]);
+            else if (tile + some < tiles) next = find_panel(delta, earlier, of, tile + some, 0, blocks[turn ^= 1]);
+            add_panel(ready, width, is_tall, sums, &next);
+        }
+        for (count index = 0; index < some; index++, grams += width * width)
+            mirror(sums[index], width), write_block(sums[index], width, width, grams, width);
     }
 }
 
 /* Writes `matrix * factor + diagonal * identity`. */
 static void scale(const float *matrix, count width, float factor, float diagonal, float *result) {
-    for (count row = 0; row < round_up(width, ROWS); row++) {
+    for (count row = 0; row < round_up(width, LANES); row++) {
         for (count at = row * SIDE; at < row * SIDE + width; at += LANES)
             store(result + at, load(matrix + at, LANES) * factor, LANES);
         result[row * SIDE + row] += row < width ? diagonal : 0;
@@ -361,16 +463,16 @@ void find_roots(const float *grams, count width, count tiles, const float *stret
             float stretch = __builtin_sqrtf(stretches[step]), *into = step ? factor : root;
             scale(rest, width, -0.5f * stretch * stretches[step], 1.5f * stretch, into);
             if (step) {
-                multiply(factor, root, spare, width, width, width);
+                multiply_symmetric(factor, root, spare, width);
                 float *unused = root;
                 root = spare, spare = unused;
             }
             if (step < steps - 1) {
-                multiply(into, rest, product, width, width, width);
-                multiply(product, into, rest, width, width, width);
+                multiply_symmetric(into, rest, product, width);
+                multiply_symmetric(product, into, rest, width);
             }
         }
-        multiply(root, gram, product, width, width, width);
+        multiply_symmetric(root, gram, product, width);
         float white_squares = dot(product, root, width);
         scale(root, width, white_squares >= min_squares ? 1 / __builtin_sqrtf(white_squares) : 0, 0, root);
         *cosines++ = dot(root, gram, width);
@@ -399,10 +501,10 @@ INLINE int is_streamed(arrays all, count start, count size) {
 /* Returns how many values come before the first whole cache line. Once they are done, the others can be streamed. */
 INLINE count measure_head(const float *values) { return CAN_STREAM ? -(uintptr_t)values % (4 * LINE) / 4 : 0; }
 
-INLINE void step_row(arrays all, count start, count size, const float *white, shares of, scale_sums *sums) {
-    int streams = is_streamed(all, start, size);
+INLINE void step_values(arrays all, count start, count size, const float *white, shares of, scale_sums *sums,
+                        int streams) {
     for (count column = 0; column < size; column += LANES) {
-        count at = start + column, left = size - column;
+        count at = start + column, left = streams ? LANES : size - column;
         floats delta = load(all.delta + at, left), earlier = load(all.earlier + at, left);
         floats old = load(all.parameters + at, left), even = load(white + column, left);
         floats change = earlier * of.earlier + delta * of.delta + even * of.white;
@@ -414,82 +516,152 @@ INLINE void step_row(arrays all, count start, count size, const float *white, sh
     }
 }
 
-INLINE void step_long_row(arrays all, count start, count size, const float *white, shares of, scale_sums *sums) {
-    count head = least(measure_head(all.new_parameters + start), size), tail = size - (size - head) % LINE;
-    step_row(all, start, head, white, of, sums);
-    step_row(all, start + head, tail - head, white + head, of, sums);
-    step_row(all, start + tail, size - tail, white + tail, of, sums);
-}
-
-/* Memory that is asked for before a product arrives during it. The delta's next block begins so far `ahead`. */
-INLINE void prefetch_row(arrays all, count start, count size, count ahead) {
-    int streams = is_streamed(all, start, size);
-    for (count at = start; at < start + size; at += LINE) {
-        __builtin_prefetch(all.parameters + at), __builtin_prefetch(all.earlier + at);
-        __builtin_prefetch(all.delta + at + ahead, 0, 2);
-        if (!streams) __builtin_prefetch(all.new_earlier + at), __builtin_prefetch(all.new_parameters + at);
-    }
-}
-
 INLINE void add_sums(scale_sums sums, double *totals) {
     totals[0] += add_lanes(sums.product), totals[1] += add_lanes(sums.squares);
 }
 
 void step_vector(const arrays *all, const shares *of, double *totals, count size) {
     scale_sums sums = {0};
-    step_long_row(*all, 0, size, all->delta, *of, &sums);
+    count head = least(measure_head(all->new_parameters), size), tail = size - (size - head) % LINE;
+    step_values(*all, 0, head, all->delta, *of, &sums, 0);
+    step_values(*all, head, tail - head, all->delta + head, *of, &sums, is_streamed(*all, head, tail - head));
+    step_values(*all, tail, size - tail, all->delta + tail, *of, &sums, 0);
     add_sums(sums, totals);
     FINISH_STREAMS();
 }
 
-/* Tall tiles lie side by side. One after the other, they would read memory in short pieces that are far apart. So a few
- * rows of several are whitened, and then stepped as whole rows. */
-void step_strips(const arrays *all, const shares *of, double *totals, count stride, count length, count width,
-                 count tiles, const float *roots) {
-    block root, lines, white;
-    float strip[STRIP_ROWS][STRIP_TILES * SIDE] __attribute__((aligned(64)));
-    for (count at = 0; at < length; at += STRIP_ROWS)
-        for (count first = 0; first < tiles; first += STRIP_TILES) {
-            count rows = least(length - at, STRIP_ROWS), some = least(tiles - first, STRIP_TILES);
-            count start = at * stride + first * width, columns = some * width;
-            for (count tile = 0; tile < some; tile++) {
-                const float *right = roots + (first + tile) * width * width;
-                if (width < SIDE) read_block(right, width, width, width, root), right = root;
-                read_block(all->delta + start + tile * width, stride, rows, width, lines);
-                multiply(lines, right, white, rows, width, width);
-                write_block(white, rows, width, strip[0] + tile * width, STRIP_TILES * SIDE);
-            }
-            scale_sums sums = {0};
-            for (count row = 0; row < rows; row++)
-                step_long_row(*all, start + row * stride, columns, strip[row], *of, &sums);
-            add_sums(sums, totals);
+/* Products wait for the processor, and steps for memory. So both take turns: while a strip of rows is whitened, the
+ * one before it is stepped, in the order of its memory. This is its rest, from `column` of its first row. */
+typedef struct {
+    arrays all;
+    shares of;
+    scale_sums sums;
+    const float *white;
+    count start, column, rows, columns;
+    count due;           /* values that were whitened since the last turn */
+    count stride, pitch; /* from one row to the next, in the arrays and in `white` */
+    count ahead;         /* from here to a part of the delta that a later product needs */
+} backlog;
+
+/* Steps so many values of the first row that is left. */
+INLINE void step_backlog(backlog *rest, count size, int streams) {
+    scale_sums sums = rest->sums;
+    step_values(rest->all, rest->start + rest->column, size, rest->white + rest->column, rest->of, &sums, streams);
+    rest->sums = sums;
+    if ((rest->column += size) == rest->columns)
+        rest->rows--, rest->column = 0, rest->start += rest->stride, rest->white += rest->pitch;
+}
+
+INLINE void prefetch_backlog(const backlog *rest, count size, int streams) {
+    const arrays *all = &rest->all;
+    count at = rest->start + rest->column, is_near_end = rest->column + TURNS_AHEAD >= rest->columns;
+    count next = at + TURNS_AHEAD + (is_near_end ? rest->stride - rest->columns : 0);
+    for (count line = 0; line < size; line += LINE) {
+        __builtin_prefetch(all->parameters + next + line), __builtin_prefetch(all->earlier + next + line);
+        __builtin_prefetch(all->delta + next + line), __builtin_prefetch(all->delta + at + rest->ahead + line, 0, 2);
+        if (streams) continue;
+        __builtin_prefetch(all->new_earlier + next + line), __builtin_prefetch(all->new_parameters + next + line);
+    }
+}
+
+/* Steps about TURN values, or the rest of a row, and asks memory for those that follow. */
+static void catch_up(backlog *rest) {
+    if (!rest->rows) return;
+    count at = rest->start + rest->column, left = rest->columns - rest->column;
+    if (left >= TURN + LINE && is_streamed(rest->all, at, TURN)) {
+        prefetch_backlog(rest, TURN, 1), step_backlog(rest, TURN, 1);
+        return;
+    }
+    count head = least(measure_head(rest->all.new_parameters + at), left), lines = least(left - head, TURN) & -LINE;
+    int streams = is_streamed(rest->all, at + head, lines);
+    prefetch_backlog(rest, head + lines, streams);
+    if (head) step_backlog(rest, head, 0);
+    if (lines) step_backlog(rest, lines, streams);
+    if ((left -= head + lines) && left < LINE) step_backlog(rest, left, 0);
+}
+
+/* Finishes the backlog, and makes a strip that was just whitened the next one. */
+static void replace_backlog(backlog *rest, double *totals, const float *white, count pitch, count start, count rows,
+                            count columns) {
+    while (rest->rows) catch_up(rest);
+    add_sums(rest->sums, totals);
+    int is_one_row = rows && columns == pitch && columns == rest->stride;
+    rest->sums = (scale_sums){0}, rest->white = white, rest->pitch = pitch, rest->start = start;
+    rest->rows = is_one_row ? 1 : rows, rest->columns = is_one_row ? rows * columns : columns;
+}
+
+/* Copies a matrix as slices of SLICE columns, each of which a product reads in the order of its memory. */
+static void read_slices(const float *source, count stride, count rows, count columns, float *slices) {
+    for (count row = 0; row < rows; row++, source += stride) {
+        float *target = slices + row * SLICE;
+        count at = 0;
+        for (; at + SLICE <= columns; at += SLICE, target += SLICE * rows) copy_vectors(source + at, SLICE, target);
+        copy_vectors(source + at, columns - at, target);
+    }
+}
+
+/* Multiplies rows of a block with such slices, and steps as many values of the backlog meanwhile. */
+static void whiten_strip(const float *left, const float *slices, count rows, count depth, count columns, float *white,
+                         count pitch, backlog *rest) {
+    for (count at = 0; at < columns; at += SLICE, slices += SLICE * depth)
+        for (count row = 0, some = least(columns - at, SLICE); row < rows; row += ROWS) {
+            multiply_rows(left + row * SIDE, SIDE, 1, slices, SLICE, white + row * pitch + at, pitch, depth, some, 0);
+            if ((rest->due += ROWS * some) >= TURN) rest->due -= TURN, catch_up(rest);
         }
-    FINISH_STREAMS();
+}
+
+/* What whitening needs beside the arrays. The products are written to the two strips in turn. */
+typedef struct {
+    block left;
+    float slices[SIDE * PANEL], strips[2][STRIP_ROWS * PANEL];
+    int turn;
+} workspace;
+
+/* A strip has rows of several tiles, each of which is multiplied with its root. */
+static void step_tall(tiling of, const float *roots, workspace *in, backlog *rest, double *totals) {
+    count width = of.width, room = round_up(width, SLICE) * width;
+    for (count first = 0; first < of.tiles; first += PANEL / SIDE) {
+        count some = least(of.tiles - first, PANEL / SIDE), columns = some * width;
+        count pitch = columns - width + round_up(width, LANES); /* products are written in whole vectors */
+        for (count tile = 0; tile < some; tile++)
+            read_slices(roots + (first + tile) * width * width, width, width, width, in->slices + tile * room);
+        for (count row = 0; row < of.length; row += STRIP_ROWS) {
+            count rows = least(of.length - row, STRIP_ROWS), start = row * of.stride + first * width;
+            float *white = in->strips[in->turn ^= 1];
+            for (count tile = 0; tile < some; tile++) {
+                read_block(rest->all.delta + start + tile * width, of.stride, rows, width, in->left);
+                whiten_strip(in->left, in->slices + tile * room, rows, width, width, white + tile * width, pitch, rest);
+            }
+            replace_backlog(rest, totals, white, pitch, start, rows, columns);
+        }
+    }
+}
+
+/* A strip is the product of some rows of a root with columns of its tile, which are copied before any is stepped. */
+static void step_wide(tiling of, const float *roots, workspace *in, backlog *rest, double *totals) {
+    count width = of.width;
+    for (count tile = 0; tile < of.tiles; tile++) {
+        read_block(roots + tile * width * width, width, width, width, in->left);
+        for (count at = 0; at < of.length; at += PANEL) {
+            count columns = least(of.length - at, PANEL), pitch = round_up(columns, LANES);
+            count start = tile * width * of.stride + at;
+            read_slices(rest->all.delta + start, of.stride, width, columns, in->slices);
+            for (count row = 0; row < width; row += STRIP_ROWS) {
+                count rows = least(width - row, STRIP_ROWS);
+                float *white = in->strips[in->turn ^= 1];
+                whiten_strip(in->left + row * SIDE, in->slices, rows, width, columns, white, pitch, rest);
+                replace_backlog(rest, totals, white, pitch, start + row * of.stride, rows, columns);
+            }
+        }
+    }
 }
 
 void step_tiles(const arrays *all, const shares *of, double *totals, count stride, count length, count width,
                 count tiles, int is_tall, const float *roots) {
-    block root, lines, white;
-    count head = is_tall || stride % LINE ? 0 : measure_head(all->new_parameters);
-    for (count tile = 0; tile < tiles; tile++, roots += width * width) {
-        read_block(roots, width, width, width, root);
-        for (count at = 0, some; at < length; at += some) {
-            some = least(length - at, at < head ? head : SIDE);
-            count rows = is_tall ? some : width, columns = is_tall ? width : some;
-            count start = is_tall ? at * stride + tile * width : tile * width * stride + at;
-            const float *left = is_tall ? lines : root, *right = is_tall ? root : lines;
-            read_block(all->delta + start, stride, rows, columns, lines);
-            count ahead = at + 2 * some > length ? 0 : is_tall ? some * stride : some;
-            scale_sums sums = {0};
-            for (count row = 0; row < rows + BEHIND; row += ROWS) {
-                for (count next = row; next < least(row + ROWS, rows); next++)
-                    prefetch_row(*all, start + next * stride, columns, ahead);
-                if (row < rows) multiply(left + row * SIDE, right, white + row * SIDE, ROWS, width, columns);
-                for (count done = row - BEHIND; 0 <= done && done < least(row - BEHIND + ROWS, rows); done++)
-                    step_row(*all, start + done * stride, columns, white + done * SIDE, *of, &sums);
-            }
-            add_sums(sums, totals);
-        }
-    }
+    workspace space;
+    space.turn = 0;
+    backlog rest = {.all = *all, .of = *of, .stride = stride, .ahead = is_tall ? 2 * STRIP_ROWS * stride : PANEL};
+    (is_tall ? step_tall : step_wide)((tiling){stride, length, width, tiles, is_tall}, roots, &space, &rest, totals);
+    replace_backlog(&rest, totals, NULL, 0, 0, 0, 0);
     FINISH_STREAMS();
 }

@@ -32,10 +32,9 @@ _ARGUMENTS: Final = {
     "add_squares": "*nn*",
     "sum_int2_squares": "**n*",
     "sum_table": "*nn*",
-    "compute_grams": "*nnnni*",
+    "measure_tiles": "***nnnni*",
     "find_roots": "*nn*nff**",
     "step_vector": "***n",
-    "step_strips": "***nnnn*",
     "step_tiles": "***nnnni*",
 }
 
@@ -166,12 +165,17 @@ def sum_table(table: NDArray[np.uint64], sums: NDArray[np.uint64]) -> bool:
     return True
 
 
-def compute_grams(slab: Floats, is_tall: bool, grams: Floats) -> bool:
-    """Write the inner products of the lines of each tile. ``grams`` has the shape (tiles, width, width)."""
+def measure_tiles(slab: Floats, earlier: Floats, is_tall: bool, grams: Floats, totals: list[float]) -> bool:
+    """Write the inner products of the lines of each tile. ``grams`` has the shape (tiles, width, width).
+
+    The inner products of ``earlier`` with the slab and with itself are written to the two ``totals``.
+    """
     tiling = _describe_tiles(slab, is_tall, grams)
-    if not (LIBRARY and tiling and grams.flags.writeable):
+    if not (LIBRARY and tiling and grams.flags.writeable and _is_alike(earlier, slab)):
         return False
-    LIBRARY.compute_grams(_find(slab), *tiling, _find(grams))
+    sums = (ctypes.c_double * 2)()
+    LIBRARY.measure_tiles(_find(slab), _find(earlier), sums, *tiling, _find(grams))
+    totals[:] = sums
     return True
 
 
@@ -205,7 +209,7 @@ def step_outer(
     The inner products of the parameters with the delta and with themselves are added to the two ``totals``.
     """
     first = slabs[0]
-    is_alike = all(slab.shape == first.shape and slab.strides == first.strides and _is_matrix(slab) for slab in slabs)
+    is_alike = all(_is_alike(slab, first) for slab in slabs)
     if not (LIBRARY and is_alike and slabs[3].flags.writeable and slabs[4].flags.writeable):
         return False
     sums = (ctypes.c_double * 2)(*totals or ())
@@ -213,10 +217,7 @@ def step_outer(
     if roots is None and first.flags.c_contiguous:
         LIBRARY.step_vector(*common, first.size)
     elif roots is not None and (tiling := _describe_tiles(first, is_tall, roots)):
-        if is_tall and len(roots) > 1:
-            LIBRARY.step_strips(*common, *tiling[:-1], _find(roots))
-        else:
-            LIBRARY.step_tiles(*common, *tiling, _find(roots))
+        LIBRARY.step_tiles(*common, *tiling, _find(roots))
     else:
         return False
     if totals is not None:
@@ -239,6 +240,10 @@ def _is_stack(array: Floats) -> bool:
 
 def _is_matrix(array: Floats) -> bool:
     return array.ndim == 2 and array.dtype == np.float32 and array.strides[1] == 4 and array.flags.aligned
+
+
+def _is_alike(array: Floats, other: Floats) -> bool:
+    return array.shape == other.shape and array.strides == other.strides and _is_matrix(array)
 
 
 def _is_in(array: NDArray[Any], size_in_bytes: int) -> bool:

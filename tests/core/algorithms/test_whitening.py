@@ -8,7 +8,7 @@ import pytest
 
 from gradientmail_core.algorithms import whitening
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, Isotropic, MeasuredMerge
-from gradientmail_core.algorithms.whitening import MAX_SIDE, TILE_WIDTH, compute_grams, find_whiteners, group_bands
+from gradientmail_core.algorithms.whitening import MAX_SIDE, TILE_WIDTH, find_whiteners, group_bands, measure_slab
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 SHAPES = [(), (0, 3), (7,), (300_000,), (1, 9), (9, 1), (2, 2), (65, 65), (70, 5000), (5000, 70), (8, 3, 5, 5)]
@@ -36,7 +36,7 @@ def whiten(matrix):
     """Return the whitened matrix, and the cosine for each of its bands."""
     white, cosines = np.full(matrix.size, np.nan, np.float32), []
     for bands in group_bands(make_layout(matrix.shape)):
-        grams = [sum(compute_grams(band, slab) for slab in band.view_slabs(matrix.ravel())) for band in bands]
+        grams = [sum(measure_slab(band, slab, slab)[0] for slab in band.view_slabs(matrix.ravel())) for band in bands]
         for whitener in find_whiteners(bands, grams):
             for slabs in zip(*map(whitener.band.view_slabs, (matrix.ravel(), white)), strict=True):
                 whitener.apply(*slabs)

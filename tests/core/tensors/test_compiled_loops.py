@@ -225,6 +225,23 @@ def test_the_outer_step_is_the_same_where_it_writes_whole_cache_lines(both, shap
     assert distance(*both(step)) < 1e-5
 
 
+@pytest.mark.parametrize("seed", range(24))
+def test_the_outer_step_is_the_same_for_deltas_of_low_rank(both, seed):
+    """As real deltas are. The iteration for their roots enlarges rounding errors the most."""
+    rng = np.random.default_rng(seed)
+    shape, rank = tuple(rng.permutation([rng.integers(2, 700), rng.integers(2, 2600)]).tolist()), 1 + seed % 4
+    outer = Isotropic().for_round(5, 50, 100, MeasuredMerge(FragmentLayout(0, (Piece("weight", shape, 0),)), 1.7))
+    low = rng.standard_normal((shape[0], rank), np.float32) @ rng.standard_normal((rank, shape[1]), np.float32)
+    delta = low.ravel() + np.float32(0.1 ** (seed % 3 + 1)) * normal(low.size)
+
+    def step():
+        parameters, earlier = normal(low.size, 1), delta + normal(low.size, 2)
+        outer.step(parameters, delta, (earlier,), 2, 2)
+        return np.stack([parameters, earlier])
+
+    assert distance(*both(step)) < 1e-3
+
+
 def test_arrays_that_do_not_fit_are_left_to_numpy(both):
     rows, packed, scales = np.zeros((2, 256), np.float32), np.zeros(128, np.uint8), np.zeros(8, np.uint8)
     frozen = rows.copy()
