@@ -479,7 +479,7 @@ class JobSummary:
     The node trained ``own_steps``. It took part for ``seconds``, with joining and leaving. Alone, it would have needed
     ``alone_seconds`` for the finished steps, as estimated from its own, without the time that merging took from them.
     It would probably have reached the same loss in ``equivalent_steps``. The run ``is_worth_it`` if it was clearly
-    faster than those.
+    faster than those. ``lost_nodes`` stopped responding meanwhile.
     """
 
     steps: int
@@ -490,6 +490,7 @@ class JobSummary:
     alone_seconds: float
     equivalent_steps: int = 0
     is_worth_it: bool = True
+    lost_nodes: tuple[str, ...] = ()
 
     def __str__(self) -> str:
         share = min(self.own_steps / max(self.finished_steps, 1), 1.0)
@@ -501,12 +502,15 @@ class JobSummary:
         elif self.own_steps:
             text += f". They took {_precise(self.seconds)}; alone it would have needed about "
             text += _precise(self.alone_seconds)
+            advice = "`gradientmail plan` shows when they do"
+            if self.lost_nodes:
+                advice = f"Part of the time may be a wait for {join_names(self.lost_nodes)}, which stopped responding"
             if self.seconds >= self.alone_seconds:
-                text += ", so the other machines saved no time. `gradientmail plan` shows when they do"
+                text += f", so the other machines saved no time. {advice}"
             elif not self.is_worth_it:
                 text += (
                     f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone, so the "
-                    "other machines saved little or no time. `gradientmail plan` shows when they do"
+                    f"other machines saved little or no time. {advice}"
                 )
         if self.missing_steps:
             text += f". The job isn't finished: {self.missing_steps:,} of its {self.steps:,} steps aren't merged yet"

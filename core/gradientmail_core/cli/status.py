@@ -161,10 +161,12 @@ def _format_section(title: str, lines: Sequence[str]) -> Iterator[str]:
 
 def _format_node(node: NodeStatus, status: RunStatus) -> str:
     state = STATE_LABELS[node.state]
-    more = "" if node.state == "x" else " or more"  # its last heartbeat may be old
+    trained = f"trained {count_of(node.step, 'step')}"
+    if node.state != "x":  # its last heartbeat may be old, or from before its first step
+        trained = f"{trained} or more" if node.step else ""
     details = [
         state if node.is_alive or node.state == "x" else f"not responding (was {state})",
-        f"step {node.step:,}" if status.job is None else f"trained {count_of(node.step, 'step')}{more}",
+        f"step {node.step:,}" if status.job is None else trained,
         f"{format_count(node.tokens)} {status.data_unit} in its last merge" if node.tokens is not None else "",
         node.framework,
         f"seen {format_age(node.age)}",

@@ -7,6 +7,7 @@ from gradientmail_core.events import (
     FragmentAligned,
     GossipRoundFinished,
     NodeAppeared,
+    NodeGone,
     RunJoined,
     RunResumed,
     SnapshotRefused,
@@ -32,6 +33,8 @@ class SessionStatistics:
         """Those that can't, because no other node trained."""
         self.other_nodes: dict[str, None] = {}
         """The nodes that were seen, in this order."""
+        self.lost_nodes: dict[str, None] = {}
+        """Those of them that were silent for a lease timeout, without having left."""
         self.refusals: dict[str, None] = {}
         """Why snapshots of this node were not merged, each reason once."""
         self.merged_rounds = 0
@@ -60,6 +63,8 @@ class SessionStatistics:
                 self.has_resumed = True
             case NodeAppeared():
                 self.other_nodes[event.node] = None
+            case NodeGone(left=False):
+                self.lost_nodes[event.node] = None
             case SnapshotRefused() if event.node == self._node:
                 self.refusals[event.reason] = None
             case TokensAccounted():

@@ -88,8 +88,9 @@ class SessionJob:
                 missing, report_after = self.share.job.steps - len(self.share.done), next_report(waited)
                 self._host.emit(
                     NodeWaiting(
-                        f"no step is left for this node; waiting {waited:.0f} s until the last {missing:,} are merged. "
-                        "If a node has crashed, the others train its steps when its lease_timeout is over"
+                        f"no step is left for this node; it has waited {waited:.0f} s for the merge of the last "
+                        f"{missing:,}. If a node has crashed, the others train its steps once it has been silent for "
+                        f"{self._host.timeouts.lease:g} s (lease_timeout)"
                     )
                 )
         self._statistics.stall_seconds += time.monotonic() - started_at
@@ -138,6 +139,7 @@ class SessionJob:
             alone_seconds=alone_seconds,
             equivalent_steps=round(equivalent),
             is_worth_it=alone_seconds * equivalent >= LEAST_SPEED_UP * seconds * finished,
+            lost_nodes=tuple(self._statistics.lost_nodes),
         )
 
     def _run_as_wait(self, work: Coroutine[object, None, T]) -> T:

@@ -1,3 +1,5 @@
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -8,7 +10,7 @@ from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import JobSummary, WorkRepeated
 from gradientmail_core.session import load_latest
-from gradientmail_core.session.split_work import time_alone
+from gradientmail_core.session.split_work import time_alone, waiting_for_steps
 from gradientmail_core.sim.node import ToyModel
 
 
@@ -73,6 +75,32 @@ def test_commands_count_the_steps_of_all_nodes(tmp_path, capsys):
     assert "samples or tokens" not in output + (tmp_path / "page").read_text()
 
 
+def test_survivor_of_a_crash_says_what_it_waits_for(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(waiting_for_steps, "next_report", lambda waited: waited + 0.5)
+    options, events, model = {"mailbox": tmp_path, "split_work": True, "lease_timeout": 3}, [], ToyModel()
+    crashing = f"""
+import os, gradientmail_core as gm
+from gradientmail_core.sim.node import ToyModel
+session = gm.Session(ToyModel(), mailbox={str(tmp_path)!r}, split_work=True, lease_timeout=3, node="b", min_nodes=2)
+for step in session.join().split(list(range(40)), epochs=1):
+    os._exit(9)
+"""
+    with (
+        subprocess.Popen([sys.executable, "-c", crashing], stderr=subprocess.DEVNULL) as other,
+        Session(model, node="a", min_nodes=2, callbacks=[events.append], sigterm=False, **options) as session,
+    ):
+        assert other.wait(60) == 9
+        assert run_command(["status", str(tmp_path)]) == 0
+        for _ in session.split(list(range(40)), epochs=1):
+            model.train(np.random.default_rng(0))
+            session.step()
+    status = capsys.readouterr().out
+    assert "b: " in status and "trained 0 steps" not in status
+    assert any("once it has been silent for 3 s (lease_timeout)" in str(event) for event in events)
+    [summary] = [event for event in events if isinstance(event, JobSummary)]
+    assert (summary.lost_nodes, summary.missing_steps) == (("b",), 0)
+
+
 @pytest.mark.parametrize(("saved", "is_worth_it"), [(1e6, True), (1e-6, False)])
 def test_summary_compares_with_the_time_alone(saved, is_worth_it, tmp_path, monkeypatch):
     calls = []
@@ -97,6 +125,10 @@ def test_summary_compares_with_the_time_alone(saved, is_worth_it, tmp_path, monk
         (
             JobSummary(192, 192, 0, 96, 101.0, 113.0, 115, False),
             "about 113 s. But the loss is probably that of about 115 steps alone, so the other machines saved little",
+        ),
+        (
+            JobSummary(200, 200, 0, 150, 130.0, 113.0, lost_nodes=("b",)),
+            "saved no time. Part of the time may be a wait for b, which stopped responding",
         ),
         (JobSummary(200, 80, 120, 40, 30.0, 50.0), "The job isn't finished: 120 of its 200 steps aren't merged yet"),
     ],
