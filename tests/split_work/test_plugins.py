@@ -74,6 +74,15 @@ def test_three_nodes_of_different_speeds_train_each_sample_once_in_each_epoch(pl
         assert len(select(nodes["a"], "epoch")) == 3
 
 
+def test_slow_first_step_leaves_the_learning_rate_on_its_schedule(tmp_path):
+    common = {"plugin": "hf", "min_nodes": 2, "batch_seconds": 0.03}
+    nodes = run_nodes(tmp_path, common, a={"compile_seconds": 6.0}, b={"compile_seconds": 5.5})
+
+    assert count_samples(*nodes.values()) == dict.fromkeys(range(120), 3)
+    rates = [batch["rate"] for lines in nodes.values() for batch in select(lines, "batch")]
+    assert sum(rates) / len(rates) == pytest.approx(0.1 / 2, rel=0.15)
+
+
 @pytest.mark.parametrize("plugin", AVAILABLE)
 def test_late_join_and_sigkill_repeat_only_unmerged_samples(plugin, tmp_path):
     common = {"plugin": plugin, "epochs": 1, "samples": 400, "batch_seconds": 0.04, "lease": 3.0}

@@ -38,6 +38,7 @@ class Training:
     dropout: bool = False
     adam: bool = False
     batch_seconds: float = 0.0
+    compile_seconds: float = 0.0  # in the first batch
     min_nodes: int = 1
     lease: float = 120.0
     dies_after: int = 0  # batches
@@ -77,7 +78,7 @@ class Training:
         if self.batches == self.dies_after:
             os.kill(os.getpid(), signal.SIGKILL)
         self.write("batch", samples=samples, rate=rate)
-        time.sleep(self.batch_seconds)
+        time.sleep(self.batch_seconds + self.compile_seconds * (self.batches == 1))
 
     def dataset(self):
         return Stream(self.samples) if self.stream else list(range(self.samples))

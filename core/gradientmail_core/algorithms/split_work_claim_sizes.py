@@ -7,7 +7,7 @@ finish together (guided self-scheduling, Polychronopoulos and Kuck, 1987).
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from statistics import fmean
+from statistics import fmean, median
 
 from gradientmail_core.protocol.job_records import Assignment, Holder
 from gradientmail_core.protocol.step_sets import StepSet
@@ -18,6 +18,8 @@ CLAIMS_PER_JOB = 50
 """Claims of a node in a short job. Others know only roughly how far it is in one: the schedule is off by about 1 %."""
 FIRST_STEPS = 5
 """Nodes that start together race for their claims. So many steps bridge that, and even a slow node soon ends them."""
+WARM_UP_FACTOR = 1.5
+"""A step that is so many times quicker than the usual one casts doubt on that. A wrong doubt costs one more step."""
 LATENCY_MARGIN = 2.0
 """A node claims so many times as early as a claim usually takes, because it may lose the race to another node."""
 
@@ -25,6 +27,11 @@ LATENCY_MARGIN = 2.0
 def count_steps_ahead(step_seconds: float, claim_seconds: float) -> int:
     """Return at how many steps in reserve a node claims more, if that takes ``claim_seconds``."""
     return int(LATENCY_MARGIN * claim_seconds / step_seconds) if step_seconds > 0 else 0
+
+
+def is_warming_up(step_times: Sequence[float]) -> bool:
+    """Return whether the median of these times may be that of first steps, in which a model is often compiled."""
+    return len(step_times) < 2 or step_times[-1] < median(step_times) / WARM_UP_FACTOR
 
 
 def compute_share(own: Holder, others: Sequence[Holder]) -> float:
@@ -40,17 +47,28 @@ def count_untrained(free: int, others: Sequence[Holder]) -> float:
 
 
 def choose_claim_size(
-    own: Holder, others: Sequence[Holder], *, free: int, steps: int, trained: int, claim_seconds: float
+    own: Holder,
+    others: Sequence[Holder],
+    *,
+    free: int,
+    steps: int,
+    trained: int,
+    claim_seconds: float,
+    is_warming_up: bool = False,
+    has_run_out: bool = False,
 ) -> int:
-    """Return how many of the ``free`` steps of a job of so many ``steps`` a node claims that has ``trained`` some."""
+    """Return how many of the ``free`` steps of a job of so many ``steps`` a node claims that has ``trained`` some.
+
+    A node that ``is_warming_up`` may be much faster than it seems. One that ``has_run_out`` of steps has moved its
+    schedule to the end, from where it can't go back. So it leaves the rest to faster nodes.
+    """
     first = min(max(steps // CLAIMS_PER_JOB, 2), FIRST_STEPS)  # a trainer asks for a second step before it trains one
     if not free or own.step_seconds <= 0:
         return min(free, max(first - own.untrained, 1))
     share = compute_share(own, others)
     # In the time of this node's next step, the others may train all that is left.
-    if share * (count_untrained(free, others) + own.untrained) < (own.untrained + 1) / 2 and any(
-        0 < one.step_seconds < own.step_seconds / 2 for one in others
-    ):
+    is_late = not is_warming_up and share * (count_untrained(free, others) + own.untrained) < (own.untrained + 1) / 2
+    if (is_late or has_run_out) and any(0 < one.step_seconds < own.step_seconds / 2 for one in others):
         return 0
     by_time = max(CLAIM_SECONDS, len(others)) / own.step_seconds  # many nodes claim more rarely, to collide less
     # Only one claim succeeds at a time. If claims lasted shorter than one of each node takes, they would queue up.

@@ -95,7 +95,9 @@ class JobClaims:
         self._claim_seconds: float | None = None
         self._reserve = NO_STEPS
         self._merged: tuple[tuple[StepSet, ...], StepSet] = (), NO_STEPS
-        self._taken = self.trained = self._trained_at_read = 0
+        self._taken = self.trained = 0
+        self._times_since_read: list[float] = []
+        self._has_run_out = False
         self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
 
     async def open(self, job: Job, earlier: StepSet = NO_STEPS) -> StepSet:
@@ -131,6 +133,7 @@ class JobClaims:
         if not self._keep_own() and (claiming := self._claim_if_useful()) is not None:
             await asyncio.wait([claiming])
         step = next(iter(self._keep_own()), None)
+        self._has_run_out = step is None
         if step is not None:
             self._reserve -= StepSet.between(step, step + 1)
             self._taken += 1
@@ -141,7 +144,9 @@ class JobClaims:
     def finish_step(self, seconds: float) -> None:
         """Count a step that was taken as trained, in so many seconds."""
         self.trained += 1
-        self._step_times.append(seconds)
+        self._times_since_read.append(seconds)
+        if not self._has_run_out:  # a quick last step mustn't bring more steps, for which the schedule is over
+            self._step_times.append(seconds)
 
     @property
     def step_seconds(self) -> float:
@@ -156,7 +161,10 @@ class JobClaims:
         others = split_work_claim_sizes.count_untrained(
             len(assignment.free) + sum(len(one.steps) for one in gone), active
         )
-        trained_since = (self.trained - self._trained_at_read) * (1 / share - 1)
+        # The others had less time during steps that were quicker than the usual one, as after a model was compiled.
+        usual = own.step_seconds
+        own_since = sum(min(seconds / usual, 1.0) if usual else 1.0 for seconds in self._times_since_read)
+        trained_since = own_since * (1 / share - 1)
         return own.untrained + round(max(others - trained_since, 0.0)), share
 
     @property
@@ -219,6 +227,8 @@ class JobClaims:
             steps=assignment.job.steps,
             trained=self.trained,
             claim_seconds=self._claim_seconds or 0.0,
+            is_warming_up=split_work_claim_sizes.is_warming_up(self._step_times),
+            has_run_out=self._has_run_out,
         )
         return split_work_claim_sizes.claim(assignment, own, count) if count else None
 
@@ -251,7 +261,7 @@ class JobClaims:
                 "Start the same script on every machine.",
             )
         now, seen = self._host.clock.now(), self._first_seen
-        self._assignment, self._trained_at_read = assignment, self.trained
+        self._assignment, self._times_since_read = assignment, []
         self._first_seen = {one.process: seen.get(one.process, now) for one in assignment.holders}
 
     # -- nodes that are gone ---------------------------------------------------------------------------------

@@ -1,4 +1,5 @@
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -18,6 +19,29 @@ async def test_node_that_joins_shortens_the_rest(loop):
 
     assert cluster.steps == list(range(300))
     assert loop.time() < 210
+
+
+@pytest.mark.parametrize("steps", [60, 120, 400])
+@pytest.mark.parametrize("slow_steps", [1, 2, 3])
+@pytest.mark.parametrize("lead", [0.5, 2.0, 5.0])
+async def test_slow_first_steps_do_not_move_the_schedule_to_its_end(loop, steps, slow_steps, lead):
+    """Both nodes compile the model in their first steps, and one is done a little sooner."""
+    cluster, nodes, schedule = Cluster(loop, steps), {}, []
+
+    def note(name, step):
+        cluster.trained.append((name, step))
+        schedule.append((name, step.position - len(cluster.trained)))
+        if cluster.count(name) == slow_steps:
+            nodes[name].step_seconds = 0.2
+
+    for name, seconds in (("a", 60.0), ("b", 60.0 - lead / slow_steps)):
+        nodes[name] = cluster.start(name, seconds, on_job_step=partial(note, name))
+    await wait_until_done(nodes.values())
+
+    assert cluster.steps == list(range(steps))
+    for name in nodes:  # up to a claim ahead; a node's last step is always at the end
+        assert max([ahead for node, ahead in schedule if node == name][:-1]) <= max(6, steps / 50)
+    assert slow_steps > 1 or cluster.count("a") > (steps - lead / 0.2) / 3
 
 
 async def test_merges_know_which_steps_have_new_samples(loop):
