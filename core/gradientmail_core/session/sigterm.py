@@ -66,7 +66,7 @@ def _postponed() -> Iterator[None]:
 
 
 def postpone_sigterm() -> AbstractContextManager[None]:
-    """Return a context at whose end a SIGTERM takes effect, with whatever handler the program has."""
+    """Hold back SIGTERM until the ``with`` block ends. Then the program's handler gets it."""
     can_restore = on_main_thread() and signal.getsignal(signal.SIGTERM) is not None  # None: not set by Python
     return _postponed() if can_restore else nullcontext()
 
