@@ -14,31 +14,18 @@ to 0.35. With 0, the learning rate is constant, as it should be for
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from functools import reduce
-from typing import NamedTuple, Protocol, TypeVar, cast
+from typing import Protocol, cast
 
 import numpy as np
-from numpy.typing import NDArray
 
+from gradientmail_core.algorithms.band_steps import Shares, StepArrays, step_bands
 from gradientmail_core.algorithms.scale_growth import ScaleSums, choose_growth
 from gradientmail_core.algorithms.settings_json import NamedAlgorithm, Settings, check_range, parse_algorithm
-from gradientmail_core.algorithms.whitening import (
-    MIN_SQUARES,
-    Band,
-    Matrix,
-    Stack,
-    Whitener,
-    find_whiteners,
-    group_bands,
-    measure_slab,
-)
-from gradientmail_core.tensors import compiled_loops
+from gradientmail_core.algorithms.whitening import MIN_SQUARES, Band, BandSums, group_bands, measure_group
 from gradientmail_core.tensors.codecs import Codec
-from gradientmail_core.tensors.kernels import SPAN, dot, for_each, for_spans, scratch
+from gradientmail_core.tensors.kernels import SPAN, for_each, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
-
-S = TypeVar("S", bound=np.generic)
 
 add, subtract, multiply = np.add, np.subtract, np.multiply
 
@@ -197,85 +184,33 @@ class _IsotropicRound(Isotropic):
         out: "CommittedState | None" = None,
     ) -> None:
         after, groups = out or CommittedState(parameters, state), group_bands(self.layout)
-        arrays = delta, state[0], parameters, after.state[0], after.parameters
+        arrays = StepArrays(delta, state[0], parameters, after.state[0], after.parameters)
 
         def step_group(index: int) -> None:
-            bands = groups[index]
-            slabs = [list(map(_Slab, *map(band.view_slabs, arrays))) for band in bands]
+            group = groups[index]
             with np.errstate(all="ignore"):  # Apple's BLAS reports floating-point errors that didn't happen
-                sums = list(map(_measure_band, bands, slabs))
-                whiteners = find_whiteners(bands, [each.grams for each in sums])
-                for whitener, own_slabs, own_sums in zip(whiteners, slabs, sums, strict=True):
-                    self._step_band(whitener, own_slabs, own_sums)
+                roots, sums = measure_group(group, delta, arrays.earlier)
+                shares = list(map(self._choose_shares, group.bands, sums))
+                totals = step_bands(group, arrays, roots, shares)
+                if not self.grows or group.bands[0].width == 1:
+                    return
+                for band, own, of, (product, squares) in zip(group.bands, sums, shares, totals, strict=True):
+                    if growth := choose_growth(ScaleSums(band.elements, product, squares, own.squares), of.white):
+                        for slab in band.view_slabs(after.parameters):
+                            multiply(slab, 1.0 + growth, slab)
 
         for_each(len(groups), step_group, len(groups) if delta.size <= TASK_ELEMENTS else 1)
 
-    def _step_band(self, whitener: Whitener, slabs: "list[_Slab]", sums: "_BandSums") -> None:
-        of_white, of_delta, of_earlier = shares = self._choose_shares(whitener, sums)
-        band, totals = whitener.band, [0.0, 0.0]
-        for slab in slabs:
-            if compiled_loops.step_outer(slab, band.is_tall, whitener.roots, (*shares, self.momentum), totals):
-                continue
-            deltas, earlier, parameters, new_earlier, new_parameters = slab
-            if self.grows and band.width > 1:
-                totals = [totals[0] + dot(parameters, deltas), totals[1] + dot(parameters, parameters)]
-            white, change = (_scratch_like(name, deltas, np.float32) for name in ("outer.white", "outer.change"))
-            whitener.apply(deltas, white)
-            if of_earlier:
-                multiply(earlier, of_earlier, change)
-                if of_delta:  # only in the last steps
-                    change += deltas * of_delta
-            else:
-                multiply(deltas, of_delta, change)
-            multiply(earlier, self.momentum, new_earlier)
-            new_earlier += white
-            change += multiply(white, of_white, white)
-            if np.equal(parameters, 0.0, out=_scratch_like("outer.zeros", deltas, np.bool_)).any():
-                change *= (parameters != 0.0) | (deltas != 0.0)  # pruned weights stay zero
-            subtract(parameters, change, new_parameters)
-        scale = ScaleSums(band.elements, totals[0], totals[1], whitener.squares)
-        if self.grows and band.width > 1 and (growth := choose_growth(scale, of_white)):
-            for slab in slabs:
-                multiply(slab.new_parameters, 1.0 + growth, slab.new_parameters)
-
-    def _choose_shares(self, whitener: Whitener, sums: "_BandSums") -> tuple[float, float, float]:
-        """Return how much of the whitened delta, of the delta itself and of the earlier ones a band's step has."""
+    def _choose_shares(self, band: Band, sums: BandSums) -> Shares:
         # Without earlier deltas, nothing says that a longer step is safe.
-        if min(sums.earlier_squares, whitener.squares) < MIN_SQUARES:
-            return 0.0, 1.0, 0.0
-        cosine = sums.product / math.sqrt(sums.earlier_squares * whitener.squares)
+        if min(sums.earlier_squares, sums.squares) < MIN_SQUARES:
+            return Shares(0.0, 1.0, 0.0, self.momentum)
+        cosine = sums.product / math.sqrt(sums.earlier_squares * sums.squares)
         trust = self.boost * min(max(1.0 + cosine / OVERSHOOT_COSINE, 0.0), 1.0)
         continued = self.continued * max(sums.product, 0.0) / sums.earlier_squares
-        is_matrix = whitener.band.width > 1 and len(whitener.band.piece.shape) == 2
+        is_matrix = band.width > 1 and len(band.piece.shape) == 2
         lr = self.lr * (MATRIX_GAIN if is_matrix else 1.0)
-        return trust * lr / max(whitener.cosine, MIN_KEPT_COSINE), 1.0 - trust, trust * continued
-
-
-class _Slab(NamedTuple):
-    """The same part of all arrays of a step."""
-
-    delta: Matrix
-    earlier: Matrix
-    parameters: Matrix
-    new_earlier: Matrix
-    new_parameters: Matrix
-
-
-class _BandSums(NamedTuple):
-    """Inner products in a band: within its delta, of the earlier deltas with themselves, and of both."""
-
-    grams: Stack
-    earlier_squares: float
-    product: float
-
-
-def _measure_band(band: Band, slabs: list[_Slab]) -> _BandSums:
-    grams, products, squares = zip(*(measure_slab(band, slab.delta, slab.earlier) for slab in slabs), strict=True)
-    return _BandSums(reduce(add, grams), sum(squares), sum(products))
-
-
-def _scratch_like(name: str, slab: Matrix, dtype: type[S]) -> NDArray[S]:
-    return scratch(name, slab.size, dtype).reshape(slab.shape)
+        return Shares(trust * lr / max(sums.cosine, MIN_KEPT_COSINE), 1.0 - trust, trust * continued, self.momentum)
 
 
 @dataclass(frozen=True)

@@ -5,25 +5,25 @@ training is slow, and a longer step helps. IsoLoCo (arXiv 2607.03011) therefore 
 equal. Here that is done for *tiles*, narrow strips along the longer side of a matrix, so that the time for each
 parameter doesn't grow with the model, and a matrix may be divided among fragments.
 
-Tiles that lie side by side form a *band*. A band is read in *slabs*, which fit into the processor's cache and usually
-consist of whole rows. So nothing has to be copied, and memory is read in order.
+Tiles that lie side by side form a *band*. The compiled loops get a *group* of bands in one call. Numpy reads a band in
+*slabs*, which fit into the processor's cache and usually consist of whole rows. So nothing has to be copied, and
+memory is read in order.
 
 The compiled loops or BLAS multiply the matrices in fp32. So the last bits of the results depend on the machine, but not
 on the number of threads.
 """
 
-import math
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property, lru_cache, reduce
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from gradientmail_core.tensors import compiled_loops
-from gradientmail_core.tensors.kernels import BLOCK, MAX_PRODUCT, dot
+from gradientmail_core.tensors.kernels import BLOCK, MAX_PRODUCT, dot, scratch
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
@@ -70,6 +70,12 @@ class Band:
     def tiles(self) -> int:
         return _measure(self.columns if self.is_tall else self.rows) // self.width
 
+    @property
+    def place(self) -> compiled_loops.Place:
+        stride, length = _find_matrix_shape(self.piece)[1], _measure(self.rows if self.is_tall else self.columns)
+        start = self.piece.offset + self.rows.start * stride + self.columns.start
+        return compiled_loops.Place(start, stride, length, self.width, self.tiles, self.is_tall)
+
     def view_slabs(self, fragment: FlatArray) -> list[Matrix]:
         """Return this part of a fragment, without a copy. Each slab has a part of each tile."""
         return [fragment[place].reshape(shape)[:, self.columns] for place, shape in self._slab_rows]
@@ -86,30 +92,42 @@ class Band:
         ]
 
 
-@dataclass(frozen=True, slots=True)
-class Whitener:
-    """Whitens a band's slabs. The norm of each tile stays the same, and so do rows and columns of zeros.
+@dataclass(frozen=True)
+class Group:
+    """Bands of one width that are together worth the overhead of a call."""
 
-    ``squares`` is the sum of squares of the band, and ``cosine`` says how near it is to its whitened form.
+    bands: tuple[Band, ...]
+
+    @cached_property
+    def places(self) -> compiled_loops.Places:
+        return compiled_loops.Places.of([band.place for band in self.bands])
+
+    def split(self, of_tiles: NDArray[np.float32]) -> list[NDArray[np.float32]]:
+        """Return each band's part of an array that has an entry for each tile."""
+        return np.split(of_tiles, np.cumsum([band.tiles for band in self.bands[:-1]], dtype=int))
+
+
+class BandSums(NamedTuple):
+    """Inner products in a band.
+
+    They are of its delta with itself and with its whitened form, and of the earlier deltas with the delta and with
+    themselves.
     """
 
-    band: Band
-    roots: Stack | None
     squares: float
-    cosine: float
+    kept: float
+    product: float
+    earlier_squares: float
 
-    def apply(self, slab: Matrix, out: Matrix) -> None:
-        """Write the whitened slab to ``out``."""
-        if self.roots is None:
-            np.copyto(out, slab)
-            return
-        for chunks, white in zip(_view_chunks(self.band, slab), _view_chunks(self.band, out), strict=True):
-            np.matmul(chunks, self.roots, out=white)
+    @property
+    def cosine(self) -> float:
+        """How near the delta is to its whitened form."""
+        return self.kept / self.squares if self.squares else 1.0
 
 
 @lru_cache(maxsize=1024)
-def group_bands(layout: FragmentLayout) -> tuple[tuple[Band, ...], ...]:
-    """Return bands that cover a fragment, in groups of one width that are worth the overhead of a call."""
+def group_bands(layout: FragmentLayout) -> tuple[Group, ...]:
+    """Return groups whose bands cover a fragment."""
     by_width: defaultdict[int, list[list[Band]]] = defaultdict(lambda: [[]])
     filled: defaultdict[int, int] = defaultdict(int)
     for piece in layout.pieces:
@@ -119,10 +137,42 @@ def group_bands(layout: FragmentLayout) -> tuple[tuple[Band, ...], ...]:
                 filled[band.width] = 0
             by_width[band.width][-1].append(band)
             filled[band.width] += band.elements
-    return tuple(tuple(group) for groups in by_width.values() for group in groups)
+    return tuple(Group(tuple(group)) for groups in by_width.values() for group in groups)
 
 
-def compute_grams(band: Band, slab: Matrix) -> Stack:
+def measure_group(group: Group, delta: FlatArray, earlier: FlatArray) -> tuple[Stack, list[BandSums]]:
+    """Return the *roots*, which whiten the tiles, and each band's sums. The thread's next call reuses the roots."""
+    width, sums = group.bands[0].width, np.zeros((len(group.bands), 4))
+    roots = scratch("whitening.roots", group.places.root_elements, np.float32).reshape(-1, width, width)
+    if not compiled_loops.measure_bands(delta, earlier, group.places, (_STRETCHES, FLOOR, MIN_SQUARES), roots, sums):
+        _measure_with_numpy(group, delta, earlier, roots, sums)
+    return roots, list(map(BandSums._make, sums.tolist()))
+
+
+def whiten_slab(band: Band, roots: Stack, slab: Matrix, out: Matrix) -> None:
+    """Write the whitened slab to ``out``. The norm of each tile stays the same, and so do rows and columns of zeros."""
+    if band.width == 1:
+        np.copyto(out, slab)
+        return
+    for chunks, white in zip(_view_chunks(band, slab), _view_chunks(band, out), strict=True):
+        np.matmul(chunks, roots, out=white)
+
+
+def _measure_with_numpy(
+    group: Group, delta: FlatArray, earlier: FlatArray, roots: Stack, sums: NDArray[np.float64]
+) -> None:
+    grams = np.zeros_like(roots)
+    for band, own_grams, own_sums in zip(group.bands, group.split(grams), sums, strict=True):
+        for slab, before in zip(band.view_slabs(delta), band.view_slabs(earlier), strict=True):
+            own_sums[2:] += dot(before, slab), dot(before, before)  # first, because they read the memory in order
+            own_grams += _compute_grams(band, slab)
+    squares = kept = np.einsum("ijj->i", grams)
+    if group.bands[0].width > 1:
+        kept = squares * _find_roots(grams, squares, roots)
+    sums[:, :2] = [part.sum(axis=0, dtype=float) for part in group.split(np.stack([squares, kept], axis=1))]
+
+
+def _compute_grams(band: Band, slab: Matrix) -> Stack:
     """Return the inner products of all lines of each tile. Those of a band are the sum of those of its slabs."""
     if band.width == 1:
         return np.full((1, 1, 1), dot(slab, slab), np.float32)
@@ -131,46 +181,16 @@ def compute_grams(band: Band, slab: Matrix) -> Stack:
     return grams
 
 
-def measure_slab(band: Band, slab: Matrix, earlier: Matrix) -> tuple[Stack, float, float]:
-    """Return :func:`compute_grams`, and the inner products of ``earlier`` with the slab and with itself."""
-    if band.width > 1:
-        grams: Stack = np.empty((band.tiles, band.width, band.width), np.float32)
-        totals: list[float] = []
-        if compiled_loops.measure_tiles(slab, earlier, band.is_tall, grams, totals):
-            return grams, totals[0], totals[1]
-    product, squares = dot(earlier, slab), dot(earlier, earlier)  # first, because they read the memory in order
-    return compute_grams(band, slab), product, squares
-
-
-def find_whiteners(bands: Sequence[Band], grams_of_bands: Sequence[Stack]) -> list[Whitener]:
-    """Return what whitens each band of a group."""
-    grams = np.concatenate(grams_of_bands)
-    if bands[0].width == 1:
-        return [Whitener(band, None, gram.item(), 1.0) for band, gram in zip(bands, grams, strict=True)]
-    squares = np.einsum("ijj->i", grams)
-    roots, cosines = _find_roots(grams, squares)
-    kept = cosines * squares
-    whiteners, start = [], 0
-    for band in bands:
-        own = slice(start, start + band.tiles)
-        total = math.fsum(squares[own].tolist())
-        whiteners.append(Whitener(band, roots[own], total, sum(kept[own].tolist()) / total if total else 1.0))
-        start = own.stop
-    return whiteners
-
-
-def _find_roots(grams: Stack, squares: FlatArray) -> tuple[Stack, FlatArray]:
-    """Return what whitens each tile, and its cosine with the result. ``grams`` may be overwritten."""
-    roots, cosines = np.empty_like(grams), np.empty_like(squares)
-    if compiled_loops.find_roots(grams, _STRETCHES, FLOOR, MIN_SQUARES, roots, cosines):
-        return roots, cosines
+def _find_roots(grams: Stack, squares: FlatArray, roots: Stack) -> FlatArray:
+    """Write what whitens each tile, and return its cosine with the result. ``grams`` is overwritten."""
     grams *= _invert(squares)[:, None, None]
-    roots = _compute_inverse_roots(grams)
+    unscaled = _compute_inverse_roots(grams)
     # The small matrices tell how long the result would be, which saves two passes over the large ones.
-    products = roots @ grams
-    scales = np.sqrt(_invert(np.einsum("ijk,ijk->i", products, roots)))
-    roots *= scales[:, None, None]
-    return roots, np.einsum("ijj->i", products) * scales
+    products = unscaled @ grams
+    scales = np.sqrt(_invert(np.einsum("ijk,ijk->i", products, unscaled)))
+    np.multiply(unscaled, scales[:, None, None], out=roots)
+    cosines: FlatArray = np.einsum("ijj->i", products) * scales
+    return cosines
 
 
 def _invert(squares: FlatArray) -> FlatArray:

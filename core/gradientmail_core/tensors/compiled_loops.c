@@ -328,11 +328,10 @@ static void multiply_symmetric(const float *a, const float *b, float *c, count w
     mirror(c, width);
 }
 
-/* -- whitening. The tiles of a tall slab lie side by side, and those of another one below each other. ----------- */
+/* -- whitening. The tiles of a tall band lie side by side, and those of another one below each other. ----------- */
 
 typedef struct {
-    count stride, length, width, tiles;
-    int is_tall;
+    count start, stride, length, width, tiles, is_tall;
 } tiling;
 
 /* Some blocks that lie side by side, each `wide` columns wide. They are read in the order of their memory, while the
@@ -399,7 +398,7 @@ static void add_panel(panel ready, count width, int is_tall, block *sums, panel 
 
 /* Returns the panel that begins so far into a tile. A tall one also has blocks of the tiles that follow. */
 static panel find_panel(const float *delta, const float *earlier, tiling of, count tile, count at, block *blocks) {
-    count start = of.is_tall ? at * of.stride + tile * of.width : tile * of.width * of.stride + at;
+    count start = of.start + (of.is_tall ? at * of.stride + tile * of.width : tile * of.width * of.stride + at);
     panel found = {.delta = delta + start, .earlier = earlier + start, .stride = of.stride, .blocks = blocks};
     found.rows = of.is_tall ? least(of.length - at, SIDE) : of.width;
     found.columns = of.is_tall ? least(of.tiles - tile, BLOCKS) * of.width : least(of.length - at, BLOCKS * SIDE);
@@ -407,10 +406,9 @@ static panel find_panel(const float *delta, const float *earlier, tiling of, cou
     return found;
 }
 
-void measure_tiles(const float *delta, const float *earlier, double *totals, count stride, count length, count width,
-                   count tiles, int is_tall, float *grams) {
+static void measure_tiles(const float *delta, const float *earlier, tiling of, float *grams, double *totals) {
     block blocks[2][BLOCKS], sums[BLOCKS];
-    tiling of = {stride, length, width, tiles, is_tall};
+    count length = of.length, width = of.width, tiles = of.tiles, is_tall = of.is_tall;
     count together = is_tall ? BLOCKS : 1, along = is_tall ? SIDE : BLOCKS * SIDE, turn = 0;
     panel next = find_panel(delta, earlier, of, 0, 0, blocks[turn]);
     for (count tile = 0; tile < tiles; tile += together) {
@@ -450,33 +448,64 @@ static float dot(const float *a, const float *b, count width) {
     return add_lanes(sums);
 }
 
-void find_roots(const float *grams, count width, count tiles, const float *stretches, count steps, float floor,
-                float min_squares, float *roots, float *cosines) {
+typedef struct {
+    const float *stretches;
+    count steps;
+    float floor, min_squares;
+} iteration;
+
+/* Replaces the inner products of a tile's lines by its root. Adds the tile's with itself and its whitened form. */
+static void find_root(float *matrix, count width, iteration by, double *totals) {
     block gram, rest, factor, product, one, other;
-    for (; tiles--; grams += width * width, roots += width * width) {
-        float *root = one, *spare = other, squares = 0;
-        for (count line = 0; line < width; line++) squares += grams[line * width + line];
-        read_block(grams, width, width, width, gram);
-        scale(gram, width, squares >= min_squares ? 1 / squares : 0, 0, gram);
-        scale(gram, width, 1 / (1 + floor), floor / width / (1 + floor), rest);
-        for (count step = 0; step < steps; step++) {
-            float stretch = __builtin_sqrtf(stretches[step]), *into = step ? factor : root;
-            scale(rest, width, -0.5f * stretch * stretches[step], 1.5f * stretch, into);
-            if (step) {
-                multiply_symmetric(factor, root, spare, width);
-                float *unused = root;
-                root = spare, spare = unused;
-            }
-            if (step < steps - 1) {
-                multiply_symmetric(into, rest, product, width);
-                multiply_symmetric(product, into, rest, width);
-            }
+    float *root = one, *spare = other, squares = 0;
+    for (count line = 0; line < width; line++) squares += matrix[line * width + line];
+    read_block(matrix, width, width, width, gram);
+    scale(gram, width, squares >= by.min_squares ? 1 / squares : 0, 0, gram);
+    scale(gram, width, 1 / (1 + by.floor), by.floor / width / (1 + by.floor), rest);
+    for (count step = 0; step < by.steps; step++) {
+        float stretch = __builtin_sqrtf(by.stretches[step]), *into = step ? factor : root;
+        scale(rest, width, -0.5f * stretch * by.stretches[step], 1.5f * stretch, into);
+        if (step) {
+            multiply_symmetric(factor, root, spare, width);
+            float *unused = root;
+            root = spare, spare = unused;
         }
-        multiply_symmetric(root, gram, product, width);
-        float white_squares = dot(product, root, width);
-        scale(root, width, white_squares >= min_squares ? 1 / __builtin_sqrtf(white_squares) : 0, 0, root);
-        *cosines++ = dot(root, gram, width);
-        write_block(root, width, width, roots, width);
+        if (step < by.steps - 1) {
+            multiply_symmetric(into, rest, product, width);
+            multiply_symmetric(product, into, rest, width);
+        }
+    }
+    multiply_symmetric(root, gram, product, width);
+    float white_squares = dot(product, root, width);
+    scale(root, width, white_squares >= by.min_squares ? 1 / __builtin_sqrtf(white_squares) : 0, 0, root);
+    totals[0] += squares, totals[1] += dot(root, gram, width) * squares;
+    write_block(root, width, width, matrix, width);
+}
+
+/* A vector is its own whitened form. Sums in fp32 are kept short, because long ones lose their last terms. */
+static void measure_vector(const float *delta, const float *earlier, count size, double *totals) {
+    for (count start = 0; start < size; start += PANEL) {
+        floats squares = {0}, product = {0}, earlier_squares = {0};
+        for (count at = start; at < least(start + PANEL, size); at += LANES) {
+            floats own = load(delta + at, size - at), old = load(earlier + at, size - at);
+            squares += own * own, product += old * own, earlier_squares += old * old;
+        }
+        totals[0] += add_lanes(squares), totals[2] += add_lanes(product), totals[3] += add_lanes(earlier_squares);
+    }
+    totals[1] = totals[0];
+}
+
+void measure_bands(const float *delta, const float *earlier, const tiling *bands, count left, const float *stretches,
+                   count steps, float floor, float min_squares, float *roots, double *totals) {
+    iteration by = {stretches, steps, floor, min_squares};
+    for (const tiling *of = bands; left--; roots += of->tiles * of->width * of->width, of++, totals += 4) {
+        if (of->width == 1) {
+            measure_vector(delta + of->start, earlier + of->start, of->length, totals);
+            continue;
+        }
+        measure_tiles(delta, earlier, *of, roots, totals + 2);
+        for (count tile = 0; tile < of->tiles; tile++)
+            find_root(roots + tile * of->width * of->width, of->width, by, totals);
     }
 }
 
@@ -520,14 +549,14 @@ INLINE void add_sums(scale_sums sums, double *totals) {
     totals[0] += add_lanes(sums.product), totals[1] += add_lanes(sums.squares);
 }
 
-void step_vector(const arrays *all, const shares *of, double *totals, count size) {
+static void step_vector(arrays all, shares of, count start, count size, double *totals) {
     scale_sums sums = {0};
-    count head = least(measure_head(all->new_parameters), size), tail = size - (size - head) % LINE;
-    step_values(*all, 0, head, all->delta, *of, &sums, 0);
-    step_values(*all, head, tail - head, all->delta + head, *of, &sums, is_streamed(*all, head, tail - head));
-    step_values(*all, tail, size - tail, all->delta + tail, *of, &sums, 0);
+    count head = least(measure_head(all.new_parameters + start), size), lines = (size - head) & -LINE;
+    count middle = start + head, tail = middle + lines;
+    step_values(all, start, head, all.delta + start, of, &sums, 0);
+    step_values(all, middle, lines, all.delta + middle, of, &sums, is_streamed(all, middle, lines));
+    step_values(all, tail, size - head - lines, all.delta + tail, of, &sums, 0);
     add_sums(sums, totals);
-    FINISH_STREAMS();
 }
 
 /* Products wait for the processor, and steps for memory. So both take turns: while a strip of rows is whitened, the
@@ -626,7 +655,7 @@ static void step_tall(tiling of, const float *roots, workspace *in, backlog *res
         for (count tile = 0; tile < some; tile++)
             read_slices(roots + (first + tile) * width * width, width, width, width, in->slices + tile * room);
         for (count row = 0; row < of.length; row += STRIP_ROWS) {
-            count rows = least(of.length - row, STRIP_ROWS), start = row * of.stride + first * width;
+            count rows = least(of.length - row, STRIP_ROWS), start = of.start + row * of.stride + first * width;
             float *white = in->strips[in->turn ^= 1];
             for (count tile = 0; tile < some; tile++) {
                 read_block(rest->all.delta + start + tile * width, of.stride, rows, width, in->left);
@@ -644,7 +673,7 @@ static void step_wide(tiling of, const float *roots, workspace *in, backlog *res
         read_block(roots + tile * width * width, width, width, width, in->left);
         for (count at = 0; at < of.length; at += PANEL) {
             count columns = least(of.length - at, PANEL), pitch = round_up(columns, LANES);
-            count start = tile * width * of.stride + at;
+            count start = of.start + tile * width * of.stride + at;
             read_slices(rest->all.delta + start, of.stride, width, columns, in->slices);
             for (count row = 0; row < width; row += STRIP_ROWS) {
                 count rows = least(width - row, STRIP_ROWS);
@@ -656,12 +685,19 @@ static void step_wide(tiling of, const float *roots, workspace *in, backlog *res
     }
 }
 
-void step_tiles(const arrays *all, const shares *of, double *totals, count stride, count length, count width,
-                count tiles, int is_tall, const float *roots) {
+static void step_tiles(arrays all, shares of, tiling band, const float *roots, double *totals) {
     workspace space;
     space.turn = 0;
-    backlog rest = {.all = *all, .of = *of, .stride = stride, .ahead = is_tall ? 2 * STRIP_ROWS * stride : PANEL};
-    (is_tall ? step_tall : step_wide)((tiling){stride, length, width, tiles, is_tall}, roots, &space, &rest, totals);
+    backlog rest = {.all = all, .of = of, .stride = band.stride};
+    rest.ahead = band.is_tall ? 2 * STRIP_ROWS * band.stride : PANEL;
+    (band.is_tall ? step_tall : step_wide)(band, roots, &space, &rest, totals);
     replace_backlog(&rest, totals, NULL, 0, 0, 0, 0);
+}
+
+void step_bands(const arrays *all, const tiling *bands, count left, const float *roots, const shares *of,
+                double *totals) {
+    for (; left--; roots += bands->tiles * bands->width * bands->width, bands++, of++, totals += 2)
+        if (bands->width == 1) step_vector(*all, *of, bands->start, bands->length, totals);
+        else step_tiles(*all, *of, *bands, roots, totals);
     FINISH_STREAMS();
 }

@@ -8,8 +8,9 @@ and products may differ in their last bits, as they do between processors.
 import ctypes
 import hashlib
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, Self, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,10 +33,8 @@ _ARGUMENTS: Final = {
     "add_squares": "*nn*",
     "sum_int2_squares": "**n*",
     "sum_table": "*nn*",
-    "measure_tiles": "***nnnni*",
-    "find_roots": "*nn*nff**",
-    "step_vector": "***n",
-    "step_tiles": "***nnnni*",
+    "measure_bands": "***n*nff**",
+    "step_bands": "**n***",
 }
 
 
@@ -165,85 +164,95 @@ def sum_table(table: NDArray[np.uint64], sums: NDArray[np.uint64]) -> bool:
     return True
 
 
-def measure_tiles(slab: Floats, earlier: Floats, is_tall: bool, grams: Floats, totals: list[float]) -> bool:
-    """Write the inner products of the lines of each tile. ``grams`` has the shape (tiles, width, width).
+class Place(NamedTuple):
+    """Where a band lies in a flat array, whose rows are ``stride`` apart. Tiles of the width 1 are a single vector."""
 
-    The inner products of ``earlier`` with the slab and with itself are written to the two ``totals``.
-    """
-    tiling = _describe_tiles(slab, is_tall, grams)
-    if not (LIBRARY and tiling and grams.flags.writeable and _is_alike(earlier, slab)):
-        return False
-    sums = (ctypes.c_double * 2)()
-    LIBRARY.measure_tiles(_find(slab), _find(earlier), sums, *tiling, _find(grams))
-    totals[:] = sums
-    return True
+    start: int
+    stride: int
+    length: int
+    width: int
+    tiles: int
+    is_tall: bool
+
+    @property
+    def end(self) -> int:
+        side = self.width * self.tiles
+        rows, columns = (self.length, side) if self.is_tall else (side, self.length)
+        return self.start + (rows - 1) * self.stride + columns
 
 
-def find_roots(
-    grams: Floats, stretches: Sequence[float], floor: float, min_squares: float, roots: Floats, cosines: Floats
+@dataclass(frozen=True, slots=True)
+class Places:
+    """The places of some bands as the loops read them, where the last one ends, and the size of their roots."""
+
+    table: NDArray[np.intp]
+    end: int
+    root_elements: int
+
+    @classmethod
+    def of(cls, places: Sequence[Place]) -> Self:
+        for place in places:
+            is_vector = place.tiles == 1 and not place.is_tall
+            if (
+                place.start < 0
+                or min(place[1:5]) < 1
+                or place.width > MAX_WIDTH
+                or (place.width == 1 and not is_vector)
+            ):
+                raise ValueError(f"The loops can't work on {place}.")
+        root_elements = sum(place.tiles * place.width**2 for place in places)
+        return cls(np.array(places, np.intp), max(place.end for place in places), root_elements)
+
+
+def measure_bands(
+    delta: Floats,
+    earlier: Floats,
+    places: Places,
+    iteration: tuple[Sequence[float], float, float],
+    roots: Floats,
+    sums: NDArray[np.float64],
 ) -> bool:
-    """Write the matrix that whitens each tile and keeps its norm, and the cosine of the tile with its whitened form."""
-    if not (LIBRARY and stretches and _is_stack(grams)):
+    """Write the matrix that whitens each tile and keeps its norm, and add four inner products of each band to ``sums``.
+
+    These are of the delta with itself and with its whitened form, and of ``earlier`` with the delta and with itself.
+    The ``iteration`` for the roots is its stretches, its floor, and the least sum of squares that isn't 0.
+    """
+    count, (stretches, *limits) = len(places.table), iteration
+    if not (LIBRARY and stretches and _has_places(delta, places) and _has_places(earlier, places)):
         return False
-    if not (_is_out(roots, grams.nbytes) and _is_out(cosines, 4 * len(grams))):
+    if not (_is_out(roots, 4 * places.root_elements) and _is_out(sums, 32 * count) and _are_aligned(roots, sums)):
         return False
     steps = (ctypes.c_float * len(stretches))(*stretches), len(stretches)
-    results = _find(roots), _find(cosines)
-    LIBRARY.find_roots(_find(grams), grams.shape[1], len(grams), *steps, floor, min_squares, *results)
+    bands = _find(places.table), count
+    LIBRARY.measure_bands(_find(delta), _find(earlier), *bands, *steps, *limits, _find(roots), _find(sums))
     return True
 
 
-def step_outer(
-    slabs: tuple[Floats, Floats, Floats, Floats, Floats],
-    is_tall: bool,
-    roots: Floats | None,
-    factors: tuple[float, float, float, float],
-    totals: list[float] | None = None,
+def step_bands(
+    arrays: tuple[Floats, Floats, Floats, Floats, Floats],
+    places: Places,
+    roots: Floats,
+    shares: Floats,
+    totals: NDArray[np.float64],
 ) -> bool:
-    """Take the outer step on ``slabs``: delta, earlier deltas, parameters, new earlier deltas and new parameters.
-
-    The delta's tiles are whitened with their symmetric ``roots``. The first three ``factors`` are the step's shares of
-    the whitened delta, the delta and the earlier deltas; the fourth is the momentum. A parameter that is zero stays so
-    if its delta is zero. The last two slabs are written, and may be the same memory as an input.
-
-    The inner products of the parameters with the delta and with themselves are added to the two ``totals``.
-    """
-    first = slabs[0]
-    is_alike = all(_is_alike(slab, first) for slab in slabs)
-    if not (LIBRARY and is_alike and slabs[3].flags.writeable and slabs[4].flags.writeable):
+    """Do what :func:`gradientmail_core.algorithms.band_steps.step_bands` does, and add its result to ``totals``."""
+    count, is_writeable = len(places.table), arrays[3].flags.writeable and arrays[4].flags.writeable
+    if not (LIBRARY and is_writeable and all(_has_places(array, places) for array in arrays)):
         return False
-    sums = (ctypes.c_double * 2)(*totals or ())
-    common = (ctypes.c_void_p * 5)(*map(_find, slabs)), (ctypes.c_float * 4)(*factors), sums
-    if roots is None and first.flags.c_contiguous:
-        LIBRARY.step_vector(*common, first.size)
-    elif roots is not None and (tiling := _describe_tiles(first, is_tall, roots)):
-        LIBRARY.step_tiles(*common, *tiling, _find(roots))
-    else:
+    has_inputs = _is_in(roots, 4 * places.root_elements) and _is_in(shares, 16 * count)
+    if not (has_inputs and _is_out(totals, 16 * count) and _are_aligned(roots, shares, totals)):
         return False
-    if totals is not None:
-        totals[:] = sums
+    addresses = (ctypes.c_void_p * 5)(*map(_find, arrays))
+    LIBRARY.step_bands(addresses, _find(places.table), count, _find(roots), _find(shares), _find(totals))
     return True
 
 
-def _describe_tiles(slab: Floats, is_tall: bool, stack: Floats) -> tuple[int, int, int, int, bool] | None:
-    """Return stride, length, width, number and direction of the tiles, if the stack has a matrix for each."""
-    if not (_is_matrix(slab) and _is_stack(stack)):
-        return None
-    (length, side), (tiles, width, _) = slab.shape if is_tall else slab.shape[::-1], stack.shape
-    return (slab.strides[0] // 4, length, width, tiles, is_tall) if side == tiles * width else None
+def _has_places(array: Floats, places: Places) -> bool:
+    return array.dtype == np.float32 and array.size >= places.end and array.flags.c_contiguous and array.flags.aligned
 
 
-def _is_stack(array: Floats) -> bool:
-    is_square = array.ndim == 3 and array.shape[1] == array.shape[2] <= MAX_WIDTH
-    return is_square and array.dtype == np.float32 and array.flags.c_contiguous and array.flags.aligned
-
-
-def _is_matrix(array: Floats) -> bool:
-    return array.ndim == 2 and array.dtype == np.float32 and array.strides[1] == 4 and array.flags.aligned
-
-
-def _is_alike(array: Floats, other: Floats) -> bool:
-    return array.shape == other.shape and array.strides == other.strides and _is_matrix(array)
+def _are_aligned(*arrays: NDArray[Any]) -> bool:
+    return all(array.flags.aligned for array in arrays)
 
 
 def _is_in(array: NDArray[Any], size_in_bytes: int) -> bool:

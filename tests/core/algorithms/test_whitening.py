@@ -8,7 +8,7 @@ import pytest
 
 from gradientmail_core.algorithms import whitening
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, Isotropic, MeasuredMerge
-from gradientmail_core.algorithms.whitening import MAX_SIDE, TILE_WIDTH, find_whiteners, group_bands, measure_slab
+from gradientmail_core.algorithms.whitening import MAX_SIDE, TILE_WIDTH, group_bands, measure_group, whiten_slab
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 SHAPES = [(), (0, 3), (7,), (300_000,), (1, 9), (9, 1), (2, 2), (65, 65), (70, 5000), (5000, 70), (8, 3, 5, 5)]
@@ -35,12 +35,12 @@ def take_step(delta, earlier, noise_reduction=1.0, run_step=0, last_step=None):
 def whiten(matrix):
     """Return the whitened matrix, and the cosine for each of its bands."""
     white, cosines = np.full(matrix.size, np.nan, np.float32), []
-    for bands in group_bands(make_layout(matrix.shape)):
-        grams = [sum(measure_slab(band, slab, slab)[0] for slab in band.view_slabs(matrix.ravel())) for band in bands]
-        for whitener in find_whiteners(bands, grams):
-            for slabs in zip(*map(whitener.band.view_slabs, (matrix.ravel(), white)), strict=True):
-                whitener.apply(*slabs)
-            cosines.append(whitener.cosine)
+    for group in group_bands(make_layout(matrix.shape)):
+        roots, sums = measure_group(group, matrix.ravel(), matrix.ravel())
+        for band, own_roots in zip(group.bands, group.split(roots), strict=True):
+            for slabs in zip(*map(band.view_slabs, (matrix.ravel(), white)), strict=True):
+                whiten_slab(band, own_roots, *slabs)
+        cosines += [each.cosine for each in sums]
     return white.reshape(matrix.shape), cosines
 
 
@@ -53,9 +53,9 @@ def whiten_exactly(tile):
 def test_slabs_cover_each_parameter_once():
     layout = make_layout(*SHAPES)
     counts = np.zeros(layout.size, np.float32)
-    for bands in group_bands(layout):
-        assert len({band.width for band in bands}) == 1
-        for slab in (slab for band in bands for slab in band.view_slabs(counts)):
+    for group in group_bands(layout):
+        assert len({band.width for band in group.bands}) == 1
+        for slab in (slab for band in group.bands for slab in band.view_slabs(counts)):
             slab += 1
     assert (counts == 1).all()
 
@@ -63,7 +63,7 @@ def test_slabs_cover_each_parameter_once():
 @pytest.mark.parametrize("shape", [(150_000, 4096), (4096, 150_000), (50_000, 20_000), (10**8,)])
 def test_slabs_of_huge_tensors_are_small(shape):
     values = np.broadcast_to(np.float32(0), math.prod(shape))
-    bands = [band for group in group_bands(make_layout(shape)) for band in group]
+    bands = [band for group in group_bands(make_layout(shape)) for band in group.bands]
     assert max(slab.size for band in bands for slab in band.view_slabs(values)) <= 4 * TILE_WIDTH * MAX_SIDE
 
 

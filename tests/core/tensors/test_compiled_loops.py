@@ -255,3 +255,30 @@ def test_arrays_that_do_not_fit_are_left_to_numpy(both):
     ]
     compiled, plain = both(lambda: [compiled_loops.decode_int2(*each) for each in arguments])
     assert compiled == [True, False, False, False, False] and not any(plain)
+
+
+BAND = compiled_loops.Place(start=5, stride=40, length=30, width=8, tiles=2, is_tall=True)
+
+
+@pytest.mark.parametrize(
+    "fault", [{"start": -1}, {"stride": 0}, {"length": 0}, {"width": 65}, {"width": 1}, {"tiles": 0}], ids=str
+)
+def test_places_that_the_loops_cannot_work_on_are_refused(fault):
+    with pytest.raises(ValueError, match="can't work on"):
+        compiled_loops.Places.of([BAND, BAND._replace(**fault)])
+
+
+@pytest.mark.parametrize("short", [None, "values", "roots", "sums"])
+def test_bands_that_end_behind_an_array_are_left_to_numpy(both, short):
+    places = compiled_loops.Places.of([BAND])
+    assert (places.end, places.root_elements) == (5 + 29 * 40 + 16, 128)
+    values, roots = normal(places.end - (short == "values")), np.zeros(128 - (short == "roots"), np.float32)
+
+    def call():
+        sums, totals = np.zeros(4 - (short == "sums")), np.zeros(2 - (short == "sums"))
+        return [
+            compiled_loops.measure_bands(values, values, places, ((2.0,), 0.05, 0.0), roots, sums),
+            compiled_loops.step_bands((values,) * 5, places, roots, np.zeros(4, np.float32), totals),
+        ]
+
+    assert both(call) == [[short is None] * 2, [False] * 2]

@@ -1,0 +1,74 @@
+"""Applies the step of :class:`~gradientmail_core.algorithms.outer_optimizers.Isotropic` to a group of bands."""
+
+from collections.abc import Sequence
+from typing import NamedTuple, TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gradientmail_core.algorithms.whitening import Band, Group, Matrix, Stack, whiten_slab
+from gradientmail_core.tensors import compiled_loops
+from gradientmail_core.tensors.kernels import dot, scratch
+from gradientmail_core.tensors.model import FlatArray
+
+S = TypeVar("S", bound=np.generic)
+
+
+class StepArrays(NamedTuple):
+    """The last two are written, and may be the same memory as an input."""
+
+    delta: FlatArray
+    earlier: FlatArray
+    parameters: FlatArray
+    new_earlier: FlatArray
+    new_parameters: FlatArray
+
+
+class Shares(NamedTuple):
+    """How much of the whitened delta, of the delta itself and of the earlier ones a band's step has.
+
+    The earlier deltas then fade by ``momentum``, and the whitened one is added to them.
+    """
+
+    white: float
+    delta: float
+    earlier: float
+    momentum: float
+
+
+def step_bands(group: Group, arrays: StepArrays, roots: Stack, shares: Sequence[Shares]) -> list[list[float]]:
+    """Take the step. A parameter that is zero stays so if its delta is zero, as a pruned weight must.
+
+    Return the inner products of each band's old parameters with its delta and with themselves.
+    """
+    totals = np.zeros((len(group.bands), 2))
+    if not compiled_loops.step_bands(arrays, group.places, roots, np.array(shares, np.float32), totals):
+        for band, own_roots, of, own_totals in zip(group.bands, group.split(roots), shares, totals, strict=True):
+            for slabs in zip(*map(band.view_slabs, arrays), strict=True):
+                own_totals += _step_slab(band, own_roots, StepArrays(*slabs), of)
+    listed: list[list[float]] = totals.tolist()
+    return listed
+
+
+def _step_slab(band: Band, roots: Stack, slabs: StepArrays, of: Shares) -> tuple[float, float]:
+    delta, earlier, parameters, new_earlier, new_parameters = slabs
+    totals = dot(parameters, delta), dot(parameters, parameters)
+    white, change = (_scratch_like(name, delta, np.float32) for name in ("outer.white", "outer.change"))
+    whiten_slab(band, roots, delta, white)
+    if of.earlier:
+        np.multiply(earlier, of.earlier, change)
+        if of.delta:  # only in the last steps
+            change += delta * of.delta
+    else:
+        np.multiply(delta, of.delta, change)
+    np.multiply(earlier, of.momentum, new_earlier)
+    new_earlier += white
+    change += np.multiply(white, of.white, white)
+    if np.equal(parameters, 0.0, out=_scratch_like("outer.zeros", delta, np.bool_)).any():
+        change *= (parameters != 0.0) | (delta != 0.0)
+    np.subtract(parameters, change, new_parameters)
+    return totals
+
+
+def _scratch_like(name: str, slab: Matrix, dtype: type[S]) -> NDArray[S]:
+    return scratch(name, slab.size, dtype).reshape(slab.shape)
