@@ -36,23 +36,27 @@ class Shares(NamedTuple):
     momentum: float
 
 
-def step_bands(group: Group, arrays: StepArrays, roots: Stack, shares: Sequence[Shares]) -> list[list[float]]:
+def step_bands(
+    group: Group, arrays: StepArrays, roots: Stack, shares: Sequence[Shares], *, sums_scale: bool
+) -> list[list[float]]:
     """Take the step. A parameter that is zero stays so if its delta is zero, as a pruned weight must.
 
-    Return the inner products of each band's old parameters with its delta and with themselves.
+    With ``sums_scale``, return the inner products of each band's old parameters with its delta and with themselves.
+    Numpy needs two more passes for them.
     """
     totals = np.zeros((len(group.bands), 2))
     if not compiled_loops.step_bands(arrays, group.places, roots, np.array(shares, np.float32), totals):
         for band, own_roots, of, own_totals in zip(group.bands, group.split(roots), shares, totals, strict=True):
-            for slabs in zip(*map(band.view_slabs, arrays), strict=True):
-                own_totals += _step_slab(band, own_roots, StepArrays(*slabs), of)
-    listed: list[list[float]] = totals.tolist()
+            for slabs in map(StepArrays, *map(band.view_slabs, arrays)):
+                if sums_scale:
+                    own_totals += dot(slabs.parameters, slabs.delta), dot(slabs.parameters, slabs.parameters)
+                _step_slab(band, own_roots, slabs, of)
+    listed: list[list[float]] = totals.tolist() if sums_scale else []
     return listed
 
 
-def _step_slab(band: Band, roots: Stack, slabs: StepArrays, of: Shares) -> tuple[float, float]:
+def _step_slab(band: Band, roots: Stack, slabs: StepArrays, of: Shares) -> None:
     delta, earlier, parameters, new_earlier, new_parameters = slabs
-    totals = dot(parameters, delta), dot(parameters, parameters)
     white, change = (_scratch_like(name, delta, np.float32) for name in ("outer.white", "outer.change"))
     whiten_slab(band, roots, delta, white)
     if of.earlier:
@@ -67,7 +71,6 @@ def _step_slab(band: Band, roots: Stack, slabs: StepArrays, of: Shares) -> tuple
     if np.equal(parameters, 0.0, out=_scratch_like("outer.zeros", delta, np.bool_)).any():
         change *= (parameters != 0.0) | (delta != 0.0)
     np.subtract(parameters, change, new_parameters)
-    return totals
 
 
 def _scratch_like(name: str, slab: Matrix, dtype: type[S]) -> NDArray[S]:

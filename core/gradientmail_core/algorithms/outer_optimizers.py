@@ -191,8 +191,9 @@ class _IsotropicRound(Isotropic):
             with np.errstate(all="ignore"):  # Apple's BLAS reports floating-point errors that didn't happen
                 roots, sums = measure_group(group, delta, arrays.earlier)
                 shares = list(map(self._choose_shares, group.bands, sums))
-                totals = step_bands(group, arrays, roots, shares)
-                if not self.grows or group.bands[0].width == 1:
+                grows = self.grows and group.bands[0].width > 1
+                totals = step_bands(group, arrays, roots, shares, sums_scale=grows)
+                if not grows:
                     return
                 for band, own, of, (product, squares) in zip(group.bands, sums, shares, totals, strict=True):
                     if growth := choose_growth(ScaleSums(band.elements, product, squares, own.squares), of.white):
