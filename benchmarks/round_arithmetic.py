@@ -148,18 +148,20 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", choices=MODELS, default="minilm")
+    parser.add_argument("--no-embedding", action="store_true", help="leave out the words, which aren't whitened")
     parser.add_argument("--codec", type=get_codec, default="INT2", help="of deltas and changes")
     parser.add_argument("--peer", help="path of a Python in whose environment gradientmail 0.0.2 is installed")
     parser.add_argument("--json", type=Path)
     parser.add_argument("--repeat", type=int, default=3)
     options = parser.parse_args()
-    parameters, rows = sum(map(math.prod, MODELS[options.model])), []
+    shapes = [shape for shape in MODELS[options.model] if not (options.no_embedding and shape[0] == WORDS)]
+    parameters, rows = sum(map(math.prod, shapes)), []
     print(f"{parameters:,} parameters, {thread_count()} threads\n{'part':16}{'ns':>8}{'copies':>8}{'MB':>8}")
-    for row in measure(MODELS[options.model], options.repeat, options.codec):
+    for row in measure(shapes, options.repeat, options.codec):
         print(f"{row.name:16}{row.ns_per_parameter:8.2f}{row.copy_ratio:8.1f}{row.megabytes:8.1f}", flush=True)
         rows.append(row)
     _print_sum("aggregator", [row for row in rows if row.name != FOLLOWER])
-    peer = measure_peer(options.peer, MODELS[options.model], options.repeat) if options.peer else []
+    peer = measure_peer(options.peer, shapes, options.repeat) if options.peer else []
     if peer:
         print("gradientmail 0.0.2, with four bits each way, without digests and the model's update")
         for row in peer:
