@@ -1,6 +1,6 @@
 """Measures each part of a round with two nodes and two bits each way, on the shapes of real models.
 
-    GRADIENTMAIL_THREADS=1 python benchmarks/round_arithmetic.py [--model minilm] [--codec INT2] [--peer PYTHON]
+    GRADIENTMAIL_THREADS=1 python benchmarks/round_arithmetic.py [--model minilm] [--no-embedding] [--peer PYTHON]
 
 Times are CPU time, the best of the repeats. ``copies`` is the time divided by that of a memory copy of as many fp32
 values. ``MB`` is the most memory that a part needs besides its inputs and results, on all threads together.
