@@ -112,12 +112,16 @@ async def _follow_run(
         server = stack.enter_context(ReportServer(report, port)) if serve else None
         if server is not None:
             console.print(f"Open {server.url} in your browser. Press Ctrl-C to stop.")
-        view = stack.enter_context(Live(console=console, auto_refresh=False)) if watch else None
+        # In a file or a pipe, Live would print nothing until its end.
+        redraws = watch and console.is_terminal and not console.is_dumb_terminal
+        view = stack.enter_context(Live(console=console, auto_refresh=False)) if redraws else None
         while True:
             if server is not None:
                 server.report = report
             if view is not None:
                 view.update(render_report(report, *console.size), refresh=True)
+            elif watch:
+                console.print(render_report(report, *console.size), soft_wrap=False)
             await asyncio.sleep(REFRESH_SECONDS)
             if (later := await anext(connection.open_stages(stage + 1), None)) is not None:
                 stage, reader = later.number, HistoryReader(later.host, connection.now)

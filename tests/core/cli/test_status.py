@@ -166,3 +166,21 @@ def test_watching_follows_a_new_stage(tmp_path, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         run_command(["status", str(tmp_path / "run"), "--watch"])
     assert [url.rpartition("/")[2] for url in shown] == ["run", "stage-1-0123abcd", "stage-1-0123abcd"]
+
+
+def test_watching_writes_each_view_to_a_pipe_at_once(tmp_path, monkeypatch, capsys):
+    train(str(tmp_path))
+    capsys.readouterr()
+    written = []
+
+    def render(*args):
+        written.append(capsys.readouterr().out)
+        if len(written) == 3:
+            raise KeyboardInterrupt
+        return f"view {len(written)}"
+
+    monkeypatch.setattr(status, "render_report", render)
+    monkeypatch.setattr(status, "REFRESH_SECONDS", 0.0)
+    with pytest.raises(KeyboardInterrupt):
+        run_command(["status", str(tmp_path), "--watch"])
+    assert written == ["", "view 1\n", "view 2\n"]
