@@ -33,6 +33,8 @@ class ModelSize:
 
     parameters: int
     guessed_from: str = ""
+    is_whole_model: bool = True
+    """False for saved adapters, and for a number that the user has given."""
 
     def describe_guess(self) -> str:
         """A note that the number is a guess; empty if it isn't."""
@@ -40,7 +42,7 @@ class ModelSize:
             return ""
         return (
             f"{format_count(self.parameters)} parameters is a guess from {self.guessed_from}. "
-            "For a count, install transformers and pass the model's directory, or use --parameters."
+            "For a count, pass the model's directory with transformers installed, or use --parameters."
         )
 
 
@@ -51,7 +53,7 @@ def find_model_size(parameters: int | None, model: str | None, config: Path | No
         cause = "The model size was given twice." if given else "No model size was given."
         raise ConfigurationError(cause, "Use one of --parameters 1.5B, --model NAME and --config config.json.")
     if parameters is not None:
-        return ModelSize(parameters)
+        return ModelSize(parameters, is_whole_model=False)
     name = clean_text(model or "")
     path = (config or Path(name)).expanduser()
     if config is not None or (name and os.path.exists(path)):
@@ -67,7 +69,7 @@ def count_parameters(path: Path) -> ModelSize:
     """
     if path.is_dir():
         if adapters := _count_saved_weights(list(path.glob("adapter_model.safetensors")), {}):
-            return ModelSize(adapters)
+            return ModelSize(adapters, is_whole_model=False)
         path /= "config.json"
     try:
         config = json.loads(read_saved_text(path))

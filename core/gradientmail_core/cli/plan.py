@@ -131,7 +131,7 @@ def plan_run(
         store: Whose prices count: s3, r2, gcs, azure, b2, or own for a directory or a server of yours.
         measure: Measure this machine's connection to a mailbox, such as s3://my-bucket/test, and use its prices.
         max_cost: Budget of each machine for the store, such as 20/day.
-        machine_price: What it costs to rent a machine, such as 2/hour.
+        machine_price: What it costs to rent a machine, such as 2/hour. A number alone is the price of a day.
         mtbf: Mean time between failures of a machine, such as 6h. By default, none fails.
         down: Time until a failed machine is back.
         picture: Also draw the comparison. Needs matplotlib.
@@ -141,6 +141,11 @@ def plan_run(
     size = find_model_size(parameters, model, config)
     if size.guessed_from:
         console.print(size.describe_guess())
+    if lora and size.is_whole_model:
+        console.print(
+            "This plan is too pessimistic for LoRA: it counts all parameters of the model. Pass only those of the "
+            "adapters with --parameters. PEFT's print_trainable_parameters() shows their number."
+        )
     request = PlanRequest(
         parameters=size.parameters,
         nodes=nodes,
@@ -221,7 +226,7 @@ def make_table(estimates: Sequence[Estimate]) -> Table:
     """The comparison."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("")
-    for title in ("merged every", "useful time", "download", "dollars"):
+    for title in ("merged every", "useful time", "download", "dollars a day"):
         table.add_column(title, justify="right", no_wrap=True)
     table.add_column("", style="green", no_wrap=True)
     most = max(estimate.bytes_down for estimate in estimates) or 1.0
@@ -272,8 +277,8 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
         alone = machine_price * forecast.alone_seconds / SECONDS_PER_DAY
         together = nodes * (machine_price * forecast.seconds / SECONDS_PER_DAY + forecast.store_dollars)
         lines.append(
-            f"At ${machine_price / 24:,.2f} an hour for a machine, the training costs ${alone:,.2f} on one, and "
-            f"${together:,.2f} on {nodes}, including the store."
+            f"At ${machine_price / 24:,.2f} an hour for a machine, or ${machine_price:,.2f} a day, the training costs "
+            f"${alone:,.2f} on one, and ${together:,.2f} on {nodes}, including the store."
         )
     if request.trains_on_cpu:
         lines.append("Merging is timed for this computer's processor. If the machines differ, plan on one of them.")

@@ -84,7 +84,7 @@ def test_saved_weights_of_an_unknown_model_are_counted(tmp_path):
     (tmp_path / "model.safetensors").write_text("a pointer of Git LFS")
     assert count_parameters(tmp_path).guessed_from
     save_file({"lora_A.weight": zeros(2, 4)}, tmp_path / "adapter_model.safetensors")
-    assert count_parameters(tmp_path) == ModelSize(8)
+    assert count_parameters(tmp_path) == ModelSize(8, is_whole_model=False)
 
 
 def test_size_in_a_name_is_a_guess():

@@ -136,3 +136,14 @@ def test_only_training_on_the_processor_depends_on_this_computer(
         return json.loads((tmp_path / "plan.json").read_text(encoding="utf-8"))["seconds"]
 
     assert 1.2 * plan_seconds(5.0) < 1.2 * plan_seconds(1.0, "--cpu") < plan_seconds(5.0, "--cpu")
+
+
+@pytest.mark.parametrize(
+    ("options", "says_so"),
+    [("--model tiny-1M --lora", True), ("--model tiny-1M", False), ("--parameters 1M --lora", False)],
+)
+def test_plan_says_when_it_takes_a_whole_model_for_adapters(capsys, options, says_so):
+    assert run_command(["plan", *FAST, "--steps", "40", "--machine-price", "2", *options.split()]) == 0
+    output = capsys.readouterr().out
+    assert ("counts all parameters of the model" in output) == says_so
+    assert "At $0.08 an hour for a machine, or $2.00 a day" in output
