@@ -128,7 +128,7 @@ class Aggregator:
             cosine=result.cosine if result is not None else None,
             newest_step=self._find_newest_step(collected),
             expected_step=estimate_newest_step(collected, state.settings, latest.estimates, clock.now()),
-            aggregator=self._choose_next_aggregator(),
+            aggregator=self._choose_next_aggregator(set(self._run_view.nodes.live_learners()) - collected.reported),
             skipped_version=state.skipped_version,
             live_learners=self._run_view.nodes.live_learners(),
             least_seconds=least_seconds,
@@ -281,7 +281,7 @@ class Aggregator:
         participants = max((snapshot.record.run_step for snapshot in collected.accepted), default=0)
         return max(self._run_view.newest_step, self._run_view.get_global_step(), participants)
 
-    def _choose_next_aggregator(self) -> str:
+    def _choose_next_aggregator(self, absent: Collection[str] = ()) -> str:
         fragment, run_view = self._state.latest.fragment, self._run_view
         if self._run.manifest.create_guarantee == "none":
             return self._run.manifest.aggregators[fragment]
@@ -297,6 +297,7 @@ class Aggregator:
             aggregators=run_view.aggregators,
             live=live,
             leaving=leaving,
+            absent=absent,
         )
 
     async def _delete_unused_payloads(self, written: Collection[Section], winner: RoundRecord) -> None:

@@ -8,7 +8,7 @@ The functions here depend only on their arguments. Nodes that see the same nodes
 
 import hashlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 
 
@@ -29,21 +29,30 @@ def _rendezvous_order(run: str, fragment: int, nodes: tuple[str, ...]) -> tuple[
 
 
 def choose_next_aggregator(
-    me: str, *, run: str, fragment: int, aggregators: Mapping[int, str], live: Sequence[str], leaving: bool
+    me: str,
+    *,
+    run: str,
+    fragment: int,
+    aggregators: Mapping[int, str],
+    live: Sequence[str],
+    leaving: bool,
+    absent: Collection[str] = (),
 ) -> str:
     """Return the next aggregator of ``fragment``, which node ``me`` commits now.
 
     ``aggregators`` are those of all fragments, and ``live`` the nodes that may aggregate. ``me`` is not among them
-    while a syncer is up.
+    while a syncer is up. The ``absent`` ones have missed this round. They may have crashed, which their leases show
+    only much later, so they are a last resort.
     """
     others = [node for node in live if node != me]
     if not others:
         return me
+    present = [node for node in others if node not in absent]
     if leaving or me not in live:
-        return rendezvous_order(run, fragment, others)[0]
+        return rendezvous_order(run, fragment, present or others)[0]
     fair_share = -(-len(aggregators) // (len(others) + 1))
     assigned = Counter(aggregators.values())
-    free = [node for node in others if assigned[node] < fair_share]
+    free = [node for node in present if assigned[node] < fair_share]
     # Neighboring fragments are due together. On one node, their transfers would queue up while other links are idle.
     in_turn = sorted((me, *others))[fragment % (len(others) + 1)]
     if assigned[me] <= fair_share or not free or in_turn == me:
@@ -56,7 +65,7 @@ def choose_single_aggregator(
 ) -> str:
     """Return the next aggregator of all fragments, for stores that can't decide races between several aggregators.
 
-    The arguments are those of :func:`choose_next_aggregator`.
+    The arguments mean the same as in :func:`choose_next_aggregator`.
     """
     if leaving or me not in live:
         return rendezvous_order(run, 0, [node for node in live if node != me] or [me])[0]

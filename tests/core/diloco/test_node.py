@@ -398,6 +398,17 @@ async def test_leaving_aggregator_delays_no_round(place: Place) -> None:
     assert [event.node for event in place.events(NodeGone) if event.left] == ["a"]
 
 
+async def test_crashed_node_gets_no_fragment_back_while_its_lease_lasts(place: Place) -> None:
+    settings, place.timeouts = replace(QUICK, fragments=4), Timeouts(lease=120.0)
+    nodes = [place.launch(name, settings=settings, steps=10**6, min_nodes=2) for name in "ab"]
+    await asyncio.sleep(20.0)
+    await nodes[1].kill()
+    await asyncio.sleep(80.0)
+    assert len(place.events(RoundTakenOver)) == 2
+    assert not place.events(NodeGone)
+    await nodes[0].kill()
+
+
 async def test_leaving_aggregator_names_successor(place: Place) -> None:
     one = replace(QUICK, fragments=1)
     leaves = place.launch("a", settings=one, steps=100, min_nodes=2)

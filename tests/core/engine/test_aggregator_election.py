@@ -132,3 +132,17 @@ def test_single_aggregator_leaves_to_another_node() -> None:
     assert single_aggregator("a", {0: "a"}, "abc", leaving=True) == rendezvous_order("r", 0, "bc")[0]
     assert single_aggregator("a", {0: "a"}, "s") == "s"
     assert single_aggregator("a", {0: "a"}, "a", leaving=True) == single_aggregator("a", {0: "a"}, "") == "a"
+
+
+@pytest.mark.parametrize("fragment", range(6))
+def test_node_that_missed_the_round_is_a_last_resort(fragment):
+    def choose(live, leaving):
+        aggregators = dict.fromkeys(range(6), "a")
+        return choose_next_aggregator(
+            "a", run="r", fragment=fragment, aggregators=aggregators, live=live, leaving=leaving, absent={"b"}
+        )
+
+    assert choose("ab", leaving=False) == "a"
+    assert choose("abc", leaving=False) == "acc"[fragment % 3]
+    assert choose("abc", leaving=True) == "c"
+    assert choose("ab", leaving=True) == "b"
