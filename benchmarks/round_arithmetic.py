@@ -148,7 +148,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--model", choices=MODELS, default="minilm")
-    parser.add_argument("--no-embedding", action="store_true", help="leave out the words, which aren't whitened")
+    parser.add_argument("--no-embedding", action="store_true", help="leave out the word embedding")
     parser.add_argument("--codec", type=get_codec, default="INT2", help="of deltas and changes")
     parser.add_argument("--peer", help="path of a Python in whose environment gradientmail 0.0.2 is installed")
     parser.add_argument("--json", type=Path)
