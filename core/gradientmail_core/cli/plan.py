@@ -226,7 +226,7 @@ def make_table(estimates: Sequence[Estimate]) -> Table:
     """The comparison."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("")
-    for title in ("merged every", "useful time", "download", "dollars a day"):
+    for title in ("merged every", "useful time", "download", "dollars"):
         table.add_column(title, justify="right", no_wrap=True)
     table.add_column("", style="green", no_wrap=True)
     most = max(estimate.bytes_down for estimate in estimates) or 1.0
