@@ -1,6 +1,6 @@
 """Installs a wheel into a new environment and runs the README's first example there, in two processes.
 
-    python scripts/check_wheel.py dist/gradientmail_trainers-0.2.0-py3-none-any.whl
+    python scripts/check_wheel.py dist/gradientmail_trainers-0.3.0-py3-none-any.whl
 
 It uses the Python version that it is started with.
 """

@@ -200,7 +200,13 @@ def write_format_4():
         yield from (*_list_content(keys.MANIFEST, body), *list_fields("base", json.loads(body)["base"]))
 
 
-WRITERS = {1: write_format_1, 2: write_format_2, 3: write_format_3, 4: write_format_4}
+def write_format_5():
+    with tempfile.TemporaryDirectory() as folder:
+        gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()).join().close()
+        yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
+
+
+WRITERS = {1: write_format_1, 2: write_format_2, 3: write_format_3, 4: write_format_4, 5: write_format_5}
 
 
 def list_stored_fields(number):

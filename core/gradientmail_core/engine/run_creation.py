@@ -29,6 +29,7 @@ from gradientmail_core.protocol.records import (
     DESCRIBED_FORMAT,
     LEAN_FORMAT,
     MAX_MANIFEST_BYTES,
+    SCALED_JOB_FORMAT,
     Claim,
     Manifest,
     digest,
@@ -109,6 +110,13 @@ async def _probe_or_release_claim(host: Host, claim_key: str, start_task: StartT
         raise
 
 
+def _choose_format(host: Host, settings: AlgorithmSettings) -> int:
+    """Return the oldest format that has what the run needs, so that older versions can join where possible."""
+    if not isinstance(settings, DiLoCo):
+        return DESCRIBED_FORMAT
+    return SCALED_JOB_FORMAT if host.splits_work else LEAN_FORMAT
+
+
 async def _create_manifest(
     host: Host,
     capabilities: StoreCapabilities,
@@ -139,7 +147,7 @@ async def _create_manifest(
         parameters=sections,
         list_before_get=capabilities.needs_listing,
         attribute=schema.attribute,
-        format=LEAN_FORMAT if isinstance(settings, DiLoCo) else DESCRIBED_FORMAT,
+        format=_choose_format(host, settings),
         base=base,
         splits_work=host.splits_work,
     )

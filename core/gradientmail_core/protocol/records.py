@@ -41,6 +41,8 @@ JOB_FORMAT = 3
 LEAN_FORMAT = 4
 """The format in the manifest of a new DiLoCo run: its formats may vary by round, and all parameters are uploaded in the
 background. Its other records have the fields of format 1, or of format 3 if its nodes share a job."""
+SCALED_JOB_FORMAT = 5
+"""The format in the manifest of a new run whose nodes share a job. See :attr:`Manifest.scales_with_nodes`."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
 MAX_RECORD_BYTES = 2**20
@@ -208,6 +210,11 @@ class Manifest:
     format: int = FORMAT
     base: tuple[tuple[BasePart, ...], ...] = ()
     splits_work: bool = False
+
+    @property
+    def scales_with_nodes(self) -> bool:
+        """Whether the run is a shared job whose rules take the number of nodes into account, as from format 5 on."""
+        return self.splits_work and self.format >= SCALED_JOB_FORMAT
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
