@@ -23,6 +23,9 @@ class DeadlineExceeded(Exception):
 class Clock(Protocol):
     """Time as the engine sees it, in seconds."""
 
+    busy_seconds: float
+    """For how long :meth:`compute` has worked in all."""
+
     def now(self) -> float:
         """Return the current time of a monotonic clock."""
         ...
@@ -72,7 +75,6 @@ class SystemClock:
         # for memory bandwidth.
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="gradientmail-compute")
         self.busy_seconds = 0.0
-        """For how long the worker has computed."""
 
     def now(self) -> float:
         return time.monotonic()

@@ -234,15 +234,24 @@ def requiring_disk(*inputs: NDArray[Any]) -> Iterator[None]:
     Use this for work that can't be repeated, such as changing the model.
     """
     faults = count_faults()
-    is_intact = all(map(is_readable, inputs))
-    if is_intact:
-        with surviving():
-            yield
-    if not is_intact or count_faults() != faults:
-        raise DiskFailed(
-            "The disk for temporary files has failed, with parameters that the model needs.",
-            "Start the node again, with TMPDIR on another disk. It continues from the last merge.",
-        )
+    require_readable(*inputs)
+    with surviving():
+        yield
+    if count_faults() != faults:
+        raise _make_disk_error()
+
+
+def require_readable(*arrays: NDArray[Any]) -> None:
+    """Raise :class:`DiskFailed` if one of the arrays is lost."""
+    if not all(map(is_readable, arrays)):
+        raise _make_disk_error()
+
+
+def _make_disk_error() -> DiskFailed:
+    return DiskFailed(
+        "The disk for temporary files has failed, with parameters that the model needs.",
+        "Start the node again, with TMPDIR on another disk. It continues from the last merge.",
+    )
 
 
 def is_in_file(array: NDArray[Any]) -> bool:

@@ -27,6 +27,8 @@ PAUSED: Final = Polling(share=0.25, floor=0.02)
 """Training stands still meanwhile, which costs more than requests. The floor is about a round trip to a bucket."""
 FREE: Final = Polling(share=0.1, floor=0.004)
 """Requests cost only processor time. A directory answers in microseconds, and small models merge in milliseconds."""
+JOB_SHARE: Final = 0.15
+"""In place of the paid share, for a shared job: each pause delays its next merge, too, and a round has two of them."""
 LISTING: Final = Polling(share=0.5, floor=PAID.floor)
 """Each request is a listing, which costs as much as a dozen reads, so pauses grow fast."""
 REPORTS: Final = Polling(share=1.0, floor=10.0)

@@ -89,7 +89,7 @@ class DiLoCo(RemembersArguments):
     When to merge:
 
     * ``sync_every``: optimizer steps between two merges of the same fragment (H in papers). 0 lets the run choose, from
-      5 to 500: nodes learn more from each other with frequent merges, as far as the connection allows them.
+      5 to 500, or from 1 with ``split_work``: nodes learn more from each other with frequent merges.
     * ``fragments``: number of fragments (P in papers), at most ``sync_every``. 0 chooses it by the size of the model.
 
     Which nodes take part in a round:
@@ -120,7 +120,8 @@ class DiLoCo(RemembersArguments):
       ``"auto"`` waits for frequent results that take less than half a second, in all for at most 5 s plus 2 % of the
       time. It doesn't wait for much slower nodes, or with several fragments, which a model of 2 million parameters has.
     * ``in_flight``: number of its deltas that may wait for their result at the same time. If the run chooses the
-      fragments, the default is as many as have 128 Mi parameters together, and at least two.
+      fragments, the default is as many as have 128 Mi parameters together, and at least two. With ``split_work``
+      and no ``sync_every``, it is all of them.
     * ``alignment``: what happens to the steps it trained meanwhile when the result arrives. ``Carry()`` keeps them,
       ``Overwrite()`` drops them. ``mixing=m`` means ``Blend(m)``.
     * ``stale``: what happens to its training if its delta was not merged: ``"rebase"`` keeps it for the next round, for
@@ -376,6 +377,10 @@ class DiLoCo(RemembersArguments):
             momentum_dtype=momentum_dtype if self.momentum_dtype == AUTOMATIC else self.momentum_dtype,
             residual_dtype=residual_dtype if self.residual_dtype == AUTOMATIC else self.residual_dtype,
         )
+
+    def for_job_rhythm(self) -> Self:
+        """Return the settings for a run that may merge all fragments at every step."""
+        return self if "in_flight" in self._named else self._choose(in_flight=self.fragments)
 
     def for_interval(self, steps: int) -> Self:
         """Return the settings for a round that is due so many steps after the one before."""

@@ -9,6 +9,8 @@ after as long as the whole model needs for one way. Smaller fragments would only
 
 MIN_IN_FLIGHT = 2
 """One fragment is uploaded while the result of the one before is on its way."""
+MAX_HELD_ELEMENTS = MIN_IN_FLIGHT * MAX_FRAGMENT_ELEMENTS
+"""Snapshots of so many parameters are in ordinary memory. A shared job keeps further ones in temporary files."""
 
 
 def choose_fragment_count(parameters: int, sync_every: int) -> int:
@@ -20,4 +22,4 @@ def choose_fragment_count(parameters: int, sync_every: int) -> int:
 
 def choose_in_flight(parameters: int, fragments: int) -> int:
     """Return how many fragments may wait for their results together: as many as take the memory of two full ones."""
-    return max(min(fragments, 2 * MAX_FRAGMENT_ELEMENTS * fragments // max(parameters, 1)), MIN_IN_FLIGHT)
+    return max(min(fragments, MAX_HELD_ELEMENTS * fragments // max(parameters, 1)), MIN_IN_FLIGHT)

@@ -8,16 +8,12 @@ LONGEST_INTERVAL = 500
 """Published studies found little loss up to this number of steps."""
 LINK_SHARE = 0.75
 """Merges may occupy a connection for this part of the time. The rest is for full copies. If queues form, merges lag."""
-MERGING_SHARE = 0.2
-"""The merges that a node aggregates may take this part of its time. More would delay the commits."""
-LEAST_AGGREGATED = 0.5
-"""No node counts as aggregating less of the model: each encodes and applies all of it, which takes about as long."""
-SHARED_MERGING_SHARE = 0.125
-"""The same for a merge of the whole model, on a processor that trains, too. With encoding and transfers, training
-loses about twice as much, however many nodes share the aggregating."""
-EARLY_STEPS, MAX_THRIFT = 80, 2.0
-"""After so many steps, that share falls, down to half. Early merges are worth their time: a job of 80 steps for each
-node lost more than it saved by merging a third less often. One of 240 steps hardly lost anything by fewer late ones."""
+WORK_SHARE = 0.75
+"""The same for the thread that encodes, merges and decodes."""
+SPARING_WORK_SHARE = 0.125
+"""The part instead if training loses that time, as on a CPU, or if no other node needs the merges."""
+STEPS_PER_INTERVAL = 100
+"""The longer a model has trained, the less a step changes it. So merges may be a hundredth of the training apart."""
 END_STRETCH = 0.25
 """The last interval may be longer by this part, which saves a round. The end is estimated, so it can be longer yet."""
 
@@ -31,7 +27,7 @@ def choose_interval(step: int, busy_steps: float = 0.0, lag_steps: float = 0.0) 
     * It is at least the ``busy_steps`` that connection and processor need, see :func:`count_busy_seconds`.
     """
     needed = math.ceil(max(lag_steps, busy_steps))
-    return min(max(step // 100, needed, SHORTEST_INTERVAL), LONGEST_INTERVAL)
+    return min(max(step // STEPS_PER_INTERVAL, needed, SHORTEST_INTERVAL), LONGEST_INTERVAL)
 
 
 def avoid_the_end(due_step: int, last_step: int | None, lag_steps: float, reached_step: int | None = None) -> int:
@@ -49,18 +45,9 @@ def avoid_the_end(due_step: int, last_step: int | None, lag_steps: float, reache
     return earlier if last_step - due_step > END_STRETCH * (due_step - reached_step) else last_step + margin + 1
 
 
-def count_busy_seconds(
-    transfer_seconds: float, merge_seconds: float, *, trains_on_cpu: bool = False, step: int = 0, aggregators: int = 1
-) -> float:
-    """Return how many seconds must lie between two merges of a model that take so long to transfer and to compute.
-
-    So many ``aggregators`` share its fragments.
-    """
-    if trains_on_cpu:
-        share = SHARED_MERGING_SHARE / min(max(step / EARLY_STEPS, 1.0), MAX_THRIFT)
-    else:
-        share = MERGING_SHARE / max(1 / aggregators, LEAST_AGGREGATED)
-    return max(transfer_seconds / LINK_SHARE, merge_seconds / share)
+def count_busy_seconds(transfer_seconds: float, work_seconds: float, *, spares_processor: bool = False) -> float:
+    """Return how many seconds must lie between two merges that take a node so long to transfer and compute."""
+    return max(transfer_seconds / LINK_SHARE, work_seconds / (SPARING_WORK_SHARE if spares_processor else WORK_SHARE))
 
 
 def lone_interval(seconds_since_join: float) -> float:

@@ -30,7 +30,6 @@ from gradientmail_core.diloco.full_copy_upload import FullCopies
 from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.rejected_updates import refuse_all, without_outliers
 from gradientmail_core.diloco.round_polling import Lookout
-from gradientmail_core.diloco.straggler_grace import compute_grace
 from gradientmail_core.engine.aggregator_election import choose_next_aggregator, choose_single_aggregator
 from gradientmail_core.engine.lost_objects import read_until_lost
 from gradientmail_core.events import CommitRaceLost, RoundCommitted
@@ -103,8 +102,6 @@ class Aggregator:
             return RoundOutcome(replacing, clock.now())
         collected = without_outliers(state.round.collected, latest.version + 1, latest.estimates, parameter_norm)
         result = await self._merge(collected)
-        if isinstance(result, AggregationResult):
-            state.merges.record_merge(state.layout, clock.now() - started_at)
         if isinstance(result, CommittedRound):
             return RoundOutcome(result, clock.now())
         if result is None:  # then the record names the payloads of the version before
@@ -116,7 +113,7 @@ class Aggregator:
         if count_faults() != faults:
             return None
         step_seconds = median_step_seconds(collected, latest.estimates)
-        grace = compute_grace(state.settings, latest.estimates, step_seconds, is_patient=self._run.is_patient)
+        grace = state.find_grace(step_seconds)
         least_seconds, busy_seconds = self._find_least_intervals(collected)
         record = make_round_record(
             self._host,
@@ -263,16 +260,14 @@ class Aggregator:
         run_view = self._run_view
         learners = run_view.nodes.live_learners()
         pace = Pace(self._host, self._run, max(len(collected.accepted), len(learners)))  # absent ones download too
-        codecs = [snapshot.record.codec for snapshot in collected.accepted] or [pace.choose_delta_codec(0, 0.0)]
+        codecs = [snapshot.record.codec for snapshot in collected.accepted] or [pace.choose_delta_codec(0.0)]
         codec = min(codecs, key=lambda name: count_bytes(name, 2**16))
         link_seconds = pace.find_transfer_seconds(codec) * self._host.uploader.busy_share
-        merge_seconds = self._state.merges.model_seconds
-        slows_training = self._host.trains_on_cpu and not self._host.load.is_idle
-        step, aggregators = self._find_newest_step(collected), len(set(run_view.aggregators.values()))
+        is_alone = run_view.nodes.is_alone and not self._state.reported_nodes - {self._host.node}
         busy_seconds = count_busy_seconds(
-            link_seconds, merge_seconds, trains_on_cpu=slows_training, step=step, aggregators=aggregators
+            link_seconds, self._state.merges.work_seconds, spares_processor=is_alone or self._host.trains_on_cpu
         )
-        if run_view.nodes.is_alone and not self._state.reported_nodes - {self._host.node}:
+        if is_alone:
             busy_seconds = max(busy_seconds, lone_interval(self._host.clock.now() - self._state.joined_at))
         return pace.find_affordable_interval(codec), busy_seconds
 

@@ -62,6 +62,7 @@ class SnapshotCollector:
         is_warmup = state.latest.version < WARMUP_VERSIONS
         self.parameter_norm = math.sqrt(dot(state.parameters, state.parameters)) if is_warmup else math.inf
         self._commit_checks = 0
+        self._has_sought_newcomers = False
         self._opened_at = self._commit_checked_at = self._host.clock.now()
 
     async def collect(self) -> CommittedRound | None:
@@ -79,6 +80,10 @@ class SnapshotCollector:
                     await self._fetch_last_snapshots()
                     return None
                 self._add_own_snapshot()
+                if self._run.has_job_rhythm and self._round.own_snapshot and not self._has_sought_newcomers:
+                    await self._find_newcomers(now)  # while the other snapshots travel, so that the merge needn't wait
+                    self._has_sought_newcomers = True
+                    continue
                 check_at = self._next_commit_check_at()
                 if now >= check_at:
                     self._commit_checks, self._commit_checked_at = self._commit_checks + 1, now
@@ -141,7 +146,7 @@ class SnapshotCollector:
             self._state.settings,
             self._state.latest.estimates,
             is_first=self._state.latest.version == 0 or self._is_step_time_unknown,
-            is_patient=self._run.is_patient,
+            usual=self._state.find_grace(median_step_seconds(collected, self._state.latest.estimates)),
         )
 
     @property
@@ -158,8 +163,11 @@ class SnapshotCollector:
         """
         usual, since_joined = self._state.latest.expected_interval or 0.0, now - self._state.joined_at
         interval = min(max(usual, PAID.pause(since_joined, ceiling=1.0)), self._host.timeouts.heartbeat_interval)
-        if self._run_view.leaving or now - self._run_view.nodes.listed_at < interval:
+        listed_at = max(self._run_view.nodes.listed_at, self._run_view.sought_nodes_at)
+        if self._run_view.leaving or self._has_sought_newcomers or now - listed_at < interval:
             return False
+        if self._run.has_job_rhythm and not self._run_view.nodes.is_alone:  # its fragments are due together
+            self._run_view.sought_nodes_at = now
         known = set(self._run_view.nodes.live_learners())
         keys = [parse_live_key(entry.key) for entry in await list_all(self._host.mailbox, LIVE)]
         self._run_view.update_from_listing([key for key in keys if key is not None])

@@ -14,6 +14,7 @@ from statistics import median_low
 import numpy as np
 
 from gradientmail_core import large_arrays
+from gradientmail_core.algorithms import job_rhythm
 from gradientmail_core.algorithms.default_codec import find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.global_batch import update_shares
@@ -326,16 +327,20 @@ def make_round_record(
     is_early = latest.due_step - newest_step > planned_steps // 2 and bool(collected.accepted)
     reached_step = max(newest_step, expected_step)
     published_step = max((snapshot.record.run_step for snapshot in collected.accepted), default=reached_step)
-    due_step = run.settings.choose_due_step(
-        reached_step if is_early else max(reached_step, latest.due_step),
-        latest.fragment,
-        estimates,
-        least_seconds,
-        busy_seconds,
-        min(max(published_step, latest.due_step), reached_step),
-    )
-    if not run.settings.sync_every:
-        due_step = avoid_the_end(due_step, last_step, estimates.lag_steps, max(reached_step, latest.due_step))
+    step = min(latest.due_step, newest_step) if collected.accepted else latest.due_step  # it may be merged early
+    start = min(max(published_step, latest.due_step), reached_step)
+    if run.has_job_rhythm:
+        wanted = job_rhythm.find_wanted_interval(len(read_merged_steps(latest)), len(live_learners))
+        interval = job_rhythm.choose_interval(wanted, estimates.step_seconds, busy_seconds, least_seconds)
+        due_step = job_rhythm.find_next_step(start, latest.fragment, run.fragment_count, interval, estimates)
+        due_step = max(due_step, reached_step + 1, step + 1)
+    else:
+        passed_step = max(reached_step, latest.due_step)
+        due_step = run.settings.choose_due_step(
+            reached_step if is_early else passed_step, latest.fragment, estimates, least_seconds, busy_seconds, start
+        )
+        if not run.settings.sync_every:
+            due_step = avoid_the_end(due_step, last_step, estimates.lag_steps, passed_step)
     weights = _compute_weights(run, latest, collected.accepted)
     participants = tuple(
         Participant(
@@ -355,7 +360,7 @@ def make_round_record(
         node=host.node,
         nonce=host.new_nonce(),
         prev=latest.digest,
-        step=min(latest.due_step, newest_step) if collected.accepted else latest.due_step,  # it may be merged early
+        step=step,
         next_step=due_step,
         newest_step=newest_step,
         reached_step=reached_step,

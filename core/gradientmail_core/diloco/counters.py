@@ -176,6 +176,8 @@ def find_local_due_step(global_step: int, latest: LatestCommit, steps_since_comm
     the commit. Otherwise it would publish earlier than they do, and its training would wait longer for every merge.
     """
     due_step = global_step - steps_since_commit + latest.steps_until_due
+    if latest.has_job_rhythm:  # a single step counts here
+        return due_step if latest.steps_until_due > 1 else global_step
     tolerance = max(latest.steps_until_due // 8, 1)  # so small a difference is the error of the estimate
     return latest.due_step if abs(due_step - latest.due_step) <= tolerance else due_step
 

@@ -181,6 +181,8 @@ class Follower:
         return await self._aggregator.aggregate()
 
     def _is_expired(self, claim: Claim) -> bool:
+        if self._state.latest.version == 0 and claim.node == self._state.latest.next_aggregator:
+            return True  # this claim made it the aggregator that is now overdue
         if claim.node == self._host.node:
             return claim.incarnation != self._host.incarnation
         return self._run_view.nodes.unavailable_reason(claim.node, self._state.joined_at) is not None

@@ -5,6 +5,7 @@ do that, loads the new commit, and gives it to the learner. Snapshots of the lea
 fragment has a task of its own, so that a slow payload of one doesn't delay the others.
 """
 
+import asyncio
 import contextlib
 from collections.abc import Mapping
 from dataclasses import replace
@@ -21,6 +22,7 @@ from gradientmail_core.diloco.commit_builder import OuterState
 from gradientmail_core.diloco.commit_reader import HeldVersion, load_commit, needs_initial_parameters
 from gradientmail_core.diloco.counters import is_poison
 from gradientmail_core.diloco.early_uploads import PublishPrompter
+from gradientmail_core.diloco.first_aggregator import find_first_aggregator, must_claim_first_round
 from gradientmail_core.diloco.follower import Follower
 from gradientmail_core.diloco.fragment_state import FragmentState, RoundState
 from gradientmail_core.diloco.latest_commit import LatestCommit
@@ -67,6 +69,9 @@ class Fragment:
             RestoredBase(state.latest.fragment, state.latest.version, parameters)
         )
         self._is_finishing_round = False
+        self._knows_aggregator = asyncio.Event()
+        if not must_claim_first_round(state):
+            self._knows_aggregator.set()
 
     # -- publishing ----------------------------------------------------------------------------------------
 
@@ -76,7 +81,8 @@ class Fragment:
         # What a node trains alone is committed as it is, so that it trains as it would without the run.
         keep_trained = self._run_view.nodes.is_alone and self.state.is_aggregator
         pace = Pace(self._host, self._run, max(len(self._run_view.nodes.live_learners()), 2))
-        codec = pace.choose_delta_codec(snapshot.clock, snapshot.step_seconds, is_alone=keep_trained)
+        wanted = pace.find_wanted_interval(self.state.latest, snapshot.clock)
+        codec = pace.choose_delta_codec(wanted * snapshot.step_seconds, is_alone=keep_trained)
         if self._run.settings.error_feedback is None and (codec == EXACT or keep_trained):
             feedback = None
             self.feedback.reset()
@@ -120,6 +126,8 @@ class Fragment:
 
         An aggregator merges its own snapshot from memory. Only a node that took over the round would need the object.
         """
+        if self.state.is_aggregator:
+            await self._knows_aggregator.wait()
         seconds = own_upload_delay(self.state.latest, self._host.timeouts.lease)
         if not self.state.is_aggregator or self._run_view.leaving:
             return False
@@ -150,6 +158,10 @@ class Fragment:
 
     async def run(self) -> None:
         """Bring about or wait for one commit after the other, until cancelled."""
+        if must_claim_first_round(self.state):
+            self.state.latest = replace(self.state.latest, next_aggregator=await find_first_aggregator(self.state))
+            self.state.update_run_view()
+        self._knows_aggregator.set()
         with surviving():
             while True:
                 if self.state.is_aggregator:
@@ -177,7 +189,7 @@ class Fragment:
             run_view.report_ignored(commit_key(outcome.commit.record.round, slot), "no record of this run")
         commit, has_participants = await self._read_participants(outcome.commit)
         record, is_own = commit.record, outcome.parameters is not None
-        state.merges.record_commit(record.node, self._host.clock.now())
+        state.merges.record_commit(record.node, self._host.clock.now(), self._host.clock.busy_seconds)
         previous, previous_parameters, previous_outer_state = state.latest, state.parameters, state.outer_state
         latest, parameters = previous.advance(commit, outcome.committed_at), outcome.parameters
         skipped_version = None

@@ -19,11 +19,12 @@ from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.messages import LoadedCommit
 from gradientmail_core.diloco.snapshots import EncodedSnapshot
+from gradientmail_core.diloco.straggler_grace import compute_grace, compute_job_grace
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView, Waker
 from gradientmail_core.errors import DiskFailed
 from gradientmail_core.mapped_files import count_faults
-from gradientmail_core.polling import FREE, PAUSED, Polling, pay_for_rounds, spare_processor
+from gradientmail_core.polling import FREE, JOB_SHARE, PAUSED, Polling, pay_for_rounds, spare_processor
 from gradientmail_core.protocol.keys import SnapshotKey, parse_live_key, snapshot_prefix
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
@@ -158,6 +159,12 @@ class FragmentState:
         resting_since = self.run_view.resting_since
         return None if resting_since is None else max(resting_since, self.latest.committed_at)
 
+    def find_grace(self, step_seconds: float) -> float:
+        """Return how many seconds the open round usually waits for more snapshots after its quorum."""
+        if self.run.has_job_rhythm and self.settings.grace_seconds is None:
+            return compute_job_grace(self.latest.steps_until_due, self.latest.estimates, step_seconds)
+        return compute_grace(self.settings, self.latest.estimates, step_seconds, is_patient=self.run.is_patient)
+
     def choose_polling(self) -> tuple[Polling, float]:
         """Return how often to ask for the open round's objects, and the longest pause."""
         host, run_view = self.host, self.run_view
@@ -169,6 +176,8 @@ class FragmentState:
         if host.has_free_requests:
             spared = spare_processor(self.latest.expected_interval, host.uploader.latency)
             return spared if host.trains_on_cpu and not is_paused else FREE, min(1.0, host.timeouts.heartbeat_interval)
+        if self.run.has_job_rhythm:
+            paid = Polling(JOB_SHARE, paid.floor)
         return PAUSED if is_paused else paid, host.timeouts.heartbeat_interval
 
     @property

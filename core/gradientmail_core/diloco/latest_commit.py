@@ -36,6 +36,7 @@ class LatestCommit:
     longest_interval: int
     expected_interval: float | None = None
     measured_interval: float | None = None
+    has_job_rhythm: bool = False
 
     @property
     def round(self) -> int:
@@ -125,7 +126,7 @@ def make_initial_commit(run: Run, fragment: int, now: float) -> LatestCommit:
         version=0,
         digest=run.digest,
         step=0,
-        due_step=run.settings.find_first_step(fragment, run.fragment_count),
+        due_step=1 if run.has_job_rhythm else run.settings.find_first_step(fragment, run.fragment_count),
         next_aggregator=run.manifest.aggregators[fragment],
         sections=(run.manifest.parameters[fragment],),
         estimates=Estimates(),
@@ -134,4 +135,5 @@ def make_initial_commit(run: Run, fragment: int, now: float) -> LatestCommit:
         record=None,
         committed_at=now,
         longest_interval=2 * run.settings.longest_interval,
+        has_job_rhythm=run.has_job_rhythm,
     )

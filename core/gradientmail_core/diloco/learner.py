@@ -6,12 +6,16 @@ A step with nothing due costs an addition and two comparisons.
 import sys
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from statistics import median
 from typing import assert_never
 
+import numpy as np
+
 from gradientmail_core.algorithms.alignment import Carry, KeptWork
 from gradientmail_core.algorithms.diloco import AUTOMATIC, MAX_JOINER_RAMP, Automatic
+from gradientmail_core.algorithms.fragment_count import choose_in_flight
 from gradientmail_core.diloco import split_work_ledger
 from gradientmail_core.diloco.aligner import (
     INITIAL_ALIGNMENT_STATE,
@@ -55,7 +59,7 @@ from gradientmail_core.engine.token_accounting import (
     FragmentTokens,
 )
 from gradientmail_core.events import TokensAccounted
-from gradientmail_core.large_arrays import ArrayPool, is_readable
+from gradientmail_core.large_arrays import ArrayPool, empty_bytes, is_in_file, is_readable, requiring_disk
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.model_formats import ModelArray, read_fragment
@@ -114,6 +118,9 @@ class Learner:
         self._ages = [MAX_JOINER_RAMP if resumed_state is not None else 0] * len(layouts)
         self._early_fragments: frozenset[int] = frozenset()
         self._snapshot_memory = ArrayPool(in_files=False)
+        self._has_job_rhythm = any(commit.latest.has_job_rhythm for commit in commits)
+        self._most_held = choose_in_flight(sum(layout.size for layout in layouts), len(layouts))
+        self._warmup_step_seconds = 0.0
         self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
         self._lags: deque[int] = deque(maxlen=MERGES_KEPT)  # steps between a snapshot and the arrival of its commit
         self._last_step_at: float | None = None
@@ -202,7 +209,8 @@ class Learner:
         fragment = commit.latest.fragment
         commits = [*self._lost_commits.pop(fragment, ()), commit]
         if len(commits) == 1 and commit.change is not None and is_readable(commit.change.values):
-            self._apply_commit(commit)
+            with requiring_disk() if is_in_file(commit.change.values) else nullcontext():
+                self._apply_commit(commit)
         elif is_readable(commit.parameters):
             for each in commits:  # each one says what became of this node's training
                 self._apply_commit(replace(each, parameters=commit.parameters, change=None))
@@ -266,10 +274,16 @@ class Learner:
     def reset_step_timer(self) -> None:
         self._last_step_at = None
 
+    @property
+    def _step_seconds(self) -> float:
+        return median(self._step_times) if self._step_times else self._warmup_step_seconds
+
     def _time_step(self) -> None:
         now = self._now()
         if self._last_step_at is not None and self.state.local_step >= WARMUP_STEPS:
             self._step_times.append(now - self._last_step_at)
+        elif self._last_step_at is not None and self._has_job_rhythm:  # its budget can't wait for a better figure
+            self._warmup_step_seconds = now - self._last_step_at
         self._last_step_at = now
         self._step_ends.append(now)
 
@@ -308,20 +322,29 @@ class Learner:
         self._publish(snapshot)
         self.state = mark_published(self.state, fragment)
 
+    def _copy_fragment(self, fragment: int) -> ModelArray:
+        layout, dtype = self._layouts[fragment], self._aligners[fragment].snapshot_dtype
+        values: ModelArray
+        if self._has_job_rhythm and fragment >= self._most_held:
+            values = empty_bytes(layout.size * np.dtype(dtype).itemsize).view(dtype)
+        else:
+            values = self._snapshot_memory.empty(layout.size, dtype)
+        with requiring_disk() if is_in_file(values) else nullcontext():
+            read_fragment(self._model, layout, values)
+        return values
+
     def _take_snapshot(self, fragment: int) -> Snapshot:
-        counters, layout, aligner = self.state.counters[fragment], self._layouts[fragment], self._aligners[fragment]
-        values: ModelArray = self._snapshot_memory.empty(layout.size, aligner.snapshot_dtype)
-        read_fragment(self._model, layout, values)
+        counters, aligner = self.state.counters[fragment], self._aligners[fragment]
         return Snapshot(
             fragment=fragment,
             version=counters.version,
             record_digest=counters.record_digest,
             base=aligner.base,
-            values=values,
+            values=self._copy_fragment(fragment),
             steps=self.state.local_step - counters.aligned_step,
             tokens=self.state.tokens - counters.aligned_tokens,
             local_step=self.state.local_step,
-            step_seconds=median(self._step_times) if self._step_times else 0.0,
+            step_seconds=self._step_seconds,
             early=self.state.global_step < counters.due_step,
             final=self._leaving is not None and not self._leaving.others_merge,
             preempted=self._leaving is not None and self._leaving.others_merge,

@@ -3,10 +3,12 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from gradientmail_core.algorithms import default_codec
+from gradientmail_core.algorithms import default_codec, job_rhythm
 from gradientmail_core.algorithms.default_codec import EXACT, FORMATS, count_bytes, find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.max_cost import RESERVE, space_merges
+from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.split_work_ledger import read_merged_steps
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -102,14 +104,19 @@ class Pace:
         """Return how many seconds the budget wants between two merges."""
         return self.find_cost(delta_codec).find_affordable_interval(self.host.prices, self.host.timeouts)
 
-    def choose_delta_codec(self, step: int, step_seconds: float, *, is_alone: bool = False) -> str:
-        """Return the format of this node's delta at a ``step`` of the run."""
+    def find_wanted_interval(self, latest: LatestCommit, step: int) -> int:
+        """Return the steps between two merges if they cost nothing, after a commit and at a ``step`` of the run."""
+        if self.run.has_job_rhythm:
+            return job_rhythm.find_wanted_interval(len(read_merged_steps(latest)), self.nodes)
+        return self.run.settings.find_wanted_interval(step)
+
+    def choose_delta_codec(self, wanted: float, *, is_alone: bool = False) -> str:
+        """Return the format of this node's delta, if so many seconds are ``wanted`` between two merges."""
         settings = self.run.settings
         if settings.delta_codec != AUTOMATIC:
             return settings.delta_codec
         if is_alone:
             return default_codec.choose_lone_codec(self._parameters)
-        wanted = settings.find_wanted_interval(step) * step_seconds
         # If the budget holds the run back anyway, a format is affordable whose bytes cost little beside the requests.
         least = (1 + RESERVE) * self.find_affordable_interval(default_codec.FORMATS[0])
         return default_codec.choose_delta_codec(

@@ -5,16 +5,17 @@ their results, and none would be committed until nearly all are. Other nodes wou
 """
 
 import asyncio
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Sequence
-from statistics import median_low
+from itertools import pairwise
 
 from gradientmail_core.algorithms.fragment_count import MAX_FRAGMENT_ELEMENTS
-from gradientmail_core.diloco.learner import MERGES_KEPT
 from gradientmail_core.tensors.schema import FragmentLayout
 
 MAX_MERGING_ELEMENTS = 2 * MAX_FRAGMENT_ELEMENTS
 """Two fragments of the usual size: one is computed while the other is uploaded."""
+CYCLES_KEPT = 3
+"""Of so many merges of the whole model, the quickest counts. Others include a full copy, or were slow by accident."""
 
 
 class MergeQueue:
@@ -27,26 +28,21 @@ class MergeQueue:
         """Full copies are uploaded one at a time, which leaves most of the connection to the rounds."""
         self._most_waiting = max(len(layouts) - slots, 0)
         self._committed_at: dict[str, float] = {}
-        self._elements = sum(layout.size for layout in layouts)
-        self._merges = Counter[int]()
-        # With zeros to begin with, it takes several slow merges to make a run merge more rarely.
-        self._model_seconds = deque([0.0] * MERGES_KEPT, maxlen=MERGES_KEPT)
+        self._fragments, self._commits = len(layouts), 0
+        # The first merge isn't timed: it gets new memory from the system, which takes much longer.
+        self._busy_after_cycles: deque[float] = deque(maxlen=CYCLES_KEPT + 1)
 
     @property
-    def model_seconds(self) -> float:
-        """How long this node would compute for a merge of all fragments; 0 until that is known."""
-        # The median ignores a merge that was slow by accident, but not a processor that is busy with training.
-        return median_low(self._model_seconds)
+    def work_seconds(self) -> float:
+        """How long this node computes for a merge of all fragments, whoever aggregates them; 0 until that is known."""
+        return min((after - before for before, after in pairwise(self._busy_after_cycles)), default=0.0)
 
-    def record_merge(self, layout: FragmentLayout, seconds: float) -> None:
-        """Note how long a fragment took to merge. All share the estimate, so that all are merged equally often."""
-        self._merges[layout.fragment] += 1
-        if self._merges[layout.fragment] > 2:  # the first ones get new memory from the system, which takes much longer
-            self._model_seconds.append(seconds * self._elements / layout.size)
-
-    def record_commit(self, node: str, now: float) -> None:
-        """Note that ``node`` has committed a round of any fragment."""
+    def record_commit(self, node: str, now: float, busy_seconds: float = 0.0) -> None:
+        """Note that ``node`` has committed a round of any fragment, when this one has computed for so long in all."""
         self._committed_at[node] = now
+        self._commits += 1
+        if self._commits % self._fragments == 0:
+            self._busy_after_cycles.append(busy_seconds)
 
     def overdue_at(self, aggregator: str, ready_at: float, seconds: float) -> float:
         """Return when a round is overdue that may take so many ``seconds`` once it is its turn on the aggregator."""

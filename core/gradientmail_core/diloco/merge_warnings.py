@@ -49,7 +49,7 @@ def find_shortfall(pace: Pace, latest: LatestCommit) -> BudgetTooSmall | BudgetL
     host, settings, record = pace.host, pace.run.settings, latest.record
     if record is None or len(record.participants) < 2 or (step_seconds := record.estimates.step_seconds) <= 0:
         return None
-    codec = pace.choose_delta_codec(record.step, step_seconds)
+    codec = pace.choose_delta_codec(pace.find_wanted_interval(latest, record.step) * step_seconds)
     cost, budget = pace.find_cost(codec), settings.budget
     least = cost.find_daily_cost(LONGEST_AFFORDABLE_INTERVAL * step_seconds, host.prices, host.timeouts)
     if budget is not None and least > budget:

@@ -315,6 +315,12 @@ class Node(NodeBase[Learner]):
         return self._host.timeouts.lease
 
     @property
+    def settings(self) -> DiLoCo:
+        """The settings with which this node has joined."""
+        assert self._run is not None, "join comes first"
+        return self._run.settings
+
+    @property
     def run_id(self) -> str:
         return self._run.id if self._run is not None else ""
 

@@ -11,6 +11,7 @@ from functools import partial
 
 import numpy as np
 
+from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.default_codec import EXACT, FORMATS
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.diloco.aligner import subtract_part
@@ -74,6 +75,7 @@ def encode_snapshot(
     The result includes the parameters themselves if it is to ``keep_trained`` ones. ``delta_codec`` is one of
     :func:`list_delta_codecs`; by default the finest.
     """
+    large_arrays.require_readable(snapshot.values)
     layout = run.layouts[snapshot.fragment]
     codec = wire_codec(layout, delta_codec or list_delta_codecs(run.settings)[-1])
     record_text = ""

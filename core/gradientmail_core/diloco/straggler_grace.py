@@ -17,6 +17,10 @@ MIN_GRACE_SECONDS = 0.25
 """Even nodes of equal speed never publish at the same moment, and on a busy machine steps vary by about as much."""
 FIRST_GRACE_SECONDS = 30.0
 """A node that starts a moment later would otherwise be left out. Its first steps take long, and change the most."""
+LEAST_GRACE_STEPS = 2
+"""A commit reaches one node just before the end of a step, and another just after. And steps differ in length."""
+GRACE_COMMITS = 4
+"""Other nodes find and download a commit, and their next snapshots travel up and down: four transfers like its own."""
 
 
 def compute_merge_time(
@@ -26,9 +30,12 @@ def compute_merge_time(
     estimates: Estimates,
     *,
     is_first: bool = False,
-    is_patient: bool = False,
+    usual: float | None = None,
 ) -> float:
-    """Return when to merge if no more snapshots arrive: ``-inf`` for now, ``inf`` while there is no quorum."""
+    """Return when to merge if no more snapshots arrive: ``-inf`` for now, ``inf`` while there is no quorum.
+
+    ``usual`` is the run's grace period, by default that of :func:`compute_grace`.
+    """
     if (
         collected.reported
         and len(collected.reported) >= len(live_learners)
@@ -38,7 +45,8 @@ def compute_merge_time(
     if collected.quorum_at is None:
         return math.inf
     is_chosen = settings.grace_seconds is None
-    usual = compute_grace(settings, estimates, median_step_seconds(collected, estimates), is_patient=is_patient)
+    if usual is None:
+        usual = compute_grace(settings, estimates, median_step_seconds(collected, estimates))
     for_starting = FIRST_GRACE_SECONDS if is_chosen and is_first else 0.0
     # The aggregator's own snapshot is there at once. On a slow connection, it would always merge that one alone.
     is_generous = is_chosen and _is_waiting_free(settings)
@@ -66,6 +74,12 @@ def compute_grace(settings: DiLoCo, estimates: Estimates, step_seconds: float, *
         least = max(MIN_GRACE_SECONDS, seconds_between_rounds / 10)
     slack = steps_ahead * step_seconds - (estimates.quorum_seconds + estimates.commit_seconds)
     return min(max(slack / 2, least), seconds_between_rounds)
+
+
+def compute_job_grace(steps_until_due: int, estimates: Estimates, step_seconds: float) -> float:
+    """Return the grace of a job that merges as often as it can. A much slower node mustn't set the pace of all."""
+    seconds = max(steps_until_due, LEAST_GRACE_STEPS) * step_seconds + GRACE_COMMITS * estimates.commit_seconds
+    return max(seconds, MIN_GRACE_SECONDS)
 
 
 def _is_waiting_free(settings: DiLoCo) -> bool:

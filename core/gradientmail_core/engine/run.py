@@ -7,7 +7,6 @@ from typing import Protocol
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.clock import Clock
 from gradientmail_core.engine.reported_loss import TrainingLoss
-from gradientmail_core.engine.training_load import TrainingLoad
 from gradientmail_core.events import Callback
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
@@ -54,10 +53,9 @@ class Host:
     splits_work: bool = False
     """Whether this process trains a share of a job, instead of all its steps."""
     trains_on_cpu: bool = False
-    """Whether merging can take processor time from training. It does unless the ``load`` is idle."""
+    """Whether merging can take processor time from training."""
     scale: float = 1.0
     """How many parameters each one of the model stands for. A simulation lets a tiny model behave like a large one."""
-    load: TrainingLoad = field(default_factory=TrainingLoad)
 
     def can_commit(self, node: str) -> bool:
         """Return False if ``node`` hasn't got the run's secret, which commits need."""
@@ -91,6 +89,11 @@ class Run:
     def splits_work(self) -> bool:
         """True if the nodes share one job."""
         return self.manifest.splits_work
+
+    @property
+    def has_job_rhythm(self) -> bool:
+        """True if the run merges as often as it can: see :mod:`gradientmail_core.algorithms.job_rhythm`."""
+        return self.manifest.scales_with_nodes and not self.settings.sync_every
 
     @property
     def is_patient(self) -> bool:

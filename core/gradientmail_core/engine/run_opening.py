@@ -1,5 +1,6 @@
 """Checks that a node's tensors and settings fit the run that it joins, and takes over the run's other settings."""
 
+from dataclasses import replace
 from typing import TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo
@@ -23,7 +24,8 @@ S = TypeVar("S", bound=AlgorithmSettings)
 
 def open_run(found: FoundRun, settings: DiLoCo, schema: Schema, frozen: str | None, url: str) -> Run:
     """Return the run if this node fits it; otherwise raise as :func:`check_same_run` does."""
-    return Run(found.manifest, found.digest, found.layouts, check_same_run(found, settings, schema, frozen, url))
+    run = Run(found.manifest, found.digest, found.layouts, check_same_run(found, settings, schema, frozen, url))
+    return replace(run, settings=run.settings.for_job_rhythm()) if run.has_job_rhythm else run
 
 
 def check_same_run(found: FoundRun, settings: S, schema: Schema, frozen: str | None, url: str) -> S:

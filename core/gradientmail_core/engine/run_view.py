@@ -5,6 +5,7 @@ All tasks of a node share one view. A listing only adds news and never takes a f
 
 import asyncio
 import contextlib
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 
@@ -66,6 +67,8 @@ class RunView:
         self.published_at = 0.0
         """When this node last published something that others take as a sign of life, as far as it knows."""
         self._acknowledged_at = 0.0
+        self.sought_nodes_at = -math.inf
+        """When a round last began to list the nodes for all fragments."""
         self.overdue_fragments: set[int] = set()
         """Fragments for which this node's snapshot has waited too long to be merged."""
         self.rollbacks = 0

@@ -348,8 +348,6 @@ class Session:
             self.abort(error.cause)
             raise
         self._order.note_step()
-        if self._host.trains_on_cpu:
-            self._host.load.add_step(time.monotonic(), time.thread_time())
         if self._same_batches is not None:
             self._same_batches.note_step()
         if job is not None:

@@ -15,7 +15,7 @@ from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.diloco.merge_warnings import find_budget_limit
 from gradientmail_core.events import BudgetLimitsMerges
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
-from gradientmail_core.sim.computing import MERGE_SECONDS
+from gradientmail_core.sim.computing import estimate_work_seconds
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.settings_search import (
     BYTES_MERGED,
@@ -158,11 +158,6 @@ def forecast_budget_limit(request: PlanRequest, steady: Estimate) -> BudgetLimit
 
 
 def _count_busy_steps(request: PlanRequest, settings: DiLoCo, transfer_seconds: float) -> float:
-    seconds = count_busy_seconds(
-        transfer_seconds,
-        request.parameters * request.slowdown * MERGE_SECONDS,
-        trains_on_cpu=request.trains_on_cpu,
-        step=request.steps // request.nodes // 2,
-        aggregators=min(request.nodes, settings.fragments),
-    )
+    work_seconds = estimate_work_seconds(request.parameters * request.slowdown, request.nodes, settings.fragments)
+    seconds = count_busy_seconds(transfer_seconds, work_seconds, spares_processor=request.trains_on_cpu)
     return seconds / request.step_seconds

@@ -253,7 +253,7 @@ class SimulatedNode:
             self.model,
             engine.layouts,
             commits,
-            in_flight=self.settings.in_flight,
+            in_flight=engine.settings.in_flight,
             overlap_steps=self.settings.overlap_steps,
             policy=AlignmentPolicy.from_settings(self.settings, splits_work=self.job is not None),
             publish=self._on_publish,

@@ -13,6 +13,7 @@ from typing import Literal
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, choose_interval
+from gradientmail_core.algorithms.settings_json import change_setting
 from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -144,15 +145,16 @@ def make_fleet(
     tokens: int = 1024,
     lease: float = LEASE_SECONDS,
     faults: Schedule = (),
+    write_latency: float | None = None,
 ) -> Fleet:
     """A fleet whose payloads have the size of those of a model with ``parameters`` parameters."""
     return Fleet(
         nodes=nodes,
-        settings=replace(settings.for_size(parameters), compression=None),
+        settings=change_setting(settings.for_size(parameters), "compression", None),
         seconds=seconds,
         step_seconds=step_seconds,
         tokens=tokens,
-        network=NetworkConditions(latency=latency, bandwidth=bandwidth, ordered=True),
+        network=NetworkConditions(latency=latency, bandwidth=bandwidth, ordered=True, write_latency=write_latency),
         lease=lease,
         parameters=parameters,
         faults=faults,

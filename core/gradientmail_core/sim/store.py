@@ -42,10 +42,11 @@ class NetworkConditions:
     request_hangs: float = 0.0  # the response takes many seconds
     get_misses: float = 0.0  # an existing object isn't found
     ordered: bool = False  # listings are sorted by key, as in most stores
+    write_latency: float | None = None  # of a put or a create, if these take longer than other requests
 
     def without_faults(self) -> "NetworkConditions":
         """The same latency and bandwidth without faults."""
-        return NetworkConditions(self.latency, self.bandwidth, ordered=self.ordered)
+        return NetworkConditions(self.latency, self.bandwidth, ordered=self.ordered, write_latency=self.write_latency)
 
 
 @dataclass(slots=True)
@@ -203,7 +204,7 @@ class SimulatedStore:
         content = bytes(body)
         self.traffic.puts += 1
         self.traffic.bytes_up += (size := self._simulated_size(key, content))
-        await self._send_request(size)
+        await self._send_write(size)
         if self._random.random() < self.network.write_delayed:
             await self._write_later(lambda: self._inner.put(key, content))
         await self._inner.put(key, content)
@@ -214,7 +215,7 @@ class SimulatedStore:
         content = bytes(body)
         self.traffic.puts += 1
         self.traffic.bytes_up += (size := self._simulated_size(key, content))
-        await self._send_request(size)
+        await self._send_write(size)
         if self.on_next_commit is not None and key.startswith("commits/") and isinstance(self._inner, SharedStore):
             on_commit, self.on_next_commit = self.on_next_commit, None
             on_commit()
@@ -272,6 +273,11 @@ class SimulatedStore:
         self._delayed_writes.add(task := asyncio.ensure_future(complete()))
         task.add_done_callback(self._delayed_writes.discard)
         raise MailboxUnavailable("The simulated store did not confirm a write.")
+
+    async def _send_write(self, size: int) -> None:
+        await self._send_request(size)
+        if (seconds := (self.network.write_latency or 0.0) - self.network.latency) > 0:
+            await self._clock.sleep(seconds)  # the store makes the object durable before any node can read it
 
     async def _send_request(self, size: int = 0) -> None:
         network = self.network

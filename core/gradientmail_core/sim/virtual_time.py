@@ -112,6 +112,7 @@ class VirtualClock:
         self._loop = loop
         self._offset = offset
         self._rate = rate
+        self.busy_seconds = 0.0
         self._thawed = asyncio.Event()
         self._thawed.set()
 

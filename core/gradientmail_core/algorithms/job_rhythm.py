@@ -1,0 +1,33 @@
+"""When a shared job merges: as often as connections, processors and budget allow, down to every step.
+
+What harms its model is the number of the job's steps that are trained without knowing of each other. Five steps on each
+of eight nodes are 40 of the job.
+"""
+
+import math
+
+from gradientmail_core.algorithms.due_steps import choose_due_step
+from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL
+from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, STEPS_PER_INTERVAL
+from gradientmail_core.protocol.records import Estimates
+
+
+def find_wanted_interval(job_steps: int, nodes: int) -> int:
+    """Return in how many steps of their own the ``nodes`` add a hundredth to the ``job_steps`` so far; at least one."""
+    return min(max(job_steps // (STEPS_PER_INTERVAL * max(nodes, 1)), 1), LONGEST_INTERVAL)
+
+
+def choose_interval(wanted: int, step_seconds: float, busy_seconds: float, affordable_seconds: float) -> int:
+    """Return the steps between two merges: those ``wanted``, unless the work or the price of a merge needs more."""
+    if step_seconds <= 0:
+        return wanted
+    # The busy time has a margin, so it may be rounded down. The budget may not.
+    busy = round(min(busy_seconds / step_seconds, LONGEST_INTERVAL))
+    return max(wanted, busy, math.ceil(min(affordable_seconds / step_seconds, LONGEST_AFFORDABLE_INTERVAL)))
+
+
+def find_next_step(published_step: int, fragment: int, fragments: int, interval: int, estimates: Estimates) -> int:
+    """Return when a fragment is due again. If its commits take the whole ``interval``, that is when they arrive."""
+    if interval <= estimates.lag_steps:
+        return published_step + interval
+    return choose_due_step(published_step, fragment, fragments, interval)
