@@ -119,6 +119,7 @@ class DiLoCo(RemembersArguments):
     * ``overlap_steps``: steps it continues to train before it waits for the result. None never waits; 0 always does.
       ``"auto"`` waits for frequent results that take less than half a second, in all for at most 5 s plus 2 % of the
       time. It doesn't wait for much slower nodes, or with several fragments, which a model of 2 million parameters has.
+      With ``split_work``, it also spends up to 4 % of the time on keeping nodes in step that merge after each one.
     * ``in_flight``: number of its deltas that may wait for their result at the same time. If the run chooses the
       fragments, the default is as many as have 128 Mi parameters together, and at least two. With ``split_work``
       and no ``sync_every``, it is all of them.
@@ -380,7 +381,10 @@ class DiLoCo(RemembersArguments):
 
     def for_job_rhythm(self) -> Self:
         """Return the settings for a run that may merge all fragments at every step."""
-        return self if "in_flight" in self._named else self._choose(in_flight=self.fragments)
+        return self._choose(
+            in_flight=self._named.get("in_flight", self.fragments),
+            overlap_steps=self._named.get("overlap_steps", AUTOMATIC),
+        )
 
     def for_interval(self, steps: int) -> Self:
         """Return the settings for a round that is due so many steps after the one before."""

@@ -16,7 +16,7 @@ import numpy as np
 from gradientmail_core.algorithms.alignment import Carry, KeptWork
 from gradientmail_core.algorithms.diloco import AUTOMATIC, MAX_JOINER_RAMP, Automatic
 from gradientmail_core.algorithms.fragment_count import choose_in_flight
-from gradientmail_core.diloco import split_work_ledger
+from gradientmail_core.diloco import keeping_in_step, split_work_ledger
 from gradientmail_core.diloco.aligner import (
     INITIAL_ALIGNMENT_STATE,
     Aligner,
@@ -100,7 +100,9 @@ class Learner:
         self._layouts = layouts
         self._in_flight = in_flight
         self._overlap_steps = None if overlap_steps == AUTOMATIC else overlap_steps
-        self._waits_briefly = overlap_steps == AUTOMATIC
+        self._may_wait = overlap_steps == AUTOMATIC
+        self._keeps_in_step = False
+        self._step_waits = keeping_in_step.Waits()
         self._waiting = WaitingState()
         self._slowest_step_seconds = 0.0
         self._publish = publish
@@ -167,10 +169,14 @@ class Learner:
 
     def step(self, tokens: int) -> bool:
         self._time_step()
+        if self._step_waits.ends_at is not None:
+            self._step_waits = keeping_in_step.end_wait(self._step_waits, self._now())
         self.state = count_step(self.state, tokens)
         changed = self.align() if self._inbox else False
         if self.state.local_step >= self._next_due_step or self._early_fragments:
             self._publish_due()
+        if self._keeps_in_step and self.steps_left and is_blocked(self.state, 1):
+            self._step_waits = keeping_in_step.start_wait(self._step_waits, self._now(), self._step_seconds)
         return changed
 
     def align(self) -> bool:
@@ -180,6 +186,10 @@ class Learner:
             if self._leaving and not self._has_left:
                 self._publish_all()  # here nothing refers to the message, so a snapshot can use its memory
         self._next_due_step = find_next_due_step(self.state)
+        if self._is_waiting_for_others and not self._leaving:
+            self._publish_due()
+            if not is_blocked(self.state, 1):
+                self._step_waits = keeping_in_step.end_wait(self._step_waits, self._now())
         return versions != self.versions
 
     def _handle(self, message: Message) -> None:
@@ -224,6 +234,7 @@ class Learner:
         fragment, record, before = commit.latest.fragment, commit.latest.record, self.state
         is_shared = record is not None and len(record.participants) > 1
         self._waiting = end_wait(self._waiting, self._now(), commit.latest.committed_at, is_shared=is_shared)
+        self._keeps_in_step = self._may_wait and keeping_in_step.can_keep_in_step(commit.latest, self._step_seconds)
         if is_shared:  # a much slower node misses many rounds
             self._slowest_step_seconds = commit.latest.estimates.slowest_step_seconds
         # Whether these tokens were merged is unknown, or they were merged for an earlier process. If they were kept,
@@ -294,7 +305,8 @@ class Learner:
             return  # the commit would arrive after the last step, and the last snapshot would have to wait for it
         for fragment in find_due_fragments(self.state, self._in_flight, self._early_fragments):
             # A node alone gets back what it has trained.
-            self._publish_one(fragment, may_wait=self._waits_briefly and self._count_live_learners() > 1)
+            may_wait = self._may_wait and len(self._layouts) == 1 and not self._keeps_in_step
+            self._publish_one(fragment, may_wait=may_wait and self._count_live_learners() > 1)
         self._next_due_step = max(find_next_due_step(self.state), self.state.local_step + 1)
 
     def publish_trained(self) -> None:
@@ -406,7 +418,13 @@ class Learner:
         return newest
 
     @property
+    def _is_waiting_for_others(self) -> bool:
+        return self._step_waits.ends_at is not None and self._now() < self._step_waits.ends_at
+
+    @property
     def blocked(self) -> bool:
+        if self._is_waiting_for_others:
+            return True
         if self._waiting.ends_at is not None:
             return self._waiting.count_seconds_left(self._now()) > 0
         return is_blocked(self.state, self._overlap_steps)

@@ -254,7 +254,7 @@ class SimulatedNode:
             engine.layouts,
             commits,
             in_flight=engine.settings.in_flight,
-            overlap_steps=self.settings.overlap_steps,
+            overlap_steps=engine.settings.overlap_steps,
             policy=AlignmentPolicy.from_settings(self.settings, splits_work=self.job is not None),
             publish=self._on_publish,
             on_aligned=self._on_applied,
