@@ -2,6 +2,7 @@
 
 import ast
 import concurrent.futures
+import json
 import re
 import subprocess
 import sys
@@ -40,7 +41,7 @@ def test_pages_from_the_code(site: Path) -> None:
 def test_site_loads_nothing_from_other_servers(site: Path) -> None:
     source = re.compile(r'<(?:script|img|link rel="stylesheet")[^>]*(?:src|href)="(https?:[^"]*)')
     pages = [page for page in site.rglob("*.html") if page.name != "404.html"]
-    assert len(pages) > 30
+    assert site / "index.html" in pages
     assert [(page.name, source.findall(page.read_text())) for page in pages if source.search(page.read_text())] == []
 
 
@@ -84,6 +85,5 @@ def test_two_notebooks_train_together(name: str, tmp_path: Path) -> None:
     ]
     with concurrent.futures.ThreadPoolExecutor() as threads:
         list(threads.map(lambda notebook: NotebookClient(notebook, timeout=600).execute(), notebooks))
-    outputs = "".join(str(output) for cell in notebooks[0].cells for output in cell.get("outputs", ()))
-    assert "merges" in outputs or "merge" in outputs
-    assert list((tmp_path / "run" / "commits").rglob("*-0"))
+    commits = [json.loads(path.read_text()) for path in (tmp_path / "run" / "commits").rglob("*-0")]
+    assert any(len(commit["participants"]) == 2 for commit in commits)

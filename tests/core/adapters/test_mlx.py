@@ -2,7 +2,9 @@
 
 # ruff: noqa: E402  # what follows the skip needs mlx
 
+import gc
 import threading
+import weakref
 from functools import partial
 
 import numpy as np
@@ -327,5 +329,10 @@ def test_compiled_step_uses_written_parameters():
 def test_adapter_keeps_no_reference_to_optimizers():
     module = network()
     model = MlxModel(module)
-    model.track_optimizer(optim.Adam(0.1))
+    optimizer = optim.Adam(0.1)
+    model.track_optimizer(optimizer)
+    reference = weakref.ref(optimizer)
+    del optimizer
+    gc.collect()
+    assert reference() is None
     model.reset_optimizer()

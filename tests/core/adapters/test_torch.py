@@ -1,6 +1,7 @@
 """PyTorch modules are read and written exactly, whatever their memory layout."""
 
 import gc
+import weakref
 
 import numpy as np
 import pytest
@@ -312,8 +313,12 @@ def test_untracked_optimizers_are_found_and_reset():
 def test_tracked_optimizer_can_be_deleted():
     module = make_module(weight=torch.ones(3))
     model = TorchModel(module)
-    model.track_optimizer(torch.optim.AdamW(module.parameters()))
+    optimizer = torch.optim.AdamW(module.parameters())
+    model.track_optimizer(optimizer)
+    reference = weakref.ref(optimizer)
+    del optimizer
     gc.collect()
+    assert reference() is None
     model.reset_optimizer()
 
 

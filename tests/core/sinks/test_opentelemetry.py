@@ -46,9 +46,16 @@ def test_metrics_reach_the_sdk() -> None:
     provider.shutdown()
 
 
-def test_default_is_the_global_meter() -> None:
-    pytest.importorskip("opentelemetry.metrics")
+def test_default_is_the_global_meter(monkeypatch: pytest.MonkeyPatch) -> None:
+    sdk = pytest.importorskip("opentelemetry.sdk.metrics")
+    reader = importlib.import_module("opentelemetry.sdk.metrics.export").InMemoryMetricReader()
+    provider = sdk.MeterProvider(metric_readers=[reader])
+    # set_meter_provider() can't be undone.
+    monkeypatch.setattr("opentelemetry.metrics._internal._METER_PROVIDER", provider)
     OpenTelemetry()(RoundCommitted(0, 8, ("a",), (), None, 0.1))
+    (commit_time,) = collect(reader)["gradientmail.rounds.commit_time"].data.data_points
+    assert commit_time.sum == 0.1
+    provider.shutdown()
 
 
 def test_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
