@@ -4,6 +4,8 @@
 
 For each case of ``tests/released/program.py``, two nodes of that commit train and stop. The mailbox goes into
 ``tests/released/runs/COMMIT/CASE.tar.xz``, and the digest of what that commit exports into ``exports.json`` beside it.
+For each trainer of ``job_program.py``, they begin a job. ``job-TRAINER.tar.xz`` has its mailbox and the nodes'
+checkpoints, and ``jobs.json`` the digest.
 """
 
 import argparse
@@ -17,10 +19,12 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from tests.released.job_program import TRAINERS
 from tests.released.stored_runs import hash_export
 
 ROOT = Path(__file__).resolve().parent.parent
 PROGRAM = ROOT / "tests" / "released" / "program.py"
+JOB_PROGRAM = PROGRAM.with_name("job_program.py")
 RUNS = ROOT / "tests" / "released" / "runs"
 SECONDS_PER_CASE = 120
 
@@ -41,9 +45,11 @@ def check_out(commit: str, folder: Path) -> dict[str, str]:
     return environment | {"PYTHONPATH": os.pathsep.join([str(folder / "core"), str(folder)]), "OMP_NUM_THREADS": "1"}
 
 
-def store_run(case: str, mailbox: Path, environment: Mapping[str, str], secret: str | None) -> str:
+def store_run(program: Path, case: str, mailbox: Path, environment: Mapping[str, str], secret: str | None) -> str:
     """Train with two nodes, and return the digest of the exported file."""
-    nodes = [subprocess.Popen([sys.executable, PROGRAM, case, mailbox, node], env=environment) for node in "ab"]
+    mailbox.parent.mkdir(exist_ok=True)
+    command = [sys.executable, str(program), case, mailbox.name]
+    nodes = [subprocess.Popen([*command, node], env=environment, cwd=mailbox.parent) for node in "ab"]
     try:
         if any(node.wait(SECONDS_PER_CASE) for node in nodes):
             raise SystemExit(f"A node of the case {case} has failed.")
@@ -53,7 +59,9 @@ def store_run(case: str, mailbox: Path, environment: Mapping[str, str], secret: 
     exported = mailbox.with_suffix(".safetensors")
     with_secret = {**environment, "GRADIENTMAIL_SECRET": secret} if secret else environment
     subprocess.run([sys.executable, "-c", EXPORT, mailbox, exported], env=with_secret, cwd=mailbox.parent, check=True)
-    return hash_export(exported)
+    digest = hash_export(exported, with_metadata=program == PROGRAM)  # early jobs name one node's step there
+    exported.unlink()
+    return digest
 
 
 def pack(mailbox: Path, target: Path) -> None:
@@ -70,6 +78,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("commit", help="a commit of this repository, as docs/protocol.md names it")
     parser.add_argument("--to", type=Path, default=RUNS, help="the folder with the runs of all commits")
+    parser.add_argument("--only", nargs="+", metavar="CASE", help="these cases and trainers instead of all")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
@@ -79,12 +88,18 @@ def main() -> None:
             raise SystemExit(f"This repository has no commit {options.commit}.") from None
         listing = subprocess.run([sys.executable, PROGRAM], env=environment, stdout=subprocess.PIPE, check=True)
         described = json.loads(listing.stdout)
-        exports = {case: store_run(case, folder / case, environment, secret) for case, secret in described.items()}
         target = options.to / options.commit
         target.mkdir(parents=True, exist_ok=True)
-        for case in exports:
-            pack(folder / case, target / f"{case}.tar.xz")
-        (target / "exports.json").write_text(json.dumps(exports, indent=1) + "\n", encoding="utf-8")
+        exports, jobs = {}, {}
+        for case in options.only or (*described, *TRAINERS):
+            if case in TRAINERS:
+                jobs[case] = store_run(JOB_PROGRAM, case, folder / case / "run", environment, None)
+                pack(folder / case, target / f"job-{case}.tar.xz")
+            else:
+                exports[case] = store_run(PROGRAM, case, folder / case, environment, described[case])
+                pack(folder / case, target / f"{case}.tar.xz")
+        for name, digests in (("exports.json", exports), ("jobs.json", jobs)):
+            (target / name).write_text(json.dumps(digests, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -12,11 +12,16 @@ from gradientmail_core.tensors.payload import encode_tensors
 
 RUNS = Path(__file__).parent / "runs"
 TAPE = "c57d8d8"
-EXPORTS = {
-    (folder.name, case): digest
-    for folder in sorted(RUNS.iterdir())
-    for case, digest in json.loads((folder / "exports.json").read_text()).items()
-}
+RELEASED = (TAPE, "985eea5", "387cbfd")
+
+
+def read_digests(name):
+    """Return the digest of what each commit has exported, by commit and case."""
+    paths = sorted(RUNS.glob(f"*/{name}"))
+    return {(path.parent.name, case): digest for path in paths for case, digest in json.loads(path.read_text()).items()}
+
+
+EXPORTS, JOBS = read_digests("exports.json"), read_digests("jobs.json")
 
 
 def unpack(commit, case, folder):
@@ -26,18 +31,19 @@ def unpack(commit, case, folder):
     return folder / "run"
 
 
-def export(mailbox):
+def export(mailbox, **options):
     """Return the digest of the exported file, which is beside the mailbox."""
     target = mailbox.with_suffix(".safetensors")
     assert run_command(["export", str(mailbox), str(target)]) == 0
-    return hash_export(target)
+    return hash_export(target, **options)
 
 
-def hash_export(path: Path) -> str:
+def hash_export(path: Path, *, with_metadata: bool = True) -> str:
     """Return the digest of a file's tensors and metadata, in a fixed order. The safetensors package has none."""
     with safe_open(path, "numpy") as file:
         arrays = {name: file.get_tensor(name) for name in sorted(file.keys())}
-        return hashlib.sha256(encode_tensors(arrays, dict(sorted(file.metadata().items())))).hexdigest()
+        metadata = file.metadata() if with_metadata else {}
+        return hashlib.sha256(encode_tensors(arrays, dict(sorted(metadata.items())))).hexdigest()
 
 
 def migrate(mailbox, *options):

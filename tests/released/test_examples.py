@@ -6,7 +6,7 @@ import pytest
 
 from scripts.store_runs import ROOT, check_out
 from tests.examples.test_examples import SEVERAL_PROCESSES, read_commits, run
-from tests.released.stored_runs import RUNS
+from tests.released.stored_runs import RELEASED
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 
@@ -18,9 +18,7 @@ def list_examples(commit):
     return [(commit, name) for name in names if name.endswith(".py")]
 
 
-@pytest.mark.parametrize(
-    ("commit", "name"), [each for runs in sorted(RUNS.iterdir()) for each in list_examples(runs.name)]
-)
+@pytest.mark.parametrize(("commit", "name"), [each for commit in RELEASED for each in list_examples(commit)])
 def test_released_example_runs(commit, name, tmp_path):
     check_out(commit, tmp_path / "commit")
     example = tmp_path / "commit" / "examples" / name
