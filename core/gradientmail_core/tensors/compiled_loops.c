@@ -73,6 +73,19 @@ INLINE void store(float *target, floats values, count size) {
     else memcpy(target, &values, 4 * size);
 }
 
+/* Returns `a * b + c`, rounded once. In a sum of two products, a compiler may fuse either, and choose differently in
+ * each copy of a loop. Which copy a value passes depends on its address, and its result must not. */
+INLINE floats multiply_add(floats a, float b, floats c) {
+#if defined(__AVX512F__)
+    return _mm512_fmadd_ps(a, _mm512_set1_ps(b), c);
+#elif defined(__AVX2__)
+    return _mm256_fmadd_ps(a, _mm256_set1_ps(b), c);
+#else
+    for (int lane = 0; lane < LANES; lane++) c[lane] = __builtin_fmaf(a[lane], b, c[lane]);
+    return c;
+#endif
+}
+
 INLINE float add_lanes(floats values) {
     union {
         floats whole;
@@ -536,10 +549,11 @@ INLINE void step_values(arrays all, count start, count size, const float *white,
         count at = start + column, left = streams ? LANES : size - column;
         floats delta = load(all.delta + at, left), earlier = load(all.earlier + at, left);
         floats old = load(all.parameters + at, left), even = load(white + column, left);
-        floats change = earlier * of.earlier + delta * of.delta + even * of.white;
+        floats change = multiply_add(even, of.white, multiply_add(earlier, of.earlier, delta * of.delta));
         words may_change = (words)(old != 0.0f) | (words)(delta != 0.0f);
         sums->product += old * delta, sums->squares += old * old;
-        floats momentum = earlier * of.momentum + even, stepped = old - (floats)((words)change & may_change);
+        floats momentum = multiply_add(earlier, of.momentum, even);
+        floats stepped = old - (floats)((words)change & may_change);
         if (streams) STREAM(all.new_earlier + at, momentum), STREAM(all.new_parameters + at, stepped);
         else store(all.new_earlier + at, momentum, left), store(all.new_parameters + at, stepped, left);
     }

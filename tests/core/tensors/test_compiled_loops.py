@@ -20,12 +20,10 @@ from gradientmail_core.tensors.schema import FragmentLayout, Piece
 GUARD = 64
 
 
-@pytest.fixture(params=compiled_loops.INSTRUCTION_SETS)
+@pytest.fixture(params=[name for name in compiled_loops.INSTRUCTION_SETS if compiled_loops.load(name)])
 def both(request, monkeypatch):
     """Returns what a function gives with the library, and what it gives with numpy alone."""
     library = compiled_loops.load(request.param)
-    if library is None:
-        pytest.skip("not compiled, or not for this processor")
 
     def run(function):
         results = []
