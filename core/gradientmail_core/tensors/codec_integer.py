@@ -8,6 +8,9 @@ INT2 has four levels for each group, ``±low`` and ``±high``: the means of the 
 normally distributed values the error is 0.342 of the norm. For any values ``‖x − x̂‖² = ‖x‖² − ‖x̂‖²``, up to the
 rounding of the levels; error feedback needs that to converge. The last bits of its sums depend on the CPU, so another
 one may encode differently. All decode alike.
+
+In all three, zero stays zero, so a value that no node trains stays exact. For that, INT2's ``low`` is 0 in a group that
+contains a zero. Its three levels have an error of 0.436.
 """
 
 from collections.abc import Sequence
@@ -41,6 +44,8 @@ SIGN = np.uint32(0x80000000)
 BORDER_SHARE = np.float32(0.79)
 """The best border between INT2's levels, as a share of ``Σx² / Σ|x|``: 0.78 for normal values, 0.80 for Laplace's
 distribution. Outliers raise that quotient until they have the high level for themselves."""
+ZERO_BORDER_SHARE = np.float32(0.5)
+"""The same if the low level is zero: 0.49 for normal values, 0.50 for Laplace's distribution."""
 SAFE_SUMS = 2.0**-40, 2.0**60
 """If a group's magnitudes have such a sum, fp32 can hold their squares."""
 
@@ -179,18 +184,22 @@ def _find_levels(rows: Rows, is_high: NDArray[np.bool_]) -> NDArray[np.float32]:
     """Return the levels ``low`` and ``high`` of each group, of shape (groups, 2), and fill ``is_high``."""
     width, ones = np.float32(rows.shape[1]), np.ones((1, rows.shape[1]), np.float32)
     magnitudes = np.abs(rows, out=scratch("scaled", rows.size, np.float32).reshape(rows.shape))
+    has_zero = magnitudes.view(np.uint32).min(axis=1) == 0
     total, unit = _dot_rows(magnitudes, ones), None
     if total.max() > SAFE_SUMS[1] or ((total < SAFE_SUMS[0]) & (total > 0)).any() or np.isnan(total).any():
         unit = _powers_of_two(np.maximum.reduce(magnitudes.view(np.uint32), axis=1))[:, None]
         magnitudes *= 1 / unit
         total = _dot_rows(magnitudes, ones)
-    border = np.fmax(BORDER_SHARE * _dot_rows(magnitudes, magnitudes) / total, total / width)
+    squares = _dot_rows(magnitudes, magnitudes)
+    border = np.fmax(BORDER_SHARE * squares / total, total / width)
+    np.copyto(border, ZERO_BORDER_SHARE * squares / total, where=has_zero)
     above = scratch("part", rows.size, np.float32).reshape(rows.shape)
     np.copyto(above, np.greater(magnitudes, border[:, None], out=is_high))
     count, sum_above = _dot_rows(above, ones), _dot_rows(magnitudes, above)
     levels = np.empty((len(rows), 2), np.float32)
     np.divide(np.maximum(total - sum_above, 0), np.maximum(width - count, 1), out=levels[:, 0])
     np.divide(sum_above, np.maximum(count, 1), out=levels[:, 1])
+    levels[:, 0] *= ~has_zero  # a level that isn't finite stays so
     return levels if unit is None else levels * unit
 
 

@@ -37,6 +37,7 @@ enum { TURNS_AHEAD = 2 * TURN };  /* and so do the products for so many */
 #define INLINE static inline __attribute__((always_inline))
 #define SIGN 0x80000000u
 #define INFINITE 0x7F800000u
+#define ZERO_BORDER_SHARE 0.5f /* as in codec_integer.py */
 
 typedef ptrdiff_t count;
 typedef float floats __attribute__((vector_size(4 * LANES), aligned(1), may_alias));
@@ -117,15 +118,18 @@ void subtract_to_bf16(const float *a, const float *b, uint16_t *patterns, count 
 int encode_int2(const float *values, count groups, float *levels, uint8_t *packed, float share, float low, float high) {
     for (; groups--; values += GROUP, levels += 2, packed += GROUP / 4) {
         floats sums = {0}, squares = {0}, sums_above = {0}, counts = {0}, ones = sums + 1.0f;
+        words is_zero = {0};
         for (int at = 0; at < GROUP; at += LANES) {
             floats magnitudes = (floats)((words)load(values + at, LANES) & ~SIGN);
             sums += magnitudes;
             squares += magnitudes * magnitudes;
+            is_zero |= (words)(magnitudes == 0.0f);
         }
         float total = add_lanes(sums);
         if (!(total == 0 || (total >= low && total <= high))) return 0;
-        float border = total == 0 ? 0 : share * add_lanes(squares) / total;
-        border = border > total / GROUP ? border : total / GROUP;
+        int has_zero = add_lanes((floats)((words)ones & is_zero)) > 0;
+        float border = total == 0 ? 0 : (has_zero ? ZERO_BORDER_SHARE : share) * add_lanes(squares) / total;
+        border = has_zero || border > total / GROUP ? border : total / GROUP;
         uint32_t codes[GROUP], fours[GROUP / 4];
         for (int at = 0; at < GROUP; at += LANES) {
             floats some = load(values + at, LANES), magnitudes = (floats)((words)some & ~SIGN);
@@ -137,7 +141,7 @@ int encode_int2(const float *values, count groups, float *levels, uint8_t *packe
         for (int at = 0; at < GROUP; at++) ((uint8_t *)fours)[at] = (uint8_t)codes[at];
         for (int at = 0; at < GROUP / 4; at++) packed[at] = (uint8_t)(fours[at] * 0x01041040u >> 24);
         float above = add_lanes(sums_above), highs = add_lanes(counts);
-        levels[0] = total > above && highs < GROUP ? (total - above) / (GROUP - highs) : 0;
+        levels[0] = !has_zero && total > above && highs < GROUP ? (total - above) / (GROUP - highs) : 0;
         levels[1] = highs > 0 ? above / highs : 0;
     }
     return 1;
