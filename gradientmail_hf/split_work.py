@@ -14,12 +14,12 @@ from transformers import Trainer, TrainerControl, TrainerState, TrainingArgument
 
 from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
 from gradientmail_core.adapters.torch_lr_schedules import TrainerSchedules
-from gradientmail_core.algorithms.split_work_step_counter import Interval
+from gradientmail_core.job.position import Interval
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.split_work.trainer_interface import SharedJob, on_leader_of
+from gradientmail_core.session.shared_job import SharedJob, on_leader_of
 from gradientmail_hf.data import steps_per_epoch
 from gradientmail_hf.trainer_access import Method, find_scheduler
 

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any, cast
 from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
 from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules
 from gradientmail_core.adapters.torch_parameter_names import is_a
-from gradientmail_core.algorithms.split_work_step_counter import Interval
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.job.position import Interval
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.split_work.trainer_interface import SharedJob, on_leader_of
+from gradientmail_core.session.shared_job import SharedJob, on_leader_of
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

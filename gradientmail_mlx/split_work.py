@@ -14,12 +14,12 @@ from mlx.optimizers import MultiOptimizer, Optimizer
 from mlx_lm.tuner import trainer as stock
 
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import Ranks, StreamSource
-from gradientmail_core.algorithms.split_work_step_counter import Interval
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.job.position import Interval
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session import Session
 from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.split_work.trainer_interface import SharedJob, on_leader_of
+from gradientmail_core.session.shared_job import SharedJob, on_leader_of
 from gradientmail_mlx.data import Batch
 
 

@@ -6,7 +6,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, IterableDataset
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.session.split_work.waiting_for_steps import SessionJob
+from gradientmail_core.job.share import JobShare
 from tests.lightning.nodes import batches, namespace, two_optimizers
 
 
@@ -44,8 +44,12 @@ SCHEDULES = {
 
 @pytest.mark.parametrize("interval", SCHEDULES)
 def test_steps_that_turn_up_after_the_end_are_trained(ns, interval, tmp_path, monkeypatch):
-    take, calls = SessionJob.take, iter(range(100))
-    monkeypatch.setattr(SessionJob, "take", lambda job: None if next(calls) == 4 else take(job))
+    take, calls = JobShare.take, iter(range(100))
+
+    async def miss_sixth_step(share):
+        return next(calls) != 5 and await take(share)
+
+    monkeypatch.setattr(JobShare, "take", miss_sixth_step)
     (stock, expected), (module, seen) = (make_recorder(ns, SCHEDULES[interval], interval) for _ in range(2))
     ns.fit(stock, "auto", max_epochs=2)
     trainer = ns.fit(module, share(ns, tmp_path), max_epochs=2)

@@ -26,10 +26,10 @@ from gradientmail_core.algorithms.stored_precision import ResidualDtype
 from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot, CollectedSnapshots
 from gradientmail_core.diloco.commit_reader import apply_change, digest_result
 from gradientmail_core.diloco.estimates import measure_speeds
+from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_weights import compute_merge_weights
 from gradientmail_core.diloco.rejected_updates import find_usual_norm
-from gradientmail_core.diloco.split_work_ledger import read_merged_steps
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.records import (

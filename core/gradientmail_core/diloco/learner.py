@@ -16,7 +16,7 @@ import numpy as np
 from gradientmail_core.algorithms.alignment import Carry, KeptWork
 from gradientmail_core.algorithms.diloco import AUTOMATIC, MAX_JOINER_RAMP, Automatic
 from gradientmail_core.algorithms.fragment_count import choose_in_flight
-from gradientmail_core.diloco import keeping_in_step, split_work_ledger
+from gradientmail_core.diloco import job_ledger, keeping_in_step
 from gradientmail_core.diloco.aligner import (
     INITIAL_ALIGNMENT_STATE,
     Aligner,
@@ -40,6 +40,7 @@ from gradientmail_core.diloco.counters import (
     mark_overdue,
     mark_published,
 )
+from gradientmail_core.diloco.job_ledger import FragmentSteps, JobLedger
 from gradientmail_core.diloco.messages import (
     LoadedCommit,
     Message,
@@ -48,10 +49,9 @@ from gradientmail_core.diloco.messages import (
     RoundOverdue,
     Snapshot,
 )
-from gradientmail_core.diloco.split_work_ledger import FragmentSteps, JobLedger
 from gradientmail_core.diloco.training_waits_for_merge import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
-from gradientmail_core.engine.learner_interface import FINISHED, Leaving
+from gradientmail_core.engine.learner_interface import FINISHED, STEP_TIMES_KEPT, Leaving
 from gradientmail_core.engine.token_accounting import (
     NODE_LEFT,
     ROLLED_BACK,
@@ -65,7 +65,6 @@ from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.model_formats import ModelArray, read_fragment
 from gradientmail_core.tensors.schema import FragmentLayout
 
-STEP_TIMES_KEPT = 32  # their median ignores evaluations, and soon follows a change of speed
 MERGES_KEPT = 8  # fewer than step times, because merges are rarer
 WARMUP_STEPS = 5  # the first steps compile kernels and fill caches
 
@@ -136,7 +135,7 @@ class Learner:
         self.state = resumed_state or make_initial_state([commit.latest for commit in commits])
         self._next_due_step = find_next_due_step(self.state)
         self._carries = isinstance(policy.alignment, Carry)
-        self._merged_at_start = [split_work_ledger.read_merged_steps(commit.latest) for commit in commits]
+        self._merged_at_start = [job_ledger.read_merged_steps(commit.latest) for commit in commits]
         self.job: JobLedger | None = None
         """Where the steps of a shared job are."""
         self.steps_left = sys.maxsize
@@ -255,7 +254,7 @@ class Learner:
         if self.job is not None:
             # Other alignments overwrite the steps during a merge on purpose, so these aren't trained again.
             keeps_rest = kept is not KeptWork.NOTHING or (commit.merged and not self._carries)
-            self.job = split_work_ledger.add_commit(
+            self.job = job_ledger.add_commit(
                 self.job, commit.latest, keeps_published=kept is KeptWork.EVERYTHING, keeps_rest=keeps_rest
             )
         outstanding = before.counters[fragment].outstanding
@@ -280,7 +279,7 @@ class Learner:
             aligner.roll_back()
         self.state = drop_unpublished(self.state, ROLLED_BACK)
         if self.job is not None:
-            self.job = split_work_ledger.roll_back(self.job)
+            self.job = job_ledger.roll_back(self.job)
 
     def reset_step_timer(self) -> None:
         self._last_step_at = None
@@ -325,7 +324,7 @@ class Learner:
         snapshot = self._take_snapshot(fragment)
         if self.job is not None:
             snapshot = replace(snapshot, job_steps=self.job.fragments[fragment].unpublished)
-            self.job = split_work_ledger.add_snapshot(self.job, fragment)
+            self.job = job_ledger.add_snapshot(self.job, fragment)
         self._aligners[fragment].record_snapshot(snapshot.values, snapshot.version)
         if may_wait and is_worth_waiting(snapshot.steps, snapshot.step_seconds, self._slowest_step_seconds):
             now = self._now()
@@ -376,7 +375,7 @@ class Learner:
         """Publish as :meth:`finish` does, until :meth:`resume`. Load the result if the job is complete."""
         self.finish()
         if self.job is not None and not self.outstanding:
-            self.job = split_work_ledger.drop_unmerged(self.job)
+            self.job = job_ledger.drop_unmerged(self.job)
             if not self.job.wanted - self.job.merged:
                 self._load_commits()
 

@@ -7,8 +7,8 @@ from gradientmail_core.algorithms import default_codec, job_rhythm
 from gradientmail_core.algorithms.default_codec import EXACT, FORMATS, count_bytes, find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.max_cost import RESERVE, space_merges
+from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.split_work_ledger import read_merged_steps
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts

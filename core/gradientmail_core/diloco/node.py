@@ -20,6 +20,7 @@ from gradientmail_core.diloco.commit_reader import load_latest_commits
 from gradientmail_core.diloco.counters import count_merged_tokens
 from gradientmail_core.diloco.finishing_together import FinalModel
 from gradientmail_core.diloco.fragment import Fragment
+from gradientmail_core.diloco.job_ledger import CommittedSteps, read_merged_steps
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.merge_warnings import MergeWarnings
@@ -32,8 +33,6 @@ from gradientmail_core.diloco.saved_counters import (
     read_merged_tokens,
     resume_from,
 )
-from gradientmail_core.diloco.split_work_claims import JobClaims
-from gradientmail_core.diloco.split_work_ledger import read_merged_steps
 from gradientmail_core.engine.initial_model_transfer import BaseUploader, HeldPart, describe_base, find_held_parts
 from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
@@ -43,7 +42,6 @@ from gradientmail_core.engine.run_creation import create_run
 from gradientmail_core.engine.run_lookup import FoundRun
 from gradientmail_core.engine.run_opening import accept_model, open_run, report_adopted
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.engine.same_job import check_split_work
 from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create_on
 from gradientmail_core.engine.syncer_election import SyncerElection
@@ -59,6 +57,8 @@ from gradientmail_core.events import (
     SnapshotRefused,
     SyncerRoleChanged,
 )
+from gradientmail_core.job.checks import check_split_work
+from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.mapped_files import surviving
 from gradientmail_core.polling import PAID, PAUSED
@@ -370,7 +370,7 @@ class Node(NodeBase[Learner]):
         return JobClaims(
             self._run,
             self.run_view,
-            lambda: [fragment.state.latest for fragment in self.fragments],
+            CommittedSteps(self._run, self.run_view, lambda: [fragment.state.latest for fragment in self.fragments]),
             self._heartbeats.list_nodes,
             self._start_task,
             follows_crash=self._heartbeats.follows_crash,

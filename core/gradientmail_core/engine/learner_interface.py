@@ -11,6 +11,8 @@ from typing import Final, Literal, Protocol, TypeAlias
 from gradientmail_core.engine.token_accounting import FragmentTokens
 from gradientmail_core.tensors.model import FlatArray
 
+STEP_TIMES_KEPT = 32  # their median ignores evaluations, and soon follows a change of speed
+
 LeavingMode: TypeAlias = Literal["finished", "preempted", "interrupted", "aborted"]
 
 

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 
 from gradientmail_core.algorithms.diloco import parse_diloco
+from gradientmail_core.diloco.job_ledger import intersect
 from gradientmail_core.diloco.merge_cost import MergeCost, guess_delta_codec
-from gradientmail_core.diloco.split_work_ledger import intersect
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.inspect.run_reader import (

@@ -20,8 +20,8 @@ from gradientmail_core.session.notebook_reruns import note_finished
 from gradientmail_core.session.program_end import can_close_at_exit
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.several_models_in_one_process import NewModelGuard
+from gradientmail_core.session.shared_job import set_stride
 from gradientmail_core.session.sigterm import MAX_STEP_SHARE, OPEN_SESSIONS, TERMINATION, postpone_sigterm
-from gradientmail_core.session.split_work.trainer_interface import set_stride
 from gradientmail_core.session.spot_notices import WATCHER
 from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.wiring import Parts
@@ -264,10 +264,10 @@ class Exit:
         self._session._end_own_order()
         if self._state.joined is not None:
             TERMINATION.end_session(self.estimate_notice)
-            job = self._state.job if self._state.job is not None and self._state.job.is_open else None
+            job = self._state.job if self._state.job is not None and self._state.job.share.is_open else None
             if job is not None:
                 set_stride(1)  # a step may have begun
-                self._parts.host.emit(job.summarize())
+                self._parts.host.emit(job.timer.summarize())
             is_complete = job is not None and job.share.is_complete
             self._parts.host.emit(summarize(self._parts, self._state.joined.learner, is_job_complete=is_complete))
         ends_on_sigterm, self._ends_on_sigterm = self._ends_on_sigterm, False

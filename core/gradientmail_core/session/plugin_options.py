@@ -7,6 +7,7 @@ from typing import get_args
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import Callback
+from gradientmail_core.job.checks import check_splitting
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.algorithm_dispatch import Algorithm, with_budget
 from gradientmail_core.session.argument_checks import check_numbers
@@ -21,7 +22,6 @@ from gradientmail_core.session.plugin_stages import TrainerStages
 from gradientmail_core.session.remote_checkpoint import Checkpointable, resolve_checkpoint_interval
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.several_models_in_one_process import allow_new_model
-from gradientmail_core.session.split_work.conflicting_options import check_splitting
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.user_text import ENV_PREFIX, read_variable
 

@@ -30,6 +30,7 @@ from gradientmail_core.events import (
     Callback,
     Event,
 )
+from gradientmail_core.job.checks import SplitWorkHint, check_splitting
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.secret import resolve_secret
@@ -49,6 +50,7 @@ from gradientmail_core.session.environment_variables import (
 )
 from gradientmail_core.session.evaluation_weights import hold_merged_model
 from gradientmail_core.session.event_counts import SessionStatistics
+from gradientmail_core.session.job_timer import is_on_processor
 from gradientmail_core.session.joining import join_run
 from gradientmail_core.session.leaving import (
     Exit,
@@ -62,12 +64,9 @@ from gradientmail_core.session.remote_checkpoint import Checkpointable, make_che
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.same_batches_warning import SameBatches
 from gradientmail_core.session.several_models_in_one_process import NewModelGuard
+from gradientmail_core.session.shared_job import SessionJob
 from gradientmail_core.session.sigterm import TERMINATION, read_grace
-from gradientmail_core.session.split_work.conflicting_options import check_splitting
-from gradientmail_core.session.split_work.hint_if_off import SplitWorkHint
-from gradientmail_core.session.split_work.plain_loop import SplitData
-from gradientmail_core.session.split_work.time_alone import is_on_processor
-from gradientmail_core.session.split_work.waiting_for_steps import SessionJob, make_job
+from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts, make_host
@@ -273,7 +272,7 @@ class Session:
             if self._ranks is not None:
                 joined.patterns.take_rank(self._ranks)
             if self._host.splits_work:
-                self._state.job = make_job(self._parts, joined, self._run_for_job, self._wait_for_job, started_at)
+                self._state.job = SessionJob(self._parts, joined, self._run_for_job, self._wait_for_job, started_at)
             elif self._own_order:
                 self._order.begin(self.data_seed(0), is_resumed=is_resumed)
                 self._same_batches = SameBatches(self._model, self._engine, self._state.waiting.loop)
@@ -353,7 +352,7 @@ class Session:
         if job is not None:
             job.count_step()
         waiting.is_model_torn = True
-        changed = learner.step(samples) if job is None else job.times.time_copies(lambda: learner.step(samples))
+        changed = learner.step(samples) if job is None else job.timer.times.time_copies(lambda: learner.step(samples))
         waiting.is_model_torn = False
         self._resuming.load_pending()
         if engine.failure is not None:

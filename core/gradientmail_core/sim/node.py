@@ -11,17 +11,17 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.split_work_step_counter import choose_position
 from gradientmail_core.diloco.aligner import AlignmentPolicy
-from gradientmail_core.diloco.learner import STEP_TIMES_KEPT, Learner
+from gradientmail_core.diloco.job_worker import JobWorker
+from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.diloco.split_work_driver import JobShare
-from gradientmail_core.engine.learner_interface import Leaving
+from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT, Leaving
 from gradientmail_core.engine.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import Event
+from gradientmail_core.job.share import JobShare, Work
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
@@ -309,32 +309,23 @@ class SimulatedNode:
             learner.reset_step_timer()
 
     async def _train_job(self, engine: Node, learner: StridingLearner, job: Job, noise: np.random.Generator) -> None:
-        """Train this node's share of the job as a trainer does, which asks for its next step in advance."""
-        share = JobShare(engine, learner, lambda work: work())
+        share = JobShare(JobWorker(engine, learner, lambda work: work()))
         await share.open(job)
-        position = estimate = await share.estimate_position()
-        upcoming: int | None = None
-        while self.ends_at is None:
-            step = await share.take() if upcoming is None else upcoming
+        while self.ends_at is None and (work := await share.next_work()) is not Work.FINISH:
             if engine.failure is not None:
                 raise engine.failure
-            if step is None:
-                share.rest()
-                if share.is_complete:
-                    return
+            if work is Work.TRAIN:
+                step, started_at = await share.begin_step(), self.clock.now()
+                await self._spend_stride(learner)
+                seconds = self.clock.now() - started_at
+                self.on_job_step(TrainedStep(step.number, learner.state.local_step, step.position, step.stride))
+                self.model.train_step_of_job(step.number, noise)
+                share.count_begun()
+                await self._count_step(engine, learner)
+                await share.finish_step(seconds)
+            elif share.rest():
                 await self.clock.sleep(self.rest_seconds)
                 self.stall_seconds += self.rest_seconds
-                continue
-            stride = share.begin_step(step)
-            upcoming, started_at = await share.take(), self.clock.now()
-            position = job.steps if upcoming is None else choose_position(position, estimate + 1, job.steps, ())
-            await self._spend_stride(learner)
-            seconds = self.clock.now() - started_at
-            self.on_job_step(TrainedStep(step, learner.state.local_step, position, stride))
-            self.model.train_step_of_job(step, noise)
-            share.count_begun()
-            await self._count_step(engine, learner)
-            estimate = await share.finish_step(seconds)
 
     def notice_preemption(self, seconds: float) -> None:
         """End training after the current step, because the process will be killed in so many seconds."""

@@ -1,7 +1,7 @@
 import pytest
 
-from gradientmail_core.diloco import split_work_ledger
-from gradientmail_core.diloco.split_work_driver import JobShare
+from gradientmail_core.diloco import job_ledger
+from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.sim.random_jobs import draw_scenario
 from gradientmail_core.sim.scenario import PoisonModel
 from gradientmail_core.sim.search import run_seed
@@ -46,21 +46,21 @@ def test_many_jobs_survive_faults():
 
 
 def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
-    add_commit = split_work_ledger.add_commit
+    add_commit = job_ledger.add_commit
     monkeypatch.setattr(
-        split_work_ledger, "add_commit", lambda *both, **_: add_commit(*both, keeps_published=True, keeps_rest=True)
+        job_ledger, "add_commit", lambda *both, **_: add_commit(*both, keeps_published=True, keeps_rest=True)
     )
-    monkeypatch.setattr(split_work_ledger, "drop_unmerged", lambda ledger: ledger)
+    monkeypatch.setattr(job_ledger, "drop_unmerged", lambda ledger: ledger)
     # Training is dropped if a model diverges.
     seeds = [seed for seed in range(500) if any(isinstance(one, PoisonModel) for one in draw_scenario(seed).faults)]
     assert any("lacks the steps" in text for seed in seeds for text in run_seed(seed, "split_work").violations)
 
 
 def test_merged_step_that_is_trained_again_is_found(monkeypatch):
-    take = JobShare.take
+    take = JobClaims.take
 
-    async def take_first_again(share):
-        return 0 if share.trained == 10 else await take(share)
+    async def take_first_again(claims, lost):
+        return 0 if claims.trained == 10 else await take(claims, lost)
 
-    monkeypatch.setattr(JobShare, "take", take_first_again)
+    monkeypatch.setattr(JobClaims, "take", take_first_again)
     assert "repeated step 0" in find_violation(range(30))

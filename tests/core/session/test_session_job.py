@@ -9,8 +9,7 @@ from gradientmail_core import Session
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import JobSummary, WorkRepeated
-from gradientmail_core.session import load_latest
-from gradientmail_core.session.split_work import time_alone, waiting_for_steps
+from gradientmail_core.session import job_timer, load_latest, shared_job
 from gradientmail_core.sim.node import ToyModel
 
 
@@ -76,7 +75,7 @@ def test_commands_count_the_steps_of_all_nodes(tmp_path, capsys):
 
 
 def test_survivor_of_a_crash_says_what_it_waits_for(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(waiting_for_steps, "next_report", lambda waited: waited + 0.5)
+    monkeypatch.setattr(shared_job, "next_report", lambda waited: waited + 0.5)
     options, events, model = {"mailbox": tmp_path, "split_work": True, "lease_timeout": 3}, [], ToyModel()
     crashing = f"""
 import os, gradientmail_core as gm
@@ -104,7 +103,7 @@ for step in session.join().split(list(range(40)), epochs=1):
 @pytest.mark.parametrize(("saved", "is_worth_it"), [(1e6, True), (1e-6, False)])
 def test_summary_compares_with_the_time_alone(saved, is_worth_it, tmp_path, monkeypatch):
     calls = []
-    monkeypatch.setattr(time_alone, "estimate_alone_seconds", lambda *arguments: calls.append(arguments) or saved)
+    monkeypatch.setattr(job_timer, "estimate_alone_seconds", lambda *arguments: calls.append(arguments) or saved)
     for _, _, events in train_two(tmp_path, split_work=True):
         [summary] = [event for event in events if isinstance(event, JobSummary)]
         assert (summary.alone_seconds, summary.is_worth_it) == (saved, is_worth_it)

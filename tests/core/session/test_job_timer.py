@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from gradientmail_core.adapters import adapt_model
-from gradientmail_core.session.split_work import time_alone
-from gradientmail_core.session.split_work.time_alone import StepTimes, is_on_processor
+from gradientmail_core.session import job_timer
+from gradientmail_core.session.job_timer import StepTimes, is_on_processor
 from gradientmail_core.sim.node import ToyModel
 
 
@@ -22,7 +22,7 @@ def test_time_alone_is_that_of_training(on_processor, training, copying, monkeyp
     def spend(seconds, thread_seconds):
         clocks[:] = clocks[0] + seconds, clocks[1] + thread_seconds
 
-    monkeypatch.setattr(time_alone, "time", SimpleNamespace(monotonic=lambda: clocks[0], thread_time=lambda: clocks[1]))
+    monkeypatch.setattr(job_timer, "time", SimpleNamespace(monotonic=lambda: clocks[0], thread_time=lambda: clocks[1]))
     times = StepTimes(on_processor=on_processor)
     times.start(background=3.0)
     for step in range(1, 11):

@@ -4,11 +4,15 @@ A step is done when every fragment has merged it. A step that the node has train
 neither merged it nor still holds it. The node then trains it again.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
 
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.engine.run import Run
+from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.job.claims import MayMerge
+from gradientmail_core.protocol.commit_log import find_latest_commit
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 
@@ -90,3 +94,51 @@ def drop_unmerged(ledger: JobLedger) -> JobLedger:
 
 def _replace_fragment(ledger: JobLedger, fragment: int, steps: FragmentSteps) -> JobLedger:
     return replace(ledger, fragments=(*ledger.fragments[:fragment], steps, *ledger.fragments[fragment + 1 :]))
+
+
+@dataclass(frozen=True, slots=True)
+class LastRound:
+    """A fragment's round that was open when a process was found gone, and whether the store had snapshots for it."""
+
+    number: int
+    has_snapshots: bool
+
+    def may_follow(self, latest: LatestCommit, own_steps: StepSet) -> bool:
+        """Return whether the round is still to come after ``latest``, and may merge something of that process.
+
+        A commit that the process wrote before it died may land until another one has its place. But a round without
+        snapshots only ends if this node's ``own_steps`` give it one.
+        """
+        if latest.next_round != self.number:
+            return latest.next_round < self.number
+        return self.has_snapshots or bool(own_steps - read_merged_steps(latest))
+
+
+class CommittedSteps:
+    """The :class:`Merges` of DiLoCo. ``get_commits`` returns each fragment's latest commit."""
+
+    def __init__(self, run: Run, run_view: RunView, get_commits: Callable[[], Sequence[LatestCommit]]) -> None:
+        self._run, self._run_view, self._get_commits = run, run_view, get_commits
+        self._merged: tuple[tuple[StepSet, ...], StepSet] = (), NO_STEPS
+
+    def find_merged(self) -> StepSet:
+        sets = tuple(map(read_merged_steps, self._get_commits()))
+        if sets != self._merged[0]:  # each step asks about ten times
+            self._merged = sets, intersect(sets)
+        return self._merged[1]
+
+    async def watch_open_rounds(self) -> MayMerge:
+        host, count = self._run_view.host, self._run.fragment_count
+        # Any snapshot counts: an aggregator keeps its own in memory, and its commit may land after it has crashed.
+        # But only another node would merge one that an earlier process of this node has left.
+        ignored = set() if {*self._run_view.nodes.live_aggregators()} - {host.node} else {host.node}
+        waiting = {round for round, nodes in self._run_view.snapshot_nodes.items() if nodes - ignored}
+        rounds: list[LastRound] = []
+        for latest in self._get_commits():
+            newer = await find_latest_commit(host.mailbox, self._run.id, latest.fragment, count, latest.version)
+            # A snapshot for a later round than the next one is no snapshot of this run.
+            number = latest.next_round if newer is None else newer.record.round + count
+            rounds.append(LastRound(number, number in waiting))
+        return lambda own_steps: any(
+            round.may_follow(latest, own_steps) for round, latest in zip(rounds, self._get_commits(), strict=True)
+        )

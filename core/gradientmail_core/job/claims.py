@@ -6,23 +6,21 @@ same step. An assignment only divides the work: the commits alone say which step
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
 from statistics import median
+from typing import Protocol
 
-from gradientmail_core.algorithms import split_work_claim_sizes
 from gradientmail_core.clock import smooth
-from gradientmail_core.diloco.latest_commit import LatestCommit
-from gradientmail_core.diloco.learner import STEP_TIMES_KEPT
-from gradientmail_core.diloco.split_work_ledger import intersect, read_merged_steps
+from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT
 from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.engine.same_job import check_continues
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import JobStepsFreed
+from gradientmail_core.job import claim_sizes
+from gradientmail_core.job.checks import check_continues
 from gradientmail_core.polling import PAID
-from gradientmail_core.protocol.commit_log import find_latest_commit
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import PAUSED_STATES
 from gradientmail_core.protocol.job_records import (
@@ -45,43 +43,40 @@ Absence = tuple[Process, HeartbeatKey | None]
 """A process that is gone, with its last heartbeat. If it comes back and goes again, that is another absence."""
 
 
-@dataclass(frozen=True, slots=True)
-class LastRound:
-    """A fragment's round that was open when a process was found gone, and whether the store had snapshots for it."""
+MayMerge = Callable[[StepSet], bool]
+"""Given this node's steps, returns whether something of a process that is gone may still be merged."""
 
-    number: int
-    has_snapshots: bool
 
-    def may_follow(self, latest: LatestCommit, own_steps: StepSet) -> bool:
-        """Return whether the round is still to come after ``latest``, and may merge something of that process.
+class Merges(Protocol):
+    """What the claims know of the algorithm that merges the steps."""
 
-        A commit that the process wrote before it died may land until another one has its place. But a round without
-        snapshots only ends if this node's ``own_steps`` give it one.
-        """
-        if latest.next_round != self.number:
-            return latest.next_round < self.number
-        return self.has_snapshots or bool(own_steps - read_merged_steps(latest))
+    def find_merged(self) -> StepSet:
+        """Return the steps that are done."""
+        ...
+
+    async def watch_open_rounds(self) -> MayMerge:
+        """Follow the merges that are under way, for the processes that were just found gone."""
+        ...
 
 
 class JobClaims:
     """One node's claims. All methods run on its event loop.
 
-    ``get_commits`` returns each fragment's latest commit, ``list_nodes`` updates the ``run_view``, and ``start_task``
-    runs work for as long as the node does.
+    ``list_nodes`` updates the ``run_view``, and ``start_task`` runs work for as long as the node does.
     """
 
     def __init__(
         self,
         run: Run,
         run_view: RunView,
-        get_commits: Callable[[], Sequence[LatestCommit]],
+        merges: Merges,
         list_nodes: Callable[[], Awaitable[None]],
         start_task: Callable[[Coroutine[object, object, None]], "asyncio.Task[None]"],
         *,
         follows_crash: bool = False,
     ) -> None:
         self._run, self._run_view, self._host = run, run_view, run_view.host
-        self._get_commits, self._list_nodes, self._start_task = get_commits, list_nodes, start_task
+        self._merges, self._list_nodes, self._start_task = merges, list_nodes, start_task
         self._process: Process = self._host.node, self._host.incarnation
         self._assignment = Assignment(run.id, "", Job(0), NO_STEPS, NO_STEPS)
         self._assignments = 0
@@ -89,12 +84,10 @@ class JobClaims:
         self._settled_at = self._read_at + (LATE_COMMIT_SECONDS if follows_crash else 0.0)
         self._first_seen: dict[Process, float] = {}
         self._replaced_at: dict[Process, float] = {}
-        self._last_rounds: dict[Absence, Sequence[LastRound]] = {}
-        """For processes that are gone, the last round of each fragment that may merge something of them."""
+        self._last_rounds: dict[Absence, MayMerge] = {}
         self._claiming: asyncio.Task[None] | None = None
         self._claim_seconds: float | None = None
         self._reserve = NO_STEPS
-        self._merged: tuple[tuple[StepSet, ...], StepSet] = (), NO_STEPS
         self._taken = self.trained = 0
         self._times_since_read: list[float] = []
         self._has_run_out = False
@@ -137,7 +130,7 @@ class JobClaims:
         if step is not None:
             self._reserve -= StepSet.between(step, step + 1)
             self._taken += 1
-            if self._needs_steps or 0 < self.trained < split_work_claim_sizes.FIRST_STEPS:  # to learn of the others
+            if self._needs_steps or 0 < self.trained < claim_sizes.FIRST_STEPS:  # to learn of the others
                 self._claim_if_useful()
         return step
 
@@ -155,12 +148,10 @@ class JobClaims:
 
     def estimate_rest(self) -> tuple[int, float]:
         """Return how many steps all nodes still have to train, and this node's share of them."""
-        assignment = split_work_claim_sizes.release(self._assignment, self._find_merged(), ())
+        assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), ())
         own, (active, gone) = self._describe_own(assignment), self._split_holders(assignment)
-        share = split_work_claim_sizes.compute_share(own, active)
-        others = split_work_claim_sizes.count_untrained(
-            len(assignment.free) + sum(len(one.steps) for one in gone), active
-        )
+        share = claim_sizes.compute_share(own, active)
+        others = claim_sizes.count_untrained(len(assignment.free) + sum(len(one.steps) for one in gone), active)
         # The others had less time during steps that were quicker than the usual one, as after a model was compiled.
         usual = own.step_seconds
         own_since = sum(min(seconds / usual, 1.0) if usual else 1.0 for seconds in self._times_since_read)
@@ -169,19 +160,13 @@ class JobClaims:
 
     @property
     def _needs_steps(self) -> bool:
-        ahead = split_work_claim_sizes.count_steps_ahead(self.step_seconds, self._claim_seconds or 0.0)
+        ahead = claim_sizes.count_steps_ahead(self.step_seconds, self._claim_seconds or 0.0)
         return len(self._keep_own()) <= ahead
 
     def _keep_own(self) -> StepSet:
         """Drop steps from the reserve that were merged or given to another node, and return the rest."""
-        self._reserve = (self._reserve & self._describe_own(self._assignment).steps) - self._find_merged()
+        self._reserve = (self._reserve & self._describe_own(self._assignment).steps) - self._merges.find_merged()
         return self._reserve
-
-    def _find_merged(self) -> StepSet:
-        sets = tuple(map(read_merged_steps, self._get_commits()))
-        if sets != self._merged[0]:  # each step asks about ten times
-            self._merged = sets, intersect(sets)
-        return self._merged[1]
 
     def _describe_own(self, assignment: Assignment) -> Holder:
         steps = next((one.steps for one in assignment.holders if one.process == self._process), NO_STEPS)
@@ -211,26 +196,25 @@ class JobClaims:
 
     def _plan_claim(self) -> Assignment | None:
         """Return the assignment after a claim of this node; None if it shouldn't claim anything."""
-        commits, own_steps = self._get_commits(), self._describe_own(self._assignment).steps
+        own_steps = self._describe_own(self._assignment).steps
         freed = [
             holder.process
             for holder in self._split_holders(self._assignment)[1]
-            if (rounds := self._last_rounds.get(self._name_absence(holder))) is not None
-            and not any(round.may_follow(latest, own_steps) for round, latest in zip(rounds, commits, strict=True))
+            if (may_merge := self._last_rounds.get(self._name_absence(holder))) is not None and not may_merge(own_steps)
         ]
-        assignment = split_work_claim_sizes.release(self._assignment, self._find_merged(), freed)
+        assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), freed)
         own = self._describe_own(assignment)
-        count = split_work_claim_sizes.choose_claim_size(
+        count = claim_sizes.choose_claim_size(
             own,
             self._split_holders(assignment)[0],
             free=len(assignment.free),
             steps=assignment.job.steps,
             trained=self.trained,
             claim_seconds=self._claim_seconds or 0.0,
-            is_warming_up=split_work_claim_sizes.is_warming_up(self._step_times),
+            is_warming_up=claim_sizes.is_warming_up(self._step_times),
             has_run_out=self._has_run_out,
         )
-        return split_work_claim_sizes.claim(assignment, own, count) if count else None
+        return claim_sizes.claim(assignment, own, count) if count else None
 
     async def _read(self) -> None:
         self._assignments, found = await find_newer_assignment(self._host.mailbox, self._run.id, self._assignments)
@@ -268,7 +252,7 @@ class JobClaims:
 
     def _split_holders(self, assignment: Assignment) -> tuple[list[Holder], list[Holder]]:
         """Return the other holders of unmerged steps that will train them, and those that won't."""
-        merged, active, gone = self._find_merged(), list[Holder](), list[Holder]()
+        merged, active, gone = self._merges.find_merged(), list[Holder](), list[Holder]()
         newest = {one.node: one.incarnation for one in assignment.holders} | dict([self._process])
         for holder in assignment.holders:
             if holder.process != self._process and holder.steps - merged:
@@ -319,21 +303,11 @@ class JobClaims:
         if not self._find_newly_gone():
             return
         await self._list_nodes()
-        gone, count = self._find_newly_gone(), self._run.fragment_count
-        # Any snapshot counts: an aggregator keeps its own in memory, and its commit may land after it has crashed.
-        # But only another node would merge one that an earlier process of this node has left.
-        ignored = set() if {*self._run_view.nodes.live_aggregators()} - {self._host.node} else {self._host.node}
-        waiting = {round for round, nodes in self._run_view.snapshot_nodes.items() if nodes - ignored}
-        rounds: list[LastRound] = []
-        for latest in self._get_commits() if gone else ():
-            newer = await find_latest_commit(self._host.mailbox, self._run.id, latest.fragment, count, latest.version)
-            # A snapshot for a later round than the next one is no snapshot of this run.
-            number = latest.next_round if newer is None else newer.record.round + count
-            rounds.append(LastRound(number, number in waiting))
-        self._last_rounds.update(dict.fromkeys(gone, rounds))
+        if gone := self._find_newly_gone():
+            self._last_rounds.update(dict.fromkeys(gone, await self._merges.watch_open_rounds()))
 
     def _report_freed(self, before: Assignment, after: Assignment) -> None:
-        merged, remaining = self._find_merged(), {one.process for one in after.holders}
+        merged, remaining = self._merges.find_merged(), {one.process for one in after.holders}
         for holder in before.holders:
             if holder.process not in remaining and (steps := holder.steps - merged):
                 self._host.emit(JobStepsFreed(holder.node, len(steps)))

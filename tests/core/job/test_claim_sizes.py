@@ -1,6 +1,6 @@
 import pytest
 
-from gradientmail_core.algorithms.split_work_claim_sizes import choose_claim_size, claim, compute_share, release
+from gradientmail_core.job.claim_sizes import choose_claim_size, claim, compute_share, release
 from gradientmail_core.protocol.job_records import Assignment, Holder, Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 

@@ -1,6 +1,6 @@
 from types import SimpleNamespace
 
-from gradientmail_core.diloco.split_work_ledger import (
+from gradientmail_core.diloco.job_ledger import (
     FragmentSteps,
     JobLedger,
     add_commit,

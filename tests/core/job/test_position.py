@@ -1,6 +1,6 @@
 import pytest
 
-from gradientmail_core.algorithms.split_work_step_counter import Interval, choose_position
+from gradientmail_core.job.position import Interval, choose_position
 
 
 def follow(nodes, steps, intervals):

@@ -5,7 +5,7 @@ from gradientmail_core import Session
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import SequenceSource
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.session.split_work.trainer_interface import SharedJob
+from gradientmail_core.session.shared_job import SharedJob
 from gradientmail_core.sim.node import ToyModel
 
 

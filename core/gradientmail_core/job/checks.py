@@ -1,0 +1,70 @@
+"""Checks that a node's settings allow a job, and that its script has the same job as the run."""
+
+from dataclasses import replace
+
+from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.gossip import FactoredGossip
+from gradientmail_core.engine.roles import Role
+from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.errors import ConfigurationError, MailboxUnsupported, RunMismatch
+from gradientmail_core.events import Event, FragmentAligned, WorkRepeated, suggest_url
+from gradientmail_core.protocol.job_records import Job
+
+
+def check_split_work(host: Host, run: Run, role: Role) -> None:
+    """Raise unless this node and the run agree on whether they share a job, and the store allows it."""
+    url = host.mailbox.url
+    if role != "syncer" and run.splits_work != host.splits_work:
+        raise RunMismatch(
+            f"split_work is {host.splits_work} here, and {run.splits_work} in the run at {url}.",
+            "Use the same value on every node. For a new run, use another mailbox.",
+        )
+    if run.splits_work and run.manifest.create_guarantee == "none":
+        raise MailboxUnsupported(
+            f"split_work needs a store with conditional writes, and {url} has none.",
+            "Use another store (check it with gradientmail doctor), or leave split_work out.",
+        )
+
+
+def check_continues(found: Job, job: Job, url: str, *, is_trained: bool) -> None:
+    """Raise :class:`RunMismatch` unless ``job`` is the ``found`` one with more steps, and no node trains that now."""
+    is_longer = job.steps > found.steps and replace(job, steps=found.steps) == found
+    if not is_longer or is_trained:
+        raise RunMismatch(
+            f"This script trains {job}, but the run at {url} shares {found}.",
+            "Use the same data, length of training and total batch size (with all GPUs and accumulation) on every "
+            f"machine. For a new run, use another mailbox, for example {suggest_url(url)}.",
+        )
+
+
+def check_splitting(algorithm: DiLoCo | FactoredGossip, role: str, ranks: int | None = None) -> None:
+    """Raise :class:`ConfigurationError` for settings that contradict ``split_work``."""
+    if not isinstance(algorithm, DiLoCo):
+        raise ConfigurationError(
+            "split_work needs commits that say which steps are done, and gossip has none.",
+            "Use DiLoCo, or leave split_work out.",
+        )
+    for name, value in (("global_batch_size", algorithm.global_batch_size), ("ranks", ranks)):
+        if value is not None:
+            raise ConfigurationError(
+                f"split_work and {name} both divide the data among the nodes.", f"Leave {name} out."
+            )
+    if role == "either":
+        raise ConfigurationError(
+            "With role='either', a node may pause while the others wait for its share of the job.",
+            "With split_work, use role='both' or 'learner'.",
+        )
+
+
+class SplitWorkHint:
+    """It ``is_due`` while the nodes may repeat each other's work, and the user wasn't told so."""
+
+    def __init__(self, *, is_due: bool) -> None:
+        self.is_due = is_due
+
+    def check(self, event: Event) -> WorkRepeated | None:
+        """Return the hint if ``event`` is the first merge of several nodes."""
+        if not (self.is_due and isinstance(event, FragmentAligned) and event.participants > 1):
+            return None
+        self.is_due = False
+        return WorkRepeated(event.participants)

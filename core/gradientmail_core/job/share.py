@@ -1,0 +1,165 @@
+"""Decides what a node does next in a shared job. A session and the simulator only carry that out."""
+
+from collections.abc import Sequence
+from enum import StrEnum, auto
+from typing import NamedTuple, Protocol
+
+from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.job.position import Interval, choose_position
+from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+
+
+class Work(StrEnum):
+    """What a node does next."""
+
+    TRAIN = auto()
+    """Call ``begin_step``, train, call ``count_begun`` and the learner's ``step``, then ``finish_step``."""
+    REST = auto()
+    """Call ``rest``, because there is no step for this node now."""
+    FINISH = auto()
+    """Leave: the model holds the result of the whole job."""
+
+
+class Step(NamedTuple):
+    """The step with this ``number``, after which a trainer shows ``position``. It reaches other processes as JSON.
+
+    All nodes together train ``stride`` steps during it.
+    """
+
+    number: int
+    position: int
+    stride: int
+
+
+class Worker(Protocol):
+    """What the job knows of the node and of its model. Each algorithm that can share a job has one."""
+
+    claims: JobClaims
+
+    def begin(self, wanted: StepSet) -> None:
+        """Follow these steps into the merged model from now on."""
+
+    def find_missing(self) -> StepSet:
+        """Return the wanted steps that the merges in the model don't contain yet."""
+
+    def take_lost(self) -> StepSet:
+        """Return, once, the steps that the node has trained and that will never be merged."""
+
+    def add_trained(self, steps: StepSet) -> None:
+        """Note that the model contains these steps."""
+
+    def expect_steps(self, count: int) -> None:
+        """Note that the node will train about so many more steps."""
+
+    def rest(self, skipped: StepSet) -> None:
+        """Publish all that was trained, with the steps for which the optimizer made none, and load new merges."""
+
+    def resume(self) -> None:
+        """Train again, if the node rests."""
+
+
+class JobShare:
+    """One node's part in the job. Ask for the :meth:`next_work`, and do what :class:`Work` says.
+
+    Coroutines run on the node's loop while the training thread waits for them. It calls the other methods itself.
+
+    ``position`` counts the steps of all nodes; during a step, up to its end. It is the job's last step if this node has
+    no further one. If another one turns up, because a node has crashed, it goes back by one.
+    """
+
+    def __init__(self, worker: Worker) -> None:
+        self._worker, self._claims = worker, worker.claims
+        self._intervals: Sequence[Interval] = ()
+        self._begun = NO_STEPS
+        self._has_result = False
+        self._estimate = self.position = 0
+        self.job = Job(0)
+        self.stride = 1
+        self.upcoming: tuple[int, ...] = ()
+        """The steps that were handed out and aren't finished, in the order in which they are trained."""
+
+    async def open(
+        self, job: Job, earlier: StepSet = NO_STEPS, position: int = 0, intervals: Sequence[Interval] = ()
+    ) -> None:
+        """Take part in the job; see :meth:`JobClaims.open`.
+
+        The trainer's counter is at ``position`` already. It will stop at the ends of ``intervals`` and epochs.
+        """
+        self._worker.begin(await self._claims.open(job, earlier))
+        self.job, self._intervals = job, (*intervals, Interval(job.epoch_steps))
+        self._estimate = job.steps if self.is_complete else min(self._estimate_position(), job.steps - 1)
+        self.position = max(self._estimate, position)
+
+    async def next_work(self) -> Work:
+        """Return what the node does now."""
+        if self._has_result:
+            self.position = self.job.steps
+            return Work.FINISH
+        if not self.upcoming and not await self.take():
+            return Work.REST
+        self.position = min(self.position, self.job.steps - 1)
+        return Work.TRAIN
+
+    async def take(self) -> bool:
+        """Add a step that only this node will train to the ``upcoming`` ones. Return False if there is none now."""
+        lost = self._worker.take_lost()
+        step = None if self.is_complete else await self._claims.take(lost)
+        if step is not None:
+            self.upcoming += (step,)
+            self._worker.resume()
+        return step is not None
+
+    async def begin_step(self) -> Step:
+        """Return the step to train. The one after it is taken now, because a trainer must know its last step."""
+        number, steps = self.upcoming[0], self.job.steps
+        self._begun |= StepSet.between(number, number + 1)
+        is_last = len(self.upcoming) == 1 and not await self.take()
+        self.position = steps if is_last else choose_position(self.position, self._estimate + 1, steps, self._intervals)
+        return Step(number, self.position, self.stride)
+
+    def count_begun(self) -> None:
+        """Note that the optimizer has made a step. Call it before the learner's ``step``."""
+        begun, self._begun = self._begun, NO_STEPS
+        if begun:
+            self._worker.add_trained(begun)
+
+    async def finish_step(self, seconds: float) -> None:
+        """Note that the step has ended after so many seconds."""
+        self.upcoming = self.upcoming[1:]
+        self._claims.finish_step(seconds)
+        self._estimate = self._estimate_position()
+
+    def rest(self) -> bool:
+        """Publish all that was trained. Return whether to wait a moment before asking for the next work."""
+        # The optimizer has skipped these, or they were too few for a step with accumulated gradients.
+        skipped, self._begun = self._begun, NO_STEPS
+        self._worker.rest(skipped)
+        self._has_result = self.is_complete
+        return not self._has_result
+
+    @property
+    def is_open(self) -> bool:
+        return self.job.steps > 0
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the model has received merges with all steps of the job."""
+        return not self._worker.find_missing()
+
+    @property
+    def done(self) -> StepSet:
+        """The steps that the model's merges contain, with those from before the run."""
+        return StepSet.between(0, self.job.steps) - self._worker.find_missing()
+
+    @property
+    def trained(self) -> int:
+        """How many steps this process has trained."""
+        return self._claims.trained
+
+    def _estimate_position(self) -> int:
+        """Return how many steps all nodes have probably trained, and let the node prepare for the end."""
+        rest, share = self._claims.estimate_rest()
+        self.stride = round(1 / share)
+        self._worker.expect_steps(round(rest * share))
+        return max(self.job.steps - rest, 0)

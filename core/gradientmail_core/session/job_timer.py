@@ -1,0 +1,122 @@
+"""Measures a node's steps, and what the run takes from them, to tell how long the node would have trained alone."""
+
+import time
+from array import array
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import TypeVar
+
+from gradientmail_core.algorithms.speed_up_estimate import (
+    LEAST_SPEED_UP,
+    estimate_alone_seconds,
+    estimate_equivalent_part,
+)
+from gradientmail_core.clock import SystemClock
+from gradientmail_core.events import JobSummary
+from gradientmail_core.job.share import JobShare
+from gradientmail_core.session.notebook_reruns import find_module
+from gradientmail_core.session.wiring import Parts
+
+T = TypeVar("T")
+
+
+def is_on_processor(adapter: object) -> bool:
+    """Return False if an adapter's model computes on another device, or may do so, as those of MLX."""
+    module = find_module(getattr(adapter, "mirrored", adapter))
+    parameters: Iterable[object] = getattr(module, "parameters", tuple)()
+    return module is None or all(getattr(getattr(one, "device", None), "type", None) == "cpu" for one in parameters)
+
+
+class StepTimes:
+    """The times of the steps since :meth:`start`. Only the training thread uses it.
+
+    ``background`` is always a reading of for how long the node's other threads have worked. Copies are only timed
+    ``on_processor``: one from a GPU first waits for the rest of the step, which can't be told apart from it.
+    """
+
+    def __init__(self, *, on_processor: bool) -> None:
+        self._on_processor = on_processor
+        self._seconds = array("f")
+        self._copy_seconds = self._thread_seconds = self._thread_time = 0.0
+        self._first_background = self._last_background = 0.0
+
+    def start(self, background: float) -> None:
+        """Note that the first step begins."""
+        self._thread_time, self._first_background, self._last_background = time.thread_time(), background, background
+
+    def time_copies(self, copy: Callable[[], T]) -> T:
+        """Call a function that copies parameters out of the model or into it. Its time isn't part of the step."""
+        if not self._on_processor:
+            return copy()
+        started_at, thread_time = time.monotonic(), time.thread_time()
+        result = copy()
+        self._thread_seconds -= time.thread_time() - thread_time
+        self._copy_seconds += time.monotonic() - started_at
+        return result
+
+    def add(self, seconds: float, background: float) -> None:
+        """Note that a step has ended after so many seconds, with its copies."""
+        self._seconds.append(max(seconds - self._copy_seconds, 0.0))
+        before, self._thread_time = self._thread_time, time.thread_time()
+        self._thread_seconds += self._thread_time - before
+        self._copy_seconds, self._last_background = 0.0, background
+
+    def estimate_alone(self, steps: int) -> float:
+        """Return the seconds for so many steps without a run."""
+        background_seconds = self._last_background - self._first_background
+        return estimate_alone_seconds(self._seconds, steps, self._thread_seconds, background_seconds)
+
+
+class JobTimer:
+    """Times the steps of a session's ``share``. The session began to join at ``started_at``."""
+
+    def __init__(self, parts: Parts, share: JobShare, started_at: float) -> None:
+        self._share, self._started_at = share, started_at
+        self._host, self._statistics, self._fragments = parts.host, parts.statistics, len(parts.engine.layouts)
+        self.times = StepTimes(on_processor=is_on_processor(parts.model))
+        self._stepped_at = 0.0
+        self._done_before = 0
+
+    def start(self, background: float) -> None:
+        """Note that the job was opened."""
+        self.measure_step()
+        self.times.start(background)
+        self._done_before = len(self._share.done)
+
+    def measure_step(self) -> float:
+        """Return the seconds since the last call, without those in which training has waited for the run."""
+        before, self._stepped_at = self._stepped_at, time.monotonic() - self._statistics.stall_seconds
+        return max(self._stepped_at - before, 1e-6)
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """The time within this context is a wait for the run."""
+        started_at = time.monotonic()
+        yield
+        self._statistics.stall_seconds += time.monotonic() - started_at
+
+    async def read_background_clock(self) -> float:
+        """Return for how many seconds the node's loop and its computations have worked."""
+        clock = self._host.clock
+        return time.thread_time() + (clock.busy_seconds if isinstance(clock, SystemClock) else 0.0)
+
+    def summarize(self) -> JobSummary:
+        """Return what the job has bought so far."""
+        share, done = self._share, len(self._share.done)
+        finished, seconds = done - self._done_before, time.monotonic() - self._started_at
+        alone_seconds = self.times.estimate_alone(finished)
+        others = max(len(self._statistics.other_nodes.keys() - {self._host.node}), 1)
+        most_steps = max(share.trained, (finished - share.trained) / others, 1)
+        merges = self._statistics.shared_merges / self._fragments
+        equivalent = estimate_equivalent_part(finished, most_steps, merges, done)
+        return JobSummary(
+            steps=share.job.steps,
+            finished_steps=finished,
+            missing_steps=share.job.steps - done,
+            own_steps=share.trained,
+            seconds=seconds,
+            alone_seconds=alone_seconds,
+            equivalent_steps=round(equivalent),
+            is_worth_it=alone_seconds * equivalent >= LEAST_SPEED_UP * seconds * finished,
+            lost_nodes=tuple(self._statistics.lost_nodes),
+        )

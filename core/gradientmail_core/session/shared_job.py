@@ -1,0 +1,227 @@
+"""A shared job as a trainer sees it: the batches of its next step, and what its step counter shows after that."""
+
+import itertools
+import json
+import sys
+import time
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from typing import Protocol, TypeVar, cast
+
+from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import BatchSource, Json, StepBatches
+from gradientmail_core.diloco.job_worker import JobWorker
+from gradientmail_core.diloco.learner import Learner
+from gradientmail_core.diloco.node import Node
+from gradientmail_core.errors import ConfigurationError, RunMismatch
+from gradientmail_core.events import NodeWaiting
+from gradientmail_core.job.position import Interval
+from gradientmail_core.job.share import JobShare, Step, Work
+from gradientmail_core.protocol.job_records import Job, agree_on_order
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+from gradientmail_core.session.job_timer import JobTimer
+from gradientmail_core.session.joining import Joined
+from gradientmail_core.session.node_session import LeaderSession, NodeSession
+from gradientmail_core.session.training_thread import next_report
+from gradientmail_core.session.wiring import Parts
+
+T = TypeVar("T")
+
+
+class RunOnLoop(Protocol):
+    """Runs a coroutine on the node's loop, and returns its result."""
+
+    def __call__(self, work: Coroutine[object, None, T], /) -> T: ...
+
+
+class SessionJob:
+    """Takes the calls of a session's training thread to its ``share``, and waits while that has no work.
+
+    ``wait_for_news`` waits a moment for commits. The session began to join at ``started_at``.
+    """
+
+    def __init__(
+        self, parts: Parts, joined: Joined, run: RunOnLoop, wait_for_news: Callable[[], None], started_at: float
+    ) -> None:
+        engine, learner = parts.engine, joined.learner
+        assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
+        self.share = JobShare(JobWorker(engine, learner, joined.waiting.loop.call_soon))
+        self.timer = JobTimer(parts, self.share, started_at)
+        self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
+
+    def open(self, job: Job, earlier: StepSet, position: int, intervals: Sequence[Interval]) -> None:
+        if self.share.is_open:
+            raise ConfigurationError(
+                "This session already shares a job.",
+                "Call split() once, before the loop over the epochs: loader = session.split(loader, epochs=3).",
+            )
+        self._run(self.share.open(job, earlier, position, intervals))
+        self.timer.start(self._run(self.timer.read_background_clock()))
+
+    def wait_for(self, work: Coroutine[object, None, T]) -> T:
+        """Run ``work`` on the node's loop. Its time isn't part of a step."""
+        with self.timer.waiting():
+            return self._run(work)
+
+    def wait_for_work(self) -> Work:
+        """Rest until there is other work, and return that."""
+        started_at, report_after = time.monotonic(), next_report(0.0)
+        with self.timer.waiting():
+            while (work := self._run(self.share.next_work())) is Work.REST:
+                if not self._waiting.update_model(self.share.rest):
+                    continue
+                self._wait_for_news()
+                if (waited := time.monotonic() - started_at) >= report_after:
+                    report_after = next_report(waited)
+                    self._report_wait(waited)
+        return work
+
+    def count_step(self) -> None:
+        """Note that the optimizer has made a step."""
+        if not self.share.is_open:
+            raise ConfigurationError(
+                "split_work is on, but the loop doesn't take its data from the session, so nothing is shared.",
+                "Add this before the loop: loader = session.split(loader, epochs=...).",
+            )
+        self.share.count_begun()
+
+    def finish_step(self) -> None:
+        seconds = self.timer.measure_step()
+
+        async def finish() -> float:
+            await self.share.finish_step(seconds)
+            return await self.timer.read_background_clock()
+
+        self.timer.times.add(seconds, self._run(finish()))
+
+    def agree(self, name: str, proposal: str) -> str:
+        """Return what the first node has proposed under this name."""
+        return self.wait_for(agree_on_order(self._host.mailbox, self._host.clock, name, proposal))
+
+    def _report_wait(self, seconds: float) -> None:
+        missing = self.share.job.steps - len(self.share.done)
+        self._host.emit(
+            NodeWaiting(
+                f"no step is left for this node; it has waited {seconds:.0f} s for the merge of the last "
+                f"{missing:,}. If a node has crashed, the others train its steps once it has been silent for "
+                f"{self._host.timeouts.lease:g} s (lease_timeout)"
+            )
+        )
+
+
+class OnLeader(Protocol):
+    """Collective. Runs a function with the leader's job, and returns its result on all processes of the node."""
+
+    def __call__(self, work: Callable[[SessionJob], T], /) -> T: ...
+
+
+class _SharingSession(LeaderSession, Protocol):
+    def _get_job(self) -> SessionJob: ...
+
+
+S = TypeVar("S", bound=_SharingSession)
+
+
+def on_leader_of(node: NodeSession[S]) -> OnLeader:
+    """Return the function through which the processes of ``node`` reach its job."""
+    return lambda work: node.run_on_leader(lambda session: work(session._get_job()))
+
+
+def set_stride(stride: int) -> None:
+    """Tell PyTorch's optimizers for how many of the job's steps this thread's next one stands."""
+    if "torch" in sys.modules:  # the core has to work without PyTorch
+        from gradientmail_core.adapters import torch_adam_momentum
+
+        torch_adam_momentum.set_stride(stride)
+
+
+class SharedJob:
+    """Takes part in ``job``. All processes of a node call the methods in the same order.
+
+        while shared.wait_for_step():
+            for batch in shared.begin_step().batches: ...
+            session.step()
+            shared.finish_step()
+
+    For ``position`` and the arguments, see :class:`JobShare`. Raises :class:`RunMismatch` if the run has another job.
+    """
+
+    def __init__(
+        self,
+        on_leader: OnLeader,
+        job: Job,
+        source: BatchSource,
+        *,
+        earlier: StepSet = NO_STEPS,
+        position: int = 0,
+        intervals: Sequence[Interval] = (),
+    ) -> None:
+        if job.steps < 1:
+            raise ConfigurationError("The job has no steps to share.", "Train on at least one batch.")
+        self.job = job
+        self._on_leader, self._source = on_leader, source
+        self._upcoming: Sequence[int] = ()
+        self._work: Work | None = None
+        self._finished_steps = self.position = 0
+        self._ask(lambda leader: leader.open(job, earlier, position, intervals))
+
+    def wait_for_step(self) -> bool:
+        """Return True if there is a step to train, and False once the model holds the result of the whole job."""
+        if self._work is None:
+            self._work = Work(self._ask(SessionJob.wait_for_work))
+            if self._work is Work.FINISH:
+                self.close()
+        return self._work is Work.TRAIN
+
+    def begin_step(self) -> StepBatches:
+        """Return the batches of the next step, and move ``position`` to its end."""
+        step = Step(*self._ask(lambda leader: leader.wait_for(leader.share.begin_step())))
+        set_stride(step.stride)
+        return self._source.read(step.number, self)
+
+    def finish_step(self) -> None:
+        """Note that the step has ended, and that the session has counted it unless the optimizer skipped it."""
+        set_stride(1)
+        self._work = None
+        self._finished_steps += 1
+        self._ask(SessionJob.finish_step)
+
+    def find_done_steps(self) -> StepSet:
+        """Return the steps that the merged model contains."""
+        ranges = self._on_leader(lambda leader: leader.share.done.ranges)
+        return StepSet(tuple((start, stop) for start, stop in ranges))  # other processes get lists
+
+    def leave_stage(self, node: NodeSession[S]) -> StepSet:
+        """Leave the run. Return the steps that its model contains, so that the next stage trains only the others."""
+        node.run_on_leader(lambda session: session.close())
+        done = self.find_done_steps()
+        self.close()
+        return done
+
+    def close(self) -> None:
+        """Release the loader's workers."""
+        set_stride(1)
+        self._source.close()
+
+    # -- for the source of batches -------------------------------------------------------------------------
+
+    def upcoming(self) -> Iterator[int]:
+        for number in itertools.count(self._finished_steps):
+            index = number - self._finished_steps
+            if index == len(self._upcoming):
+                self._ask(lambda leader: leader.wait_for(leader.share.take()))
+            if index >= len(self._upcoming):
+                return
+            yield self._upcoming[index]
+
+    def agree(self, name: str, proposal: Json) -> Json:
+        agreed = self._on_leader(lambda leader: leader.agree(name, json.dumps(proposal, separators=(",", ":"))))
+        try:
+            return cast(Json, json.loads(agreed))
+        except (ValueError, RecursionError):
+            raise RunMismatch(f"The run's order {name} can't be read.", "Use another mailbox.") from None
+
+    def _ask(self, work: Callable[[SessionJob], T]) -> T:
+        """Run ``work`` on the leader, and tell all processes where the node is after it."""
+        result, self.position, self._upcoming = self._on_leader(
+            lambda leader: (work(leader), leader.share.position, leader.share.upcoming)
+        )
+        return result
