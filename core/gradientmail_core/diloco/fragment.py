@@ -64,7 +64,7 @@ class Fragment:
         self.copies = self._aggregator.copies
         self._follower = Follower(state, prompter, self._aggregator)
         self._repairer = PayloadRepairer(state)
-        self._garbage_collector = GarbageCollector(host, run, run_view)
+        self.garbage_collector = GarbageCollector(host, run, run_view)
         state.on_restored = lambda parameters: learner.deliver(
             RestoredBase(state.latest.fragment, state.latest.version, parameters)
         )
@@ -200,7 +200,7 @@ class Fragment:
 
         self._is_finishing_round = bool(round.collected.accepted)
         state.start_next_round(latest, parameters, outcome.outer_state, skipped_version)
-        self._garbage_collector.remember_sections(latest)
+        self.garbage_collector.remember_sections(latest)
         run_view.newest_step = max(run_view.newest_step, latest.newest_step)
         run_view.add_snapshots(record.round, [participant.node for participant in record.participants])
         run_view.nodes.mark_alive(record.node)
@@ -232,7 +232,7 @@ class Fragment:
         run_view.overdue_fragments.discard(latest.fragment)
         if is_own:
             self.copies.note_commit()
-            await self._garbage_collector.collect_after_commit(
+            await self.garbage_collector.collect_after_commit(
                 latest, sorted(round.collected.reported), skips_own=bool(round.own_snapshot) and not round.is_uploaded
             )
         self._is_finishing_round = False
@@ -327,9 +327,9 @@ class Fragment:
         if self._host.signer is not None and self.state.latest.fragment in self._run_view.overdue_fragments:
             await self._upload_again()
         if self.state.is_aggregator:
-            await self._garbage_collector.delete_closed_rounds(self.state.latest.fragment)
+            await self.garbage_collector.delete_closed_rounds(self.state.latest.fragment)
         else:
-            await self._garbage_collector.delete_pending()
+            await self.garbage_collector.delete_pending()
 
     async def restore_parameters(self) -> None:
         """Give the learner intact parameters of the latest commit, because it has lost them with a disk."""
@@ -355,4 +355,4 @@ class Fragment:
         """Help nodes that join to find the latest commit, if this node has made it."""
         record = self.state.latest.record
         if record is not None and record.node == self._host.node:
-            await self._garbage_collector.write_hint(self.state.latest, force=True)
+            await self.garbage_collector.write_hint(self.state.latest, force=True)

@@ -120,6 +120,7 @@ class Learner:
         self._early_fragments: frozenset[int] = frozenset()
         self._snapshot_memory = ArrayPool(in_files=False)
         self._has_job_rhythm = any(commit.latest.has_job_rhythm for commit in commits)
+        self._waits_briefly = self._may_wait and not (self._has_job_rhythm and len(layouts) > 1)
         self._most_held = choose_in_flight(sum(layout.size for layout in layouts), len(layouts))
         self._warmup_step_seconds = 0.0
         self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
@@ -302,9 +303,9 @@ class Learner:
     def _publish_due(self) -> None:
         if self._lags and self.steps_left < median(self._lags):
             return  # the commit would arrive after the last step, and the last snapshot would have to wait for it
+        may_wait = self._waits_briefly and not self._keeps_in_step
         for fragment in find_due_fragments(self.state, self._in_flight, self._early_fragments):
             # A node alone gets back what it has trained.
-            may_wait = self._may_wait and len(self._layouts) == 1 and not self._keeps_in_step
             self._publish_one(fragment, may_wait=may_wait and self._count_live_learners() > 1)
         self._next_due_step = max(find_next_due_step(self.state), self.state.local_step + 1)
 

@@ -58,6 +58,10 @@ def find_shortfall(pace: Pace, latest: LatestCommit) -> BudgetTooSmall | BudgetL
         return None
     busy = count_busy_seconds(pace.find_transfer_seconds(codec), 0.0) / step_seconds
     wanted = settings.find_wanted_interval(record.step, busy, record.estimates.lag_steps)
+    if pace.run.has_job_rhythm:
+        wanted = min(
+            wanted, math.ceil(max(pace.find_wanted_interval(latest, record.step), busy, record.estimates.lag_steps))
+        )
     if (limit := find_budget_limit(cost, wanted, step_seconds, host.prices, host.timeouts)) is not None:
         return limit
     steps = min(participant.steps for participant in record.participants)

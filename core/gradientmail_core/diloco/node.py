@@ -253,6 +253,7 @@ class Node(NodeBase[Learner]):
         for fragment in self.fragments:
             self._start_task(fragment.run())
             self._start_task(fragment.copies.keep_uploading())
+            self._start_task(fragment.garbage_collector.keep_deleting_orphans())
         self._start_task(self._heartbeats.keep_sending())
         self._start_task(self._maintain())
         others = self.run_view.nodes.other_active_nodes()

@@ -37,6 +37,7 @@ class GarbageCollector:
         self._hinted_at: float | None = None
         self._hinted_round = 0
         self._collected_version = 0
+        self._wants_scan = asyncio.Event()
 
     async def collect_after_commit(
         self, latest: LatestCommit, reported: Iterable[str], *, skips_own: bool = False
@@ -55,6 +56,13 @@ class GarbageCollector:
         await self.write_hint(latest)
         await self.delete_pending()
         if latest.fragment == 0 and latest.version % ORPHAN_SCAN_VERSIONS == 0:
+            self._wants_scan.set()
+
+    async def keep_deleting_orphans(self) -> None:
+        """Delete orphans when it is time, until cancelled. That reads many records, so no round waits for it."""
+        while True:
+            await self._wants_scan.wait()
+            self._wants_scan.clear()
             await delete_orphans(self._host, self._run, self._run_view)
 
     async def delete_closed_rounds(self, fragment: int) -> None:
@@ -191,21 +199,22 @@ async def delete_orphans(host: Host, run: Run, run_view: RunView) -> None:
     """
     if run_view.nodes.has_joining_node():
         return
+    keys = [entry.key async for entry in host.mailbox.list(BLOBS)]
+    open_rounds = dict(run_view.open_rounds)  # the run goes on while the records are read
     referenced: set[str] = set()
-    for fragment, open_round in run_view.open_rounds.items():
+    for fragment, open_round in open_rounds.items():
         newest = open_round // run.fragment_count - 1
         payloads = await read_referenced_payloads(host.mailbox, run.id, fragment, run.fragment_count, newest)
         if payloads is None:
             return
         referenced |= payloads
-    keys = [entry.key async for entry in host.mailbox.list(BLOBS)]
     # A commit may be about to name a copy that was uploaded in the background.
     kept_versions = KEPT_VERSIONS + (run.settings.full_every if run.settings.commit_codec == AUTOMATIC else 0)
     for key in keys:
         round = parse_blob_round(key)
         if round is None or key in referenced or round < run.fragment_count or not is_blob_key(key):
             continue
-        if round + kept_versions * run.fragment_count < run_view.open_rounds[round % run.fragment_count]:
+        if round + kept_versions * run.fragment_count < open_rounds[round % run.fragment_count]:
             if run_view.nodes.has_joining_node():
                 return
             await host.mailbox.delete(key)

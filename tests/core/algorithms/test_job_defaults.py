@@ -9,7 +9,7 @@ import pytest
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.records import Estimates
-from gradientmail_core.sim.computing import MERGE_SECONDS
+from gradientmail_core.sim.computing import estimate_work_seconds
 from gradientmail_core.sim.job_timing import _JobRun
 from gradientmail_core.sim.settings_search import make_fleet
 from gradientmail_core.sim.virtual_time import run_virtually
@@ -71,8 +71,8 @@ def test_slow_processors_count_only_the_fragments_that_they_aggregate():
         return await run._read_merges()
 
     steps = [record.step for record in run_virtually(train) if record.round % 8 == 0]
-    merge_steps = parameters * slowdown * MERGE_SECONDS / 0.5
-    assert 2 * merge_steps <= median(b - a for a, b in pairwise(steps)) <= 3.5 * merge_steps
+    work_steps = estimate_work_seconds(parameters * slowdown, 2, 8) / 0.5
+    assert work_steps <= median(b - a for a, b in pairwise(steps)) <= 1.5 * work_steps
 
 
 @pytest.mark.parametrize("parameters", [5 * 10**6, 5 * 10**8])
@@ -91,4 +91,4 @@ def test_healthy_nodes_miss_no_round_and_repeat_no_step(parameters):
 
     steps, records = run_virtually(train)
     assert sum(steps) == 192
-    assert {record.participant_count for record in records[: -settings.fragments]} == {4}
+    assert {record.participant_count for record in records if len(record.job_steps) < 192} == {4}

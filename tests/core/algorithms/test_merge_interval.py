@@ -10,7 +10,7 @@ def test_interval_grows_with_training() -> None:
 
 @pytest.mark.parametrize(
     ("transfer", "merge", "lag", "interval"),
-    [(2.1, 0.3, 3, 5), (21.0, 0.3, 3, 28), (2.1, 3.0, 3, 15), (2.1, 0.3, 8, 8), (10_000.0, 0.3, 3, 500)],
+    [(2.1, 0.3, 3, 5), (21.0, 0.3, 3, 28), (2.1, 9.0, 3, 12), (2.1, 0.3, 8, 8), (10_000.0, 0.3, 3, 500)],
 )
 def test_slowest_part_decides_the_interval(transfer, merge, lag, interval) -> None:
     assert choose_interval(20, count_busy_seconds(transfer, merge), lag) == interval
@@ -28,16 +28,4 @@ def test_a_round_near_the_end_comes_earlier_if_the_last_one_would_be_much_longer
 
 
 def test_processor_that_trains_merges_more_rarely() -> None:
-    assert [count_busy_seconds(0.0, 1.0, trains_on_cpu=on_cpu) for on_cpu in (False, True)] == [5.0, 8.0]
-
-
-@pytest.mark.parametrize(("aggregators", "seconds"), [(1, 5.0), (2, 2.5), (8, 2.5)])
-def test_nodes_that_share_the_aggregating_merge_up_to_twice_as_often(aggregators, seconds):
-    assert count_busy_seconds(0.0, 1.0, aggregators=aggregators) == seconds
-    assert count_busy_seconds(0.0, 1.0, trains_on_cpu=True, aggregators=aggregators) == 8.0
-
-
-@pytest.mark.parametrize(("step", "seconds"), [(1, 8.0), (80, 8.0), (120, 12.0), (160, 16.0), (10**6, 16.0)])
-def test_later_merges_take_less_of_a_processor_that_trains(step, seconds):
-    assert count_busy_seconds(0.0, 1.0, trains_on_cpu=True, step=step) == pytest.approx(seconds)
-    assert count_busy_seconds(0.0, 1.0, step=step) == 5.0
+    assert [count_busy_seconds(0.0, 3.0, spares_processor=on_cpu) for on_cpu in (False, True)] == [4.0, 24.0]

@@ -48,11 +48,12 @@ async def test_slow_nodes_merge_each_last_round_once(place: Place, monkeypatch: 
 def test_merge_time_is_shared_by_the_fragments_and_ignores_accidents():
     small, large = (FragmentLayout(index, (Piece("w", (size,), 0),)) for index, size in enumerate((100, 300)))
     queue = MergeQueue([small, large])
-    for layout in (small, large) * 2:
-        queue.record_merge(layout, 60.0)
-    assert queue.model_seconds == 0.0
-    queue.record_merge(large, 60.0)
-    assert queue.model_seconds == 0.0, "one slow merge says little"
-    for layout, seconds in ((small, 1.0), (large, 60.0), (large, 3.0)) * 2:
-        queue.record_merge(layout, seconds)
-    assert queue.model_seconds == 4.0
+    for busy_seconds in (30.0, 60.0):
+        queue.record_commit("a", 0.0, busy_seconds)
+    assert queue.work_seconds == 0.0, "the first merge says little"
+    for busy_seconds in (61.0, 64.0, 65.0, 124.0):
+        queue.record_commit("a", 0.0, busy_seconds)
+    assert queue.work_seconds == 4.0
+    for busy_seconds in (126.0, 132.0, 134.0, 140.0):
+        queue.record_commit("a", 0.0, busy_seconds)
+    assert queue.work_seconds == 8.0
