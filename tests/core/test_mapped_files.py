@@ -19,6 +19,7 @@ from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.aligner import Aligner, AlignmentPolicy
 from gradientmail_core.errors import DiskFailed
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualClock
@@ -164,6 +165,24 @@ async def test_run_survives_disk_that_fails_at_any_moment_of_a_round(
     for name, values in (await read_committed_parameters(place.mailbox)).items():
         assert np.abs(values - 99.9).max() < 0.099, "trained, and never mixed with zeros"
         assert all(np.array_equal(node.model.values[name], values) for node in nodes)
+
+
+async def test_job_keeps_further_snapshots_in_files_and_merges_no_lost_one(
+    place: Place, fail_disk: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("gradientmail_core.algorithms.fragment_count.MAX_HELD_ELEMENTS", 1)
+    in_files = []
+
+    def note(snapshot):
+        in_files.append(large_arrays.is_in_file(snapshot.values))
+        if len(in_files) == 4:
+            fail_disk()
+
+    node = place.launch("a", settings=DiLoCo(fragments=4), job=Job(20), model=ToyModel(fill=100.0), on_snapshot=note)
+    with pytest.raises(DiskFailed):
+        await wait_until_done([node])
+    assert in_files[:4] == [False, False, True, True]
+    assert all(values.min() > 99 for values in (await read_committed_parameters(place.mailbox)).values())
 
 
 def test_change_from_lost_commit_is_not_applied(fail_disk: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:

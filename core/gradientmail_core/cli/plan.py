@@ -36,7 +36,9 @@ from gradientmail_core.sim.processor_speed import measure_slowdown
 from gradientmail_core.sim.settings_search import (
     CHOSEN,
     INTERVAL_TOLERANCE,
+    LATENCIES,
     LEAST_USEFUL_SHARE,
+    USUAL_LATENCY,
     Estimate,
     PlanRequest,
     make_code,
@@ -94,7 +96,8 @@ def plan_run(
     lora: Annotated[bool, Parameter(negative="")] = False,
     nodes: Positive = 2,
     bandwidth: Bandwidth = 12.5e6,
-    latency: Duration = 0.03,
+    latency: Duration | None = None,
+    write_latency: Duration | None = None,
     step_seconds: Duration = 1.0,
     steps: Count = 20_000,
     tokens: Count = 1024,
@@ -123,7 +126,8 @@ def plan_run(
         lora: The trained parameters are new LoRA adapters, half of which are zeros. Their upload is shorter.
         nodes: Number of machines.
         bandwidth: Bandwidth of each machine to the store.
-        latency: Latency of a request to the store.
+        latency: Latency of a read from the store. By default 30 ms, and 120 ms with r2.
+        write_latency: Latency of a write, if that is longer. By default 200 ms with r2.
         step_seconds: Duration of an optimizer step on one machine.
         steps: Optimizer steps of the whole training, as on one machine. The machines share them.
         tokens: Tokens in each step of a machine.
@@ -146,11 +150,13 @@ def plan_run(
             "This plan is too pessimistic for LoRA: it counts all parameters of the model. Pass only those of the "
             "adapters with --parameters. PEFT's print_trainable_parameters() shows their number."
         )
+    usual_read, usual_write = LATENCIES.get(store, (USUAL_LATENCY, None))
     request = PlanRequest(
         parameters=size.parameters,
         nodes=nodes,
         bandwidth=bandwidth,
-        latency=latency,
+        latency=latency or usual_read,
+        write_latency=write_latency or usual_write,
         step_seconds=step_seconds,
         steps=steps,
         tokens=tokens,
@@ -204,6 +210,7 @@ async def _measure_connection(request: PlanRequest, url: str) -> PlanRequest:
     return replace(
         request,
         latency=max(figures[LATENCY]["get_median_s"], 1e-4),
+        write_latency=max(figures[LATENCY]["put_median_s"], figures[LATENCY]["create_median_s"]),
         bandwidth=min(speed["up_bytes_per_s"], speed["down_bytes_per_s"]),
         prices=find_prices(mailbox.url),
         url=url,
@@ -359,6 +366,7 @@ def plan_to_json(forecast: Forecast, estimates: Sequence[Estimate]) -> dict[str,
         "nodes": request.nodes,
         "bandwidth": request.bandwidth,
         "latency": request.latency,
+        "write_latency": max(request.write_latency or 0.0, request.latency),
         "step_seconds": request.step_seconds,
         "store": request.prices.store,
         "steps": request.steps,

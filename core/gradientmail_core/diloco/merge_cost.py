@@ -1,7 +1,7 @@
 """What a merge costs in bytes, seconds and dollars."""
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gradientmail_core.algorithms import default_codec, job_rhythm
 from gradientmail_core.algorithms.default_codec import EXACT, FORMATS, count_bytes, find_change_codec
@@ -62,6 +62,21 @@ class MergeCost:
             return 0.0
         return space_merges(budget, self.count_dollars(prices), estimate_idle_cost(prices, timeouts))
 
+    def choose_delta_codec(self, wanted: float, bytes_per_second: float, prices: Prices, timeouts: Timeouts) -> str:
+        """Return the best format for the deltas, if so many seconds are ``wanted`` between two merges."""
+        if self.settings.delta_codec != AUTOMATIC:
+            return self.settings.delta_codec
+        costs = {codec: replace(self, delta_codec=codec) for codec in FORMATS}
+        # If the budget holds the run back anyway, a format is affordable whose bytes cost little beside the requests.
+        least = (1 + RESERVE) * costs[FORMATS[0]].find_affordable_interval(prices, timeouts)
+        return default_codec.choose_delta_codec(
+            self.parameters,
+            wanted,
+            lambda codec: costs[codec].link_bytes / bytes_per_second,
+            lambda codec: costs[codec].find_affordable_interval(prices, timeouts) <= max(wanted, least),
+            has_feedback=self.settings.feedback_decay is not None,
+        )
+
     def find_daily_cost(self, interval_seconds: float, prices: Prices, timeouts: Timeouts) -> float:
         """Return the dollars for each node and day if merges are so many seconds apart."""
         return estimate_idle_cost(prices, timeouts) + self.count_dollars(prices) * SECONDS_PER_DAY / interval_seconds
@@ -91,14 +106,17 @@ class Pace:
     def _parameters(self) -> int:
         return round(self.host.scale * sum(layout.size for layout in self.run.layouts))
 
+    @property
+    def _speed(self) -> float:
+        return self.host.uploader.measured_speed or default_codec.ASSUMED_BYTES_PER_SECOND
+
     def find_cost(self, delta_codec: str) -> MergeCost:
         """Return what a merge costs with deltas in this format."""
         return MergeCost(self.run.settings, self._parameters, self.nodes, delta_codec)
 
     def find_transfer_seconds(self, delta_codec: str) -> float:
         """Return for how long a merge of the whole model occupies this node's connection."""
-        speed = self.host.uploader.measured_speed or default_codec.ASSUMED_BYTES_PER_SECOND
-        return self.find_cost(delta_codec).link_bytes / speed
+        return self.find_cost(delta_codec).link_bytes / self._speed
 
     def find_affordable_interval(self, delta_codec: str) -> float:
         """Return how many seconds the budget wants between two merges."""
@@ -112,17 +130,6 @@ class Pace:
 
     def choose_delta_codec(self, wanted: float, *, is_alone: bool = False) -> str:
         """Return the format of this node's delta, if so many seconds are ``wanted`` between two merges."""
-        settings = self.run.settings
-        if settings.delta_codec != AUTOMATIC:
-            return settings.delta_codec
-        if is_alone:
+        if is_alone and self.run.settings.delta_codec == AUTOMATIC:
             return default_codec.choose_lone_codec(self._parameters)
-        # If the budget holds the run back anyway, a format is affordable whose bytes cost little beside the requests.
-        least = (1 + RESERVE) * self.find_affordable_interval(default_codec.FORMATS[0])
-        return default_codec.choose_delta_codec(
-            self._parameters,
-            wanted,
-            self.find_transfer_seconds,
-            lambda codec: self.find_affordable_interval(codec) <= max(wanted, least),
-            has_feedback=settings.feedback_decay is not None,
-        )
+        return self.find_cost(FORMATS[0]).choose_delta_codec(wanted, self._speed, self.host.prices, self.host.timeouts)

@@ -7,15 +7,17 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final
 
+from gradientmail_core.algorithms import job_rhythm
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
-from gradientmail_core.diloco.merge_cost import MergeCost
+from gradientmail_core.diloco.merge_cost import MergeCost, estimate_idle_cost
 from gradientmail_core.diloco.merge_warnings import find_budget_limit
 from gradientmail_core.events import BudgetLimitsMerges
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.computing import estimate_work_seconds
+from gradientmail_core.sim.fleet import Fleet
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.settings_search import (
     BYTES_MERGED,
@@ -27,13 +29,19 @@ from gradientmail_core.sim.settings_search import (
 from gradientmail_core.units import SECONDS_PER_DAY
 
 MAX_NODES, MAX_NODE_FRAGMENTS = 16, 64
-"""Most simulated nodes, and most of them times the fragments. With more, a plan would take minutes."""
+"""Most simulated nodes, and most of them times the fragments of the steady state. With more, it takes minutes."""
 MAX_NODES_WITH_BUDGET: Final = 4
 """A budget can put hours between two merges, in which each simulated node sends its heartbeats."""
-LEAST_STEPS, LEAST_CYCLES = 600, 72
-"""The simulation lasts for so many steps of all nodes, and so many transfers of the model. By then, all have merged."""
-MAX_STRIDES: Final = 1000
-"""Of all nodes together. With more steps, several are simulated at once."""
+FEWEST_MERGES, MOST_MERGES, SIMULATED_SNAPSHOTS = 8, 24, 1000
+"""The simulation lasts for about so many merges, more of them if they have few snapshots. Each takes milliseconds."""
+INITIAL_UPLOADS: Final = 4
+"""It also lasts for so many times the upload of the initial model, which shares the link and slows the merges down."""
+STRIDES_PER_MERGE: Final = 20
+"""If more steps lie between two merges, several are simulated at once."""
+ROUND_LATENCIES: Final = 3
+"""A round has so many writes in a row, and as many reads."""
+GROWTH: Final = 0.05
+"""The rest of a long job is computed in pieces, each of which adds this part to its steps."""
 MAX_CYCLE_SECONDS: Final = 30.0
 """Longer transfers, and the steps with them, are simulated faster: nodes poll while they wait, which takes long."""
 
@@ -89,44 +97,48 @@ def make_steady_request(request: PlanRequest) -> PlanRequest:
     return replace(request, nodes=nodes, steps=max(request.steps // request.nodes, 1))
 
 
-def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
-    """Simulate the start and the end of a training. In between, a long one continues as in its ``steady`` state."""
-    nodes = steady.outcome.fleet.nodes
-    cycle_seconds = BYTES_MERGED * request.parameters / request.bandwidth
-    own_steps = min(
-        request.steps / request.nodes, max(LEAST_STEPS / nodes, LEAST_CYCLES * cycle_seconds / request.step_seconds)
-    )
-    stride, speed = math.ceil(own_steps * nodes / MAX_STRIDES), max(cycle_seconds / MAX_CYCLE_SECONDS, 1.0)
+def make_job_fleet(request: PlanRequest, settings: DiLoCo, speed: float = 1.0) -> Fleet:
+    """Return the planned nodes, with all fragments. Everything takes a ``speed``-th of its time."""
     fleet = make_fleet(
-        replace(steady.settings, fragments=min(steady.settings.fragments, MAX_SIMULATED_FRAGMENTS)),
-        nodes=nodes,
+        settings.for_size(request.parameters),
+        nodes=request.nodes,
         parameters=round(request.parameters / speed),
         bandwidth=request.bandwidth,
         latency=request.latency / speed,
+        write_latency=(request.write_latency or 0.0) / speed,
         step_seconds=request.step_seconds / speed,
         seconds=math.inf,
         tokens=request.tokens,
     )
-    strides = max(round(own_steps * nodes / stride), 1)
-    fleet = replace(fleet, stride=stride, prices=request.prices, jitter=0.02)
-    fleet = replace(fleet, trains_on_cpu=request.trains_on_cpu, slowdown=request.slowdown)
-    timing = time_job(fleet, strides, request.initial_bits)
-    simulated_steps = strides * stride / nodes
+    return replace(
+        fleet, prices=request.prices, jitter=0.02, trains_on_cpu=request.trains_on_cpu, slowdown=request.slowdown
+    )
+
+
+def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
+    """Simulate the start and the end of a training. In between, a long one continues at the pace that it has found.
+
+    The ``steady`` state gives the settings, the number of nodes to simulate, and what crashes cost.
+    """
+    settings, nodes, prices = steady.settings, steady.outcome.fleet.nodes, request.prices
+    simulated = replace(request, nodes=nodes)
+    strides, stride = _choose_length(simulated, settings, request.steps / request.nodes)
+    speed = max(BYTES_MERGED * request.parameters / request.bandwidth / MAX_CYCLE_SECONDS, 1.0)
+    timing = time_job(replace(make_job_fleet(simulated, settings, speed), stride=stride), strides, request.initial_bits)
+    simulated_steps, traffic = strides * stride / nodes, timing.traffic
     later_steps = max(request.steps / request.nodes - simulated_steps, 0.0)
+    later_merges, later_bytes = _count_later_merges(simulated, settings, simulated_steps, later_steps, timing.interval)
     # The simulation of the start and the end has no crashes.
     exposed_steps = later_steps + (simulated_steps if request.mtbf is not None else 0.0)
     useful_share = min(max(steady.useful_share, 0.01), 1.0)
     if request.mtbf is not None:  # a few merges may well pass without a crash
         useful_share = min(useful_share, request.mtbf / (request.mtbf + request.down))
-    interval = _find_later_interval(request, steady)
-    later_merges = later_steps / interval
-    training_seconds = (timing.seconds - timing.joining_seconds - timing.leaving_seconds) * speed
-    merge_seconds = max(training_seconds - timing.most_steps * request.step_seconds, 0.0) / max(timing.merges, 1.0)
     later_seconds = (later_steps + exposed_steps * (1 / useful_share - 1)) * request.step_seconds
-    later_seconds += later_merges * merge_seconds
+    later_seconds += later_merges * timing.interval * timing.pause_seconds * speed
     seconds = timing.seconds * speed + later_seconds
-    traffic, prices = timing.traffic, request.prices
-    later_egress = steady.egress_dollars * later_seconds / SECONDS_PER_DAY * max(steady.interval, 1) / interval
+    idle_dollars = estimate_idle_cost(prices, Timeouts()) / SECONDS_PER_DAY
+    simulated_dollars = prices.cost(traffic.puts + traffic.lists, traffic.gets, 0) / nodes
+    merge_dollars = max(simulated_dollars - idle_dollars * timing.seconds, 0.0) / max(timing.merges, 1.0)
     return Forecast(
         request=request,
         seconds=seconds,
@@ -134,26 +146,63 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
         leaving_seconds=timing.leaving_seconds * speed,
         most_steps=min(timing.most_steps + later_steps, request.steps),
         # The first merges come before the run knows its pace. Nothing is gained from them if no others follow.
-        merges=min(timing.merges + later_merges, 1 + 2 * request.steps / request.nodes / max(steady.interval, 1)),
-        egress_dollars=prices.cost(0, 0, traffic.bytes_down) * speed / nodes + later_egress,
-        request_dollars=prices.cost(traffic.puts + traffic.lists, traffic.gets, 0) / nodes
-        + steady.request_dollars * (seconds - timing.seconds) / SECONDS_PER_DAY,
+        merges=min(
+            timing.merges + later_merges,
+            1 + 2 * request.steps / request.nodes / _count_affordable_steps(simulated, settings, FORMATS[0]),
+        ),
+        egress_dollars=prices.cost(0, 0, traffic.bytes_down * speed / nodes + later_bytes),
+        request_dollars=simulated_dollars + later_merges * merge_dollars + idle_dollars * (seconds - timing.seconds),
     )
 
 
-def _find_later_interval(request: PlanRequest, steady: Estimate) -> float:
-    """Return the steps between the later merges. The ``steady`` state is simulated without their processor time."""
-    if steady.settings.sync_every:
-        return max(steady.interval, 1)
-    return max(steady.interval, min(_count_busy_steps(request, steady.settings, 0.0), LONGEST_INTERVAL), 1)
+def _choose_length(request: PlanRequest, settings: DiLoCo, own_steps: float) -> tuple[int, int]:
+    """Return how many strides all nodes simulate, and the steps of each, if every node has so many to train."""
+    interval = max(_guess_shortest_interval(request, settings), settings.sync_every)
+    merges = min(max(SIMULATED_SNAPSHOTS / request.nodes / settings.fragments, FEWEST_MERGES), MOST_MERGES)
+    upload_seconds = request.parameters * request.initial_bits / 8 / request.nodes / request.bandwidth
+    steps = min(own_steps, max(merges * interval, INITIAL_UPLOADS * upload_seconds / request.step_seconds))
+    stride = max(int(min(interval, steps) / STRIDES_PER_MERGE), 1)
+    return max(round(steps * request.nodes / stride), 1), stride
+
+
+def _guess_shortest_interval(request: PlanRequest, settings: DiLoCo) -> float:
+    """Return about how many steps a merge needs if price is no object."""
+    link_bytes = MergeCost(settings, request.parameters, request.nodes, FORMATS[0]).link_bytes
+    latencies = ROUND_LATENCIES * (request.latency + max(request.write_latency or 0.0, request.latency))
+    return max(
+        _count_busy_steps(request, settings, link_bytes / request.bandwidth) + latencies / request.step_seconds, 1.0
+    )
+
+
+def _count_affordable_steps(request: PlanRequest, settings: DiLoCo, codec: str) -> int:
+    seconds = MergeCost(settings, request.parameters, request.nodes, codec).find_affordable_interval(
+        request.prices, Timeouts()
+    )
+    return job_rhythm.choose_interval(1, request.step_seconds, 0.0, seconds)
+
+
+def _count_later_merges(
+    request: PlanRequest, settings: DiLoCo, step: float, steps: float, shortest: float
+) -> tuple[float, float]:
+    """Return the merges in so many ``steps`` of a node after ``step``, and the bytes that it downloads for them."""
+    merges, downloaded, last_step = 0.0, 0.0, step + steps
+    cost = MergeCost(settings, request.parameters, request.nodes, FORMATS[0])
+    while step < last_step:
+        piece = min(max(GROWTH * step, 1.0), last_step - step)
+        wanted = settings.sync_every or job_rhythm.find_wanted_interval(round(step + piece / 2), 1)
+        codec = cost.choose_delta_codec(wanted * request.step_seconds, request.bandwidth, request.prices, Timeouts())
+        count = piece / max(wanted, shortest, _count_affordable_steps(request, settings, codec))
+        downloaded += count * replace(cost, delta_codec=codec).bytes_down
+        merges, step = merges + count, step + piece
+    return merges, downloaded
 
 
 def forecast_budget_limit(request: PlanRequest, steady: Estimate) -> BudgetLimitsMerges | None:
     """Return what the default budget takes from the middle of the training, if that is much."""
-    cost = MergeCost(steady.settings, request.parameters, request.nodes, FORMATS[0])
-    busy_steps = _count_busy_steps(request, steady.settings, cost.link_bytes / request.bandwidth)
-    lag_steps = BYTES_MERGED * request.parameters / request.bandwidth / request.step_seconds
-    wanted = steady.settings.find_wanted_interval(request.steps // request.nodes // 2, busy_steps, lag_steps)
+    settings = steady.settings
+    cost = MergeCost(settings, request.parameters, request.nodes, FORMATS[0])
+    shortest = min(math.ceil(_guess_shortest_interval(request, settings)), LONGEST_INTERVAL)
+    wanted = settings.sync_every or max(job_rhythm.find_wanted_interval(request.steps // 2, request.nodes), shortest)
     return find_budget_limit(cost, wanted, request.step_seconds, request.prices, Timeouts())
 
 

@@ -4,7 +4,9 @@ Unlike in other simulations, the initial parameters take their time to travel, a
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import fmean
 from typing import Final
 
 from gradientmail_core.diloco.node import Node
@@ -12,6 +14,7 @@ from gradientmail_core.mailbox.base import Body
 from gradientmail_core.protocol.base_parts import SMALL_SHARE
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.keys import BASE
+from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.sim.computing import ComputingClock
 from gradientmail_core.sim.fleet import SCALED_ELEMENTS, Fleet, FleetRun, ScaledModel
 from gradientmail_core.sim.node import SimulatedNode, StridingLearner, ToyModel, wait_until_done
@@ -31,6 +34,8 @@ class JobTiming:
     """The last node trained after ``joining_seconds``, and the last step was ``leaving_seconds`` before the end.
 
     ``most_steps`` are those of the node that trained most. ``merges`` counts those of the model with several nodes.
+    Once the run had found its pace, merges were ``interval`` steps of a node apart, which is 0 if there were too few.
+    Each step was then followed by ``pause_seconds`` on average.
     """
 
     seconds: float
@@ -39,6 +44,8 @@ class JobTiming:
     most_steps: int
     merges: float
     traffic: Traffic
+    interval: float
+    pause_seconds: float
 
 
 def time_job(fleet: Fleet, strides: int, initial_bits: float = 32.0) -> JobTiming:
@@ -56,12 +63,14 @@ class _TimedNode(SimulatedNode):
     """
 
     last_step_at = 0.0
+    step_ends: list[float]
     request_seconds = REQUEST_SECONDS
     _lost_seconds = 0.0
 
     async def _count_step(self, engine: Node, learner: StridingLearner) -> None:
         assert isinstance(self.clock, ComputingClock)
         self.last_step_at, versions = self.clock.now(), sum(learner.versions)
+        self.step_ends.append(self.last_step_at)
         learner.steps_left *= self.stride  # the job counts strides
         await super()._count_step(engine, learner)
         seconds = (sum(learner.versions) - versions) * self.clock.parameters * ALIGN_SECONDS
@@ -93,6 +102,7 @@ class _JobRun(FleetRun):
         node.rest_seconds = max(node.rest_seconds, REST_SHARE * max(node.stride * node.step_seconds, transfer_seconds))
         values = {name: getattr(node, name) for name in SimulatedNode.__slots__}
         timed = _TimedNode(**values | {"job": Job(self._strides), "min_nodes": self._fleet.nodes})
+        timed.step_ends = []
         timed.request_seconds *= self._fleet.slowdown
         return timed.launch()
 
@@ -101,12 +111,29 @@ class _JobRun(FleetRun):
             self.launch(number)
         await wait_until_done(self._launched)
         seconds, nodes = self.loop.time(), [node for node in self._launched if isinstance(node, _TimedNode)]
-        merges = sum(record.participant_count > 1 for record in await self._read_merges())
+        merges = [record for record in await self._read_merges() if record.participant_count > 1]
         return JobTiming(
             seconds=seconds,
             joining_seconds=max(node.started_at or 0.0 for node in nodes),
             leaving_seconds=seconds - max(node.last_step_at for node in nodes),
             most_steps=max(node.learner.state.local_step for node in nodes if node.learner is not None),
-            merges=merges / self._fragments,
+            merges=len(merges) / self._fragments,
             traffic=self.traffic,
+            interval=_measure_interval(merges, self._fragments),
+            pause_seconds=fmean(map(_measure_pause, nodes)),
         )
+
+
+def _measure_interval(merges: Sequence[RoundRecord], fragments: int) -> float:
+    """Return a node's mean steps in the later half of each fragment's merges, without the last one."""
+    steps: list[int] = []
+    for fragment in range(fragments):
+        own = [record for record in merges if record.round % fragments == fragment]
+        steps += [one.steps for record in own[len(own) // 2 : -1] for one in record.participants]
+    return fmean(steps or [0])
+
+
+def _measure_pause(node: _TimedNode) -> float:
+    """Return the mean time between two steps, without those around the start and the end."""
+    ends = node.step_ends[len(node.step_ends) // 3 : len(node.step_ends) * 5 // 6]
+    return max((ends[-1] - ends[0]) / (len(ends) - 1) / node.stride - node.step_seconds, 0.0) if ends[1:] else 0.0

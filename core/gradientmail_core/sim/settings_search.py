@@ -39,6 +39,10 @@ DELTA_CODECS = ("INT2", "INT4")
 """The shortest formats that didn't raise the loss of small trainings."""
 INTERVAL_TOLERANCE = 1.25
 
+USUAL_LATENCY = 0.03
+LATENCIES: Mapping[Prices, tuple[float, float]] = {R2: (0.12, 0.2)}
+"""The seconds of a read and of a write that a plan assumes, for stores that are known to be slower than usual."""
+
 EXAMPLE_URLS: Mapping[Prices, str] = {
     S3: "s3://my-bucket/run-1",
     R2: "s3://my-bucket/run-1?endpoint_url=https://ACCOUNT.r2.cloudflarestorage.com",
@@ -55,13 +59,13 @@ class PlanRequest:
 
     ``max_cost`` is the budget in dollars for each node and day, at the store's ``prices``. The middle of a training of
     so many ``steps`` is simulated. The trained parameters begin with the precision of ``dtype``. For ``slowdown``,
-    see :mod:`gradientmail_core.sim.processor_speed`.
+    see :mod:`gradientmail_core.sim.processor_speed`. Writes have the ``latency`` of reads, or a ``write_latency``.
     """
 
     parameters: int
     nodes: int
     bandwidth: float
-    latency: float = 0.03
+    latency: float = USUAL_LATENCY
     step_seconds: float = 1.0
     steps: int = 20_000
     tokens: int = 1024
@@ -74,6 +78,7 @@ class PlanRequest:
     dtype: Literal["F32", "BF16"] = "F32"
     is_lora: bool = False
     slowdown: float = 1.0
+    write_latency: float | None = None
 
     @property
     def initial_bits(self) -> float:
@@ -192,6 +197,7 @@ def make_steady_fleet(request: PlanRequest, settings: DiLoCo, fragments: int = M
         parameters=round(request.parameters * part),
         bandwidth=request.bandwidth,
         latency=request.latency,
+        write_latency=request.write_latency,
         step_seconds=request.step_seconds * part,
         seconds=time_limit,
         tokens=request.tokens,

@@ -80,6 +80,16 @@ def test_size_comes_from_a_name_or_a_configuration(tmp_path: Path, capsys: pytes
         assert find_model_size(None, model, None).parameters == pytest.approx(124e6, rel=0.01)
 
 
+@pytest.mark.parametrize(
+    ("options", "latencies"), [("--store r2", (0.12, 0.2)), ("--latency 0.15 --write-latency 0.6", (0.15, 0.6))]
+)
+def test_writes_have_their_own_latency(options, latencies, tmp_path: Path) -> None:
+    file = tmp_path / "plan.json"
+    assert run_command(["plan", *FAST, "--parameters=1M", "--steps=20", *options.split(), "--json", str(file)]) == 0
+    plan = json.loads(file.read_text())
+    assert (plan["latency"], plan["write_latency"]) == latencies
+
+
 def test_connection_is_measured(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["plan", "--parameters", "1M", "--step-seconds", "0.1", "--measure", str(tmp_path)]) == 0
     assert "a store of your own" in capsys.readouterr().out

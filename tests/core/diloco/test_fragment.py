@@ -281,5 +281,5 @@ async def test_next_committer_deletes_what_others_left(place: Place) -> None:
     bench.run_view.update_from_listing([SnapshotKey(2, "c")])
     bench.set_latest(await bench.commit_as("a", aggregator="a"))
     await bench.fragment.maintain()
-    await bench.fragment._garbage_collector.collect_after_commit(bench.latest, [])
+    await bench.fragment.garbage_collector.collect_after_commit(bench.latest, [])
     assert bench.place.listed("live/deltas/") == []

@@ -4,8 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from gradientmail_core.engine.training_load import TrainingLoad
-from gradientmail_core.sim import forecast
+from benchmarks.merge_rate import make_job, simulate_in_full
 from gradientmail_core.sim.forecast import forecast_job, make_steady_request
 from gradientmail_core.sim.settings_search import INITIAL_BITS, PlanRequest, simulate_default
 
@@ -27,31 +26,26 @@ def test_slow_processor_takes_more_of_the_training():
     assert 160 < predict(fast).seconds < predict(replace(fast, slowdown=5.0)).seconds / 1.1
 
 
-def test_processor_is_not_spared_for_a_training_that_leaves_it_idle(monkeypatch):
-    request = PlanRequest(80_000_000, 2, bandwidth=5e7, step_seconds=1.0, steps=160, trains_on_cpu=True, slowdown=5.0)
-    busy = predict(request).merges
-    monkeypatch.setattr(TrainingLoad, "is_idle", True)
-    assert predict(request).merges > 1.2 * busy
+@pytest.mark.parametrize(
+    "job",
+    [
+        PlanRequest(10**9, 2, bandwidth=125e6, step_seconds=2.0, steps=3000, trains_on_cpu=True, slowdown=3.0),
+        replace(ADAPTERS, parameters=250_000_000, steps=5000),
+        make_job(1e6, 2, 100, 3.0, 1000),
+    ],
+    ids=["processor", "link and budget", "growing interval"],
+)
+def test_shortcuts_agree_with_a_simulation_of_all_steps(job):
+    short, whole = predict(job), simulate_in_full(job)
+    dollars = job.prices.cost(whole.traffic.puts + whole.traffic.lists, whole.traffic.gets, whole.traffic.bytes_down)
+    assert short.seconds == pytest.approx(whole.seconds, rel=0.05 if job.trains_on_cpu else 0.02)
+    assert short.merges == pytest.approx(whole.merges, rel=0.2)
+    assert short.store_dollars == pytest.approx(dollars / job.nodes, rel=0.3)
 
 
-def test_later_merges_are_as_rare_as_the_processor_needs(monkeypatch):
-    request = PlanRequest(10**9, 2, bandwidth=125e6, step_seconds=2.0, steps=3000, trains_on_cpu=True, slowdown=3.0)
-    short = predict(request)
-    monkeypatch.setattr(forecast, "LEAST_STEPS", 10**6)
-    whole = predict(request)
-    assert short.seconds == pytest.approx(whole.seconds, rel=0.05)
-    assert (short.merges, short.egress_dollars) == pytest.approx((whole.merges, whole.egress_dollars), rel=0.3)
-
-
-def test_shortcuts_agree_with_a_simulation_of_all_steps(monkeypatch):
-    request = replace(ADAPTERS, parameters=250_000_000, steps=5000)
-    short = predict(request)
-    monkeypatch.setattr(forecast, "LEAST_STEPS", 10**6)
-    monkeypatch.setattr(forecast, "MAX_STRIDES", 10**6)
-    monkeypatch.setattr(forecast, "MAX_CYCLE_SECONDS", 10**6)
-    whole = predict(request)
-    assert short.seconds == pytest.approx(whole.seconds, rel=0.02)
-    assert (short.merges, short.store_dollars) == pytest.approx((whole.merges, whole.store_dollars), rel=0.3)
+def test_slow_writes_make_merges_rarer():
+    job = make_job(1e6, 2, 1000, 0.3, 200)
+    assert predict(replace(job, write_latency=0.6)).merges < 0.7 * predict(job).merges
 
 
 @pytest.mark.parametrize("steps", [1, 50])
