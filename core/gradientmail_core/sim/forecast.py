@@ -137,8 +137,11 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
     later_seconds += later_merges * timing.interval * timing.pause_seconds * speed
     seconds = timing.seconds * speed + later_seconds
     idle_dollars = estimate_idle_cost(prices, Timeouts()) / SECONDS_PER_DAY
-    simulated_dollars = prices.cost(traffic.puts + traffic.lists, traffic.gets, 0) / nodes
-    merge_dollars = max(simulated_dollars - idle_dollars * timing.seconds, 0.0) / max(timing.merges, 1.0)
+    simulated_dollars, training_dollars = (
+        prices.cost(each.puts + each.lists, each.gets, 0) / nodes for each in (traffic, timing.training_traffic)
+    )
+    training_seconds = timing.seconds - timing.joining_seconds - timing.leaving_seconds
+    merge_dollars = max(training_dollars - idle_dollars * training_seconds, 0.0) / max(timing.merges, 1.0)
     return Forecast(
         request=request,
         seconds=seconds,

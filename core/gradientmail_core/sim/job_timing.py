@@ -5,7 +5,7 @@ Unlike in other simulations, the initial parameters take their time to travel, a
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Final
 
@@ -35,7 +35,7 @@ class JobTiming:
 
     ``most_steps`` are those of the node that trained most. ``merges`` counts those of the model with several nodes.
     Once the run had found its pace, merges were ``interval`` steps of a node apart, which is 0 if there were too few.
-    Each step was then followed by ``pause_seconds`` on average.
+    Each step was then followed by ``pause_seconds`` on average. ``training_traffic`` leaves out joining and leaving.
     """
 
     seconds: float
@@ -46,6 +46,7 @@ class JobTiming:
     traffic: Traffic
     interval: float
     pause_seconds: float
+    training_traffic: Traffic
 
 
 def time_job(fleet: Fleet, strides: int, initial_bits: float = 32.0) -> JobTiming:
@@ -64,17 +65,20 @@ class _TimedNode(SimulatedNode):
 
     last_step_at = 0.0
     step_ends: list[float]
+    traffic_at_steps: tuple[Traffic, ...] = ()
+    """At the end of the first step, and of the last one."""
     request_seconds = REQUEST_SECONDS
     _lost_seconds = 0.0
 
     async def _count_step(self, engine: Node, learner: StridingLearner) -> None:
-        assert isinstance(self.clock, ComputingClock)
+        assert isinstance(self.clock, ComputingClock) and isinstance(self.mailbox, SimulatedStore)
         self.last_step_at, versions = self.clock.now(), sum(learner.versions)
         self.step_ends.append(self.last_step_at)
+        self.traffic_at_steps = (*self.traffic_at_steps[:1], replace(self.mailbox.traffic))
         learner.steps_left *= self.stride  # the job counts strides
         await super()._count_step(engine, learner)
         seconds = (sum(learner.versions) - versions) * self.clock.parameters * ALIGN_SECONDS
-        if self.trains_on_cpu and isinstance(self.mailbox, SimulatedStore):
+        if self.trains_on_cpu:
             lost = self.clock.busy_seconds + self.request_seconds * self.mailbox.traffic.requests
             seconds, self._lost_seconds = seconds + lost - self._lost_seconds, lost
         await self.clock.sleep(seconds)
@@ -121,6 +125,7 @@ class _JobRun(FleetRun):
             traffic=self.traffic,
             interval=_measure_interval(merges, self._fragments),
             pause_seconds=fmean(map(_measure_pause, nodes)),
+            training_traffic=sum((ends[-1] - ends[0] for node in nodes if (ends := node.traffic_at_steps)), Traffic()),
         )
 
 

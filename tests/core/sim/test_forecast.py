@@ -26,6 +26,7 @@ def test_slow_processor_takes_more_of_the_training():
     assert 160 < predict(fast).seconds < predict(replace(fast, slowdown=5.0)).seconds / 1.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "job",
     [
