@@ -4,11 +4,11 @@ from typing import Final
 
 from transformers import Trainer
 
-from gradientmail_core.adapters.compared_configuration import describe_tokenizer, select_fields
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import fingerprint
-from gradientmail_core.adapters.torch_compared_training import describe_held_out
+from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
+from gradientmail_core.adapters.description.torch_description import describe_held_out
 from gradientmail_core.protocol.description_record import Description
-from gradientmail_core.session.several_models_in_one_process import Recipe
+from gradientmail_core.session.stages.earlier_trainings import Recipe
 
 _SCHEDULE: Final = ("learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio")
 

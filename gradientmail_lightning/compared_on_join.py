@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING
 
-from gradientmail_core.adapters.compared_configuration import describe_tokenizer
-from gradientmail_core.adapters.torch_compared_training import describe_held_out
+from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer
+from gradientmail_core.adapters.description.torch_description import describe_held_out
 from gradientmail_core.protocol.description_record import Description
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING
 
-from gradientmail_core.session.sigterm import TERMINATION
+from gradientmail_core.session.stopping.sigterm import TERMINATION
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

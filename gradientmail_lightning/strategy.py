@@ -27,11 +27,11 @@ from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQ
 from gradientmail_core.adapters.data_loading.torch_elastic_batches import BatchSizeFn, CommonOrder
 from gradientmail_core.adapters.data_loading.torch_sample_counting import count_samples
 from gradientmail_core.adapters.data_loading.torch_sampler_seeding import describe_fixed_order
+from gradientmail_core.adapters.description.torch_fingerprint import sample_weights
 from gradientmail_core.adapters.optimizer_step_hooks import is_skipped, reports_steps
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_parameter_names import is_a
-from gradientmail_core.adapters.torch_reinitialized import sample_weights
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.errors import ConfigurationError
@@ -45,13 +45,12 @@ from gradientmail_core.session.environment_variables import (
     algorithm_from_settings,
 )
 from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION
+from gradientmail_core.session.joining import check_steps_left
+from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
 from gradientmail_core.session.name_after_restart import new_node_name, resume_node_name
-from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
-from gradientmail_core.session.overtaken_by_faster_nodes import describe_overtaken
+from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
 from gradientmail_core.session.plugin_options import TrainerOptions, check_data_options, describe_unmerged_buffers
-from gradientmail_core.session.progress_bar_metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
-from gradientmail_core.session.reused_mailbox import check_steps_left
-from gradientmail_core.session.unfreezing import Stage, describe_next_stage
+from gradientmail_core.session.stages.stage import Stage, describe_next_stage
 from gradientmail_core.sinks import Reporter
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.model import Model

@@ -24,10 +24,9 @@ from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session import Session
 from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
-from gradientmail_core.session.node_session import NodeSession, SingleProcess
-from gradientmail_core.session.overtaken_by_faster_nodes import describe_overtaken
+from gradientmail_core.session.metrics import METRIC_PREFIX
+from gradientmail_core.session.node_session import NodeSession, SingleProcess, describe_overtaken
 from gradientmail_core.session.plugin_options import check_data_options
-from gradientmail_core.session.progress_bar_metrics import METRIC_PREFIX
 from gradientmail_mlx.data import (
     Batch,
     IterateBatches,

@@ -21,7 +21,7 @@ from mlx_lm.tuner.callbacks import TrainingCallback
 from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.adapters.mlx_checkpoint import MlxCheckpoint
 from gradientmail_core.adapters.mlx_distributed import MlxProcesses
-from gradientmail_core.adapters.mlx_reinitialized import sample_weights
+from gradientmail_core.adapters.mlx_parameter_selection import sample_weights
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import (
@@ -31,13 +31,14 @@ from gradientmail_core.events import (
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
-from gradientmail_core.session import Algorithm, Session, sigterm
+from gradientmail_core.session import Algorithm, Session
 from gradientmail_core.session.deprecated import accept_old_arguments
 from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
+from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess
 from gradientmail_core.session.plugin_options import TrainerOptions
 from gradientmail_core.session.plugin_stages import TrainerStages
-from gradientmail_core.session.reused_mailbox import check_steps_left
+from gradientmail_core.session.stopping import sigterm
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_mlx.callback import DataOptions, NodeCallback, expect_iterations, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens

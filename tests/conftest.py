@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-from gradientmail_core.session import several_models_in_one_process
+from gradientmail_core.session.stages import earlier_trainings
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, virtual_loop
 from tests.core.engine import parts
 from tests.core.gossip import parts as gossip_parts
@@ -136,8 +136,8 @@ def azure_server() -> Iterator[AzureServer]:
 def _process_state() -> Iterator[None]:
     """Forget the trainings of a test, and restore the level of the logger that the demo silences."""
     yield
-    several_models_in_one_process._TRAININGS.clear()
-    several_models_in_one_process._FIRST_STAGES.clear()
+    earlier_trainings._TRAININGS.clear()
+    earlier_trainings._FIRST_STAGES.clear()
     if "transformers" in sys.modules:
         logging.getLogger("transformers").setLevel(logging.WARNING)
 

@@ -13,7 +13,8 @@ import torch
 from gradientmail_core import DiLoCo, Session
 from gradientmail_core.adapters.file_claims import claim_file
 from gradientmail_core.mailbox import directory
-from gradientmail_core.session import load_latest, sigterm
+from gradientmail_core.session import load_latest
+from gradientmail_core.session.stopping import sigterm
 
 ROOT = Path(__file__).parents[1]
 

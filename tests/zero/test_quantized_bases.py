@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from gradientmail_core import RunMismatch, Session
-from gradientmail_core.adapters import torch_fingerprint
+from gradientmail_core.adapters.description import torch_fingerprint
 from gradientmail_core.adapters.torch import TorchModel
 
 pytestmark = pytest.mark.soak

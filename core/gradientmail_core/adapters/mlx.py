@@ -18,8 +18,13 @@ from mlx import nn
 from mlx.optimizers import MultiOptimizer, Optimizer
 from numpy.typing import NDArray
 
-from gradientmail_core.adapters.compared_configuration import select_fields
-from gradientmail_core.adapters.frozen_fingerprint import Chunks, HashedTensor, combined_digest, describe_tensors
+from gradientmail_core.adapters.description.compared_configuration import select_fields
+from gradientmail_core.adapters.description.frozen_fingerprint import (
+    Chunks,
+    HashedTensor,
+    combined_digest,
+    describe_tensors,
+)
 from gradientmail_core.adapters.mlx_parameter_selection import (
     ArrayLocation,
     Tree,

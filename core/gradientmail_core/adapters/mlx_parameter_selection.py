@@ -6,11 +6,14 @@ modules that only share an array don't: MLX updates them separately, so they are
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
 import mlx.core as mx
+import numpy as np
 from mlx import nn
+from mlx.nn import Module
 from mlx.utils import tree_flatten
+from numpy.typing import NDArray
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
@@ -123,3 +126,16 @@ def _refuse_untrainable(name: str, array: mx.array) -> None:
             f"{name} is trainable, but an array of {array.dtype} can't be merged.",
             "Freeze it, and train adapters such as LoRA.",
         )
+
+
+SAMPLES: Final = 64
+"""Values of each tensor. Distances that are estimated from so many are right within about a tenth."""
+
+
+def sample_weights(module: Module) -> dict[str, NDArray[np.float64]]:
+    """Return values of each trainable parameter."""
+    tensors = cast("list[tuple[str, mx.array]]", tree_flatten(module.trainable_parameters()))
+    # An odd distance doesn't stay in one column.
+    samples = {name: one.reshape(-1)[:: one.size // SAMPLES | 1].astype(mx.float32) for name, one in tensors}
+    mx.eval(samples)
+    return {name: np.array(values).astype(np.float64) for name, values in samples.items()}

@@ -24,13 +24,11 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradientmail_core.adapters import torch_deepspeed, torch_optimizer_state, torch_shards
-from gradientmail_core.adapters.frozen_fingerprint import combined_digest
-from gradientmail_core.adapters.torch_compared_training import describe_learning_rates
-from gradientmail_core.adapters.torch_description import describe_module
+from gradientmail_core.adapters.description.frozen_fingerprint import combined_digest
+from gradientmail_core.adapters.description.torch_description import describe_learning_rates, describe_module
+from gradientmail_core.adapters.description.torch_fingerprint import describe_tensors, fingerprint
 from gradientmail_core.adapters.torch_device_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
-from gradientmail_core.adapters.torch_fingerprint import describe_tensors, fingerprint
 from gradientmail_core.adapters.torch_moving_averages import LateAverages, find_copies, find_lookalikes
-from gradientmail_core.adapters.torch_outside_parameters import find_current_optimizers, find_optimizers, find_outside
 from gradientmail_core.adapters.torch_parameter_names import (
     is_a,
     unwrap,
@@ -40,6 +38,9 @@ from gradientmail_core.adapters.torch_parameter_selection import (
     ModelTensor,
     collect_buffers,
     collect_tensors,
+    find_current_optimizers,
+    find_optimizers,
+    find_outside,
     name_outside,
     refuse_equal_names,
     refuse_untrainable,

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from gradientmail_core.adapters.description.torch_fingerprint import wraps_tensors
 from gradientmail_core.adapters.torch_deepspeed import is_managed
 from gradientmail_core.adapters.torch_device_copies import overwrite, to_host
-from gradientmail_core.adapters.torch_fingerprint import wraps_tensors
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import Array, SavedState
 

@@ -11,8 +11,8 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from gradientmail_core.adapters.description.torch_fingerprint import wraps_tensors
 from gradientmail_core.adapters.torch_device_copies import overwrite, to_host
-from gradientmail_core.adapters.torch_fingerprint import wraps_tensors
 from gradientmail_core.adapters.torch_shards import gather, is_divided, is_dtensor, shape_of
 
 _PROBED_VALUES: Final = 256

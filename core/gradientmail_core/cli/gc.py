@@ -23,7 +23,7 @@ from gradientmail_core.inspect.gc_rules import (
 )
 from gradientmail_core.mailbox.store_info import SupportsUnfinishedWrites, UnfinishedWrites
 from gradientmail_core.session.command_timeouts import Connection, run_connected
-from gradientmail_core.session.unfreezing import StoredStage
+from gradientmail_core.session.stages.stage import StoredStage
 
 UPLOADS = "unfinished uploads"
 UNRECOGNIZED_SHOWN = 5

@@ -21,7 +21,7 @@ from typing import Final
 import numpy as np
 
 from gradientmail_core.adapters import adapt_model
-from gradientmail_core.adapters.frozen_fingerprint import HashedTensor, combined_digest, describe_tensors
+from gradientmail_core.adapters.description.frozen_fingerprint import HashedTensor, combined_digest, describe_tensors
 from gradientmail_core.adapters.selftest_models import Training, Trials, make_batch
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.events import Event, FragmentAligned

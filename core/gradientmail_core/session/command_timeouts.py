@@ -26,7 +26,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.signed_objects import protect_mailbox
-from gradientmail_core.session.unfreezing import StoredStage, open_stages
+from gradientmail_core.session.stages.stage import StoredStage, open_stages
 
 T = TypeVar("T")
 

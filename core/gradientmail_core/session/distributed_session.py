@@ -11,9 +11,9 @@ from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, SessionFailed
 from gradientmail_core.session.argument_checks import parse_sample_count
 from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.notebook_reruns import replace_earlier_sessions
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.split_data import SplitData
+from gradientmail_core.session.stages.notebook_reruns import replace_earlier_sessions
 from gradientmail_core.tensors.model import Model
 
 T = TypeVar("T")

@@ -27,7 +27,7 @@ from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.migration.tape_view import read_any_layout
 from gradientmail_core.session.signed_objects import protect_mailbox
-from gradientmail_core.session.unfreezing import open_newest_stage
+from gradientmail_core.session.stages.stage import open_newest_stage
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
 from gradientmail_core.tensors.schema import OUTSIDE_MODEL, Schema, schema_difference
 

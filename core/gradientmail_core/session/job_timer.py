@@ -14,7 +14,7 @@ from gradientmail_core.algorithms.speed_up_estimate import (
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.events import JobSummary
 from gradientmail_core.job.share import JobShare
-from gradientmail_core.session.notebook_reruns import find_module
+from gradientmail_core.session.stages.notebook_reruns import find_module
 from gradientmail_core.session.wiring import Parts
 
 T = TypeVar("T")

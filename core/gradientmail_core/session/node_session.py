@@ -11,18 +11,42 @@ import os
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, SupportsFloat, TypeVar
 
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.download_without_joining import load_latest
-from gradientmail_core.session.overtaken_by_faster_nodes import END_CHECK_STEPS, StepPlan
 from gradientmail_core.tensors.model import Model, RestorableModel, backup_parameters
 
 T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
+
+END_CHECK_STEPS: Final = 8
+"""Between merges, a node looks for the run's end only every so many steps: its processes have to communicate for it."""
+LAST_STEPS_SECONDS: Final = 2.0
+"""A node that needs no longer than this for its remaining steps makes them, although the run has reached its end."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepPlan:
+    """A node's own ``steps``, the run's step after them, and when it began."""
+
+    steps: int
+    last_step: int
+    started_at: float
+
+    def is_overtaken(self, trained: int, run_step: int, now: float) -> bool:
+        """Whether the run has reached the last step long before the node, which has ``trained`` so many steps."""
+        seconds_left = (self.steps - trained) * (now - self.started_at) / trained
+        return run_step >= self.last_step and seconds_left > LAST_STEPS_SECONDS
+
+
+def describe_overtaken(trained: int, last: int) -> str:
+    """Tell the user why a training ends before its last step."""
+    return f"faster nodes have taken the run to step {last:,}, so this one ends at its step {trained:,}."
 
 
 class NodeProcesses(Protocol):

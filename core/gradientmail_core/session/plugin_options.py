@@ -21,7 +21,7 @@ from gradientmail_core.session.evaluation_weights import EvaluationMode
 from gradientmail_core.session.plugin_stages import TrainerStages
 from gradientmail_core.session.remote_checkpoint import Checkpointable, resolve_checkpoint_interval
 from gradientmail_core.session.session import Session
-from gradientmail_core.session.several_models_in_one_process import allow_new_model
+from gradientmail_core.session.stages.earlier_trainings import allow_new_model
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.user_text import ENV_PREFIX, read_variable
 

@@ -5,8 +5,8 @@ import os
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.session import Session
-from gradientmail_core.session.several_models_in_one_process import EarlierTrainings, Recipe, Samples
-from gradientmail_core.session.unfreezing import EXTENDING, STARTING_OVER, Stage
+from gradientmail_core.session.stages.earlier_trainings import EarlierTrainings, Recipe, Samples
+from gradientmail_core.session.stages.stage import EXTENDING, STARTING_OVER, Stage
 
 
 class TrainerStages:

@@ -14,8 +14,8 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import HandoverSkipped, HandoverTaken
 from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.remote_checkpoint import RemoteCheckpointer
-from gradientmail_core.session.sigterm import TERMINATION
-from gradientmail_core.session.spot_notices import POLL_SECONDS, WATCHER
+from gradientmail_core.session.stopping.sigterm import TERMINATION
+from gradientmail_core.session.stopping.spot_notices import POLL_SECONDS, WATCHER
 from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts
 from gradientmail_core.tensors.model import Model

@@ -52,22 +52,22 @@ from gradientmail_core.session.evaluation_weights import hold_merged_model
 from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.job_timer import is_on_processor
 from gradientmail_core.session.joining import join_run
-from gradientmail_core.session.leaving import (
-    Exit,
-    choose_close_timeout,
-)
-from gradientmail_core.session.notebook_reruns import note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.metrics import collect_metrics
 from gradientmail_core.session.pattern_requests import load_unit_number
-from gradientmail_core.session.program_end import call_after_fork, call_at_exit
-from gradientmail_core.session.progress_bar_metrics import collect_metrics
 from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.same_batches_warning import SameBatches
-from gradientmail_core.session.several_models_in_one_process import NewModelGuard
 from gradientmail_core.session.shared_job import SessionJob
-from gradientmail_core.session.sigterm import TERMINATION, read_grace
 from gradientmail_core.session.split_data import SplitData
+from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
+from gradientmail_core.session.stages.notebook_reruns import note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.state import SessionState
+from gradientmail_core.session.stopping.leaving import (
+    Exit,
+    choose_close_timeout,
+)
+from gradientmail_core.session.stopping.program_end import call_after_fork, call_at_exit
+from gradientmail_core.session.stopping.sigterm import TERMINATION, read_grace
 from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts, make_host
 from gradientmail_core.sinks.console_messages import Reporter

@@ -13,7 +13,7 @@ from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import
 )
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.session.reused_mailbox import check_steps_left
+from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.shared_job import OnLeader, SharedJob, set_stride
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.events import NodeWaiting, join_names
 from gradientmail_core.polling import PAUSED, REPORTS
 from gradientmail_core.session.background_thread import BackgroundLoop
-from gradientmail_core.session.sigterm import TERMINATION
+from gradientmail_core.session.stopping.sigterm import TERMINATION
 from gradientmail_core.session.wiring import Parts
 
 T = TypeVar("T")

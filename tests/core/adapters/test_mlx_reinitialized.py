@@ -8,7 +8,7 @@ mx = pytest.importorskip("mlx.core", reason="mlx has no wheel for this platform"
 
 import mlx.nn as nn
 
-from gradientmail_core.adapters.mlx_reinitialized import sample_weights
+from gradientmail_core.adapters.mlx_parameter_selection import sample_weights
 
 
 def test_samples_trainable_tensors_of_any_dtype():

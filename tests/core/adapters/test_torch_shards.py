@@ -8,7 +8,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
 
-from gradientmail_core.adapters import torch_fingerprint
+from gradientmail_core.adapters.description import torch_fingerprint
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.errors import ConfigurationError
 

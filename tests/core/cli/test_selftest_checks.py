@@ -8,7 +8,8 @@ import pytest
 import torch
 
 from gradientmail_core import Session
-from gradientmail_core.adapters import optimizer_step_hooks, torch_device_copies, torch_fingerprint
+from gradientmail_core.adapters import optimizer_step_hooks, torch_device_copies
+from gradientmail_core.adapters.description import torch_fingerprint
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_selftest_models import TorchTrials
 from gradientmail_core.cli import selftest_checks

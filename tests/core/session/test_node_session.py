@@ -7,7 +7,7 @@ from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.session import Session
-from gradientmail_core.session.node_session import NodeSession, SingleProcess
+from gradientmail_core.session.node_session import NodeSession, SingleProcess, StepPlan
 from tests.sessions import RecordingSession
 
 
@@ -203,3 +203,15 @@ def test_evaluation_without_joining_loads_the_newest_commit(tmp_path):
     node = NodeSession(SingleProcess(model), RecordingSession, mailbox=tmp_path / "empty")
     with pytest.raises(RunMismatch), node.evaluation(committed=True):
         pass
+
+
+PLAN = StepPlan(steps=100, last_step=100, started_at=0.0)
+
+
+def test_slow_node_stops_once_the_run_has_reached_its_last_step():
+    assert not PLAN.is_overtaken(50, 99, now=50.0)
+    assert PLAN.is_overtaken(50, 100, now=50.0)
+
+
+def test_node_makes_its_last_steps_if_they_take_only_a_moment():
+    assert not PLAN.is_overtaken(99, 100, now=99.0)

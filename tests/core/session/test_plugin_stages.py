@@ -5,8 +5,8 @@ import torch
 
 from gradientmail_core import Session
 from gradientmail_core.session.plugin_stages import TrainerStages
-from gradientmail_core.session.several_models_in_one_process import Recipe
-from gradientmail_core.session.unfreezing import EXTENDING, STARTING_OVER, Stage
+from gradientmail_core.session.stages.earlier_trainings import Recipe
+from gradientmail_core.session.stages.stage import EXTENDING, STARTING_OVER, Stage
 
 
 def choose(stages, model, recipe, *, is_job=False):

@@ -7,7 +7,7 @@ import pytest
 import gradientmail_core as gm
 from gradientmail_core.errors import RunFinished
 from gradientmail_core.events import OldRunContinued
-from gradientmail_core.session.reused_mailbox import check_steps_left
+from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.sim.node import ToyModel
 
 

@@ -10,7 +10,7 @@ from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.session.download_without_joining import download_model, load_latest
 from gradientmail_core.session.signed_objects import protect_mailbox
-from gradientmail_core.session.unfreezing import Stage
+from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.sim.node import ToyModel
 
 SECRET = "correct horse battery"

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 import gradientmail_core as gm
-from gradientmail_core.session import sigterm, spot_notices
-from gradientmail_core.session.spot_notices import Amazon, Azure, File, Google, Metadata, Watcher, find_source
+from gradientmail_core.session.stopping import sigterm, spot_notices
+from gradientmail_core.session.stopping.spot_notices import Amazon, Azure, File, Google, Metadata, Watcher, find_source
 from gradientmail_core.sim.node import ToyModel
 
 Answers = dict[str, str]

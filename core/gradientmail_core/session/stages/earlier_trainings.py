@@ -27,8 +27,8 @@ from gradientmail_core.events import suggest_url
 from gradientmail_core.mailbox import Mailbox, MemoryMailbox
 from gradientmail_core.session.download_without_joining import open_read_only, resolve_mailbox
 from gradientmail_core.session.environment_variables import read_switch
-from gradientmail_core.session.notebook_reruns import find_module
-from gradientmail_core.session.unfreezing import FinishedTraining, Stage
+from gradientmail_core.session.stages.notebook_reruns import find_module
+from gradientmail_core.session.stages.stage import FinishedTraining, Stage
 from gradientmail_core.tensors.model import Model
 
 Samples: TypeAlias = Mapping[str, NDArray[np.float64]]
@@ -225,11 +225,11 @@ class NewModelGuard:
             return {}
         # The core has to work without these frameworks.
         if framework_of(adapter) == "torch":
-            from gradientmail_core.adapters import torch_reinitialized
+            from gradientmail_core.adapters.description import torch_fingerprint
 
-            return torch_reinitialized.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
+            return torch_fingerprint.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
         if framework_of(adapter) == "mlx":
-            from gradientmail_core.adapters import mlx_reinitialized
+            from gradientmail_core.adapters import mlx_parameter_selection
 
-            return mlx_reinitialized.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
+            return mlx_parameter_selection.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
         return {}

@@ -1,4 +1,4 @@
-"""What an open session does if its program ends before ``close()``, or forks."""
+"""What an open session does after Ctrl-C, if its program ends before ``close()``, and if it forks."""
 
 import atexit
 import os
@@ -6,8 +6,10 @@ import signal
 import sys
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
+from gradientmail_core.session.stopping.sigterm import on_main_thread
 from gradientmail_core.tensors.model import Model
 
 _ON_FORK: "set[weakref.WeakMethod[Callable[[], None]]]" = set()
@@ -52,3 +54,25 @@ def _notice_fork() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_notice_fork)
+
+
+INTERRUPTED_LEAVE_SECONDS = 5.0
+"""How long a node may publish its last steps after Ctrl-C. A user who waits longer presses it again."""
+
+
+@contextmanager
+def control_c_enabled() -> Iterator[None]:
+    """Within this context, Ctrl-C raises :class:`KeyboardInterrupt`. Lightning ignores it while it shuts down."""
+    if not (on_main_thread() and signal.getsignal(signal.SIGINT) == signal.SIG_IGN):
+        yield
+        return
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+
+def ends_by_control_c() -> bool:
+    """Return whether the exception that ends the program is a :class:`KeyboardInterrupt`."""
+    return isinstance(getattr(sys, "last_value", None), KeyboardInterrupt)

@@ -13,17 +13,21 @@ from gradientmail_core.engine.learner_interface import ABORTED, FINISHED, Leavin
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, LEAVE_MARGIN_SECONDS
 from gradientmail_core.errors import GradientMailError, SessionFailed
 from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting, join_names
-from gradientmail_core.session.ctrl_c import INTERRUPTED_LEAVE_SECONDS, control_c_enabled, ends_by_control_c
-from gradientmail_core.session.end_summary import summarize
 from gradientmail_core.session.joining import Joined
-from gradientmail_core.session.notebook_reruns import note_finished
-from gradientmail_core.session.program_end import can_close_at_exit
+from gradientmail_core.session.metrics import summarize
 from gradientmail_core.session.resuming import Resuming
-from gradientmail_core.session.several_models_in_one_process import NewModelGuard
 from gradientmail_core.session.shared_job import set_stride
-from gradientmail_core.session.sigterm import MAX_STEP_SHARE, OPEN_SESSIONS, TERMINATION, postpone_sigterm
-from gradientmail_core.session.spot_notices import WATCHER
+from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
+from gradientmail_core.session.stages.notebook_reruns import note_finished
 from gradientmail_core.session.state import SessionState
+from gradientmail_core.session.stopping.program_end import (
+    INTERRUPTED_LEAVE_SECONDS,
+    can_close_at_exit,
+    control_c_enabled,
+    ends_by_control_c,
+)
+from gradientmail_core.session.stopping.sigterm import MAX_STEP_SHARE, OPEN_SESSIONS, TERMINATION, postpone_sigterm
+from gradientmail_core.session.stopping.spot_notices import WATCHER
 from gradientmail_core.session.wiring import Parts
 from gradientmail_core.tensors.kernels import stop_threads
 from gradientmail_core.tensors.model import backup_parameters

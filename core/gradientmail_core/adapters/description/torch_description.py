@@ -1,13 +1,43 @@
-"""Describes a training's schedule and held-out data, so that nodes can compare them."""
+"""The description of a PyTorch model, its schedule and its held-out data, which nodes compare when they join."""
 
-from collections.abc import Iterable, Mapping, Sized
+from collections.abc import Collection, Iterable, Mapping, Sized
+from dataclasses import replace
 from typing import Final
 
+from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler, TensorDataset
 
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import fingerprint
-from gradientmail_core.adapters.torch_parameter_names import is_a
+from gradientmail_core.adapters.description.compared_configuration import describe_parts, find_inactive_adapters
+from gradientmail_core.adapters.torch_parameter_names import find_modules, is_a, strip_attribute_prefix
+from gradientmail_core.protocol.description_record import Description, FrozenKind, FrozenTensor
+
+
+def describe_module(
+    module: nn.Module,
+    attribute: str | None,
+    frozen: Mapping[str, FrozenTensor],
+    *,
+    copies: Collection[str],
+    lookalikes: Collection[str],
+) -> Description:
+    """Return the configuration of ``module``, and its ``frozen`` tensors, each with its kind."""
+    parts = [(strip_attribute_prefix(attribute, path), part) for part, path in find_modules(module)]
+    inactive = {name for _, part in parts for name in find_inactive_adapters(part)}
+    adapters = {name for _, part in parts for name in vars(part).get("peft_config") or ()}
+
+    def classify(name: str) -> FrozenKind:
+        words = name.split(".")
+        if (adapters - inactive).intersection(words):
+            return "base"
+        if name in copies:
+            return "copy"
+        return "extra" if name in lookalikes or inactive.intersection(words) else "base"
+
+    tensors = {name: replace(tensor, kind=classify(name)) for name, tensor in frozen.items()}
+    return Description(tensors, describe_parts(parts))
+
 
 _SAMPLES_READ: Final = 16
 """Two random splits almost never agree on so many samples."""

@@ -8,7 +8,7 @@ from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.errors import SchemaMismatch
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.session.download_without_joining import download_model
-from gradientmail_core.session.unfreezing import Stage, describe_next_stage
+from gradientmail_core.session.stages.stage import Stage, describe_next_stage
 
 ALGORITHM = DiLoCo(sync_every=2, fragments=1)
 

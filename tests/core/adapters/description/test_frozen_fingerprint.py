@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from gradientmail_core.adapters import frozen_fingerprint
-from gradientmail_core.adapters.frozen_fingerprint import HashedTensor, describe_tensors
+from gradientmail_core.adapters.description import frozen_fingerprint
+from gradientmail_core.adapters.description.frozen_fingerprint import HashedTensor, describe_tensors
 
 
 def combined_digest(tensors):

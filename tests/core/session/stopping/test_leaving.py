@@ -3,7 +3,7 @@ from types import SimpleNamespace
 import pytest
 
 from gradientmail_core.engine.learner_interface import ABORTED, FINISHED, Leaving
-from gradientmail_core.session import leaving
+from gradientmail_core.session.stopping import leaving
 
 
 def terminate(monkeypatch, is_requested):

@@ -2,7 +2,11 @@
 
 from types import SimpleNamespace
 
-from gradientmail_core.adapters.compared_configuration import describe_parts, describe_tokenizer, select_fields
+from gradientmail_core.adapters.description.compared_configuration import (
+    describe_parts,
+    describe_tokenizer,
+    select_fields,
+)
 
 
 def test_irrelevant_fields_are_left_out():

@@ -10,8 +10,8 @@ import torch
 from gradientmail_core import ConfigurationError, Session, load_latest
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.session.plugin_stages import TrainerStages
-from gradientmail_core.session.several_models_in_one_process import EarlierTrainings, Start
-from gradientmail_core.session.unfreezing import Stage
+from gradientmail_core.session.stages.earlier_trainings import EarlierTrainings, Start
+from gradientmail_core.session.stages.stage import Stage
 
 NEW = Start(Stage(1, 0), is_new=True)
 

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
-from gradientmail_core.session.sigterm import GRACE_VARIABLE, TERMINATION, send_sigterm
+from gradientmail_core.session.stopping.sigterm import GRACE_VARIABLE, TERMINATION, send_sigterm
 from gradientmail_core.units import parse_seconds
 from gradientmail_core.user_text import read_saved_text, read_variable
 

@@ -2,7 +2,7 @@
 
 import torch
 
-from gradientmail_core.adapters.torch_fingerprint import fingerprint
+from gradientmail_core.adapters.description.torch_fingerprint import fingerprint, sample_weights
 
 
 def test_no_tensors_have_no_fingerprint():
@@ -34,7 +34,7 @@ def test_fingerprint_ignores_half_precision_format():
 
 
 def test_fingerprint_covers_all_chunks(monkeypatch):
-    monkeypatch.setattr("gradientmail_core.adapters.torch_fingerprint._CHUNK_ELEMENTS", 16)
+    monkeypatch.setattr("gradientmail_core.adapters.description.torch_fingerprint._CHUNK_ELEMENTS", 16)
     values = torch.arange(40.0)
     expected = fingerprint([("a", values)])
     values[39] = 0
@@ -48,3 +48,13 @@ def test_fingerprint_accepts_any_dtype():
         seen |= {fingerprint([("a", ones)]), fingerprint([("a", torch.zeros_like(ones))])}
     assert len(seen) > 6
     assert fingerprint([("empty", torch.zeros(0)), ("scalar", torch.tensor(2.0))]) is not None
+
+
+def test_samples_are_small_copies_of_the_trainable_parameters():
+    model = torch.nn.Linear(100, 100, dtype=torch.float64)
+    model.bias.requires_grad_(False)
+    first = model.weight[0, 0].item()
+    samples = sample_weights(model)
+    model.reset_parameters()
+    assert list(samples) == ["weight"]
+    assert (len(samples["weight"]), samples["weight"][0]) == (64, first)

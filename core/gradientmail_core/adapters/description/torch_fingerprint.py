@@ -1,4 +1,4 @@
-"""The fingerprint of a PyTorch model's frozen parameters."""
+"""The fingerprint of a PyTorch model's frozen parameters, and samples that tell whether its trained ones are new."""
 
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -7,13 +7,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+import numpy as np
 import torch
-from torch import Tensor
+from numpy.typing import NDArray
+from torch import Tensor, nn
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
-from gradientmail_core.adapters.frozen_fingerprint import Chunks, HashedTensor, combined_digest
+from gradientmail_core.adapters.description.frozen_fingerprint import Chunks, HashedTensor, combined_digest
 from gradientmail_core.adapters.torch_device_copies import to_host
-from gradientmail_core.adapters.torch_shards import gather
+from gradientmail_core.adapters.torch_shards import gather, is_divided
 from gradientmail_core.protocol.description_record import FrozenTensor
 
 _CHUNK_ELEMENTS: Final = 1 << 22
@@ -100,3 +102,20 @@ def _iterate_chunks(tensor: Tensor) -> Iterator[Tensor]:
         chunk = flat[start : start + _CHUNK_ELEMENTS]
         chunk = chunk.to(torch.float32) if exact else chunk
         yield (chunk if chunk.dtype in (torch.float32, torch.float64) else chunk.view(torch.uint8)).contiguous()
+
+
+SAMPLES: Final = 64
+"""Values of each tensor. Distances that are estimated from so many are right within about a tenth."""
+
+
+def sample_weights(module: nn.Module) -> dict[str, NDArray[np.float64]]:
+    """Return values of each trainable parameter. Shards are left out, because all processes must get the same."""
+    flat = {
+        name: parameter.detach().reshape(-1)
+        for name, parameter in module.named_parameters()
+        if parameter.requires_grad
+        and not (is_divided(parameter) or parameter.is_meta)
+        and not isinstance(parameter, nn.parameter.UninitializedParameter)
+    }
+    # An odd distance doesn't stay in one column.
+    return {name: to_host(one[:: one.numel() // SAMPLES | 1], copy=True).double().numpy() for name, one in flat.items()}

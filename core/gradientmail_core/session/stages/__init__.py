@@ -1,0 +1,1 @@
+"""Several trainings in one mailbox or one process: which run each of them belongs to."""
