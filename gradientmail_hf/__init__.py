@@ -9,7 +9,7 @@
 The callback also works with the trainers of TRL, and with PEFT.
 """
 
-from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core import DiLoCo
 from gradientmail_hf.callback import GradientMailCallback
 
 __all__ = ["DiLoCo", "GradientMailCallback"]

@@ -25,19 +25,17 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
+from gradientmail_core import ConfigurationError
+from gradientmail_core.plugin.torch import (
     CommonOrder,
     ElasticBatchSampler,
-    make_elastic,
-    why_not_resizable,
-)
-from gradientmail_core.adapters.data_loading.torch_sampler_seeding import (
     ShiftedSampler,
+    make_elastic,
     seed_generator,
     seeds_itself,
     shift_batches,
+    why_not_resizable,
 )
-from gradientmail_core.errors import ConfigurationError
 
 logger = logging.getLogger("gradientmail")
 

@@ -18,8 +18,8 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from gradientmail_core.errors import ConfigurationError, GradientMailError, SchemaMismatch
-from gradientmail_core.session.download_without_joining import CommittedModel
+from gradientmail_core import ConfigurationError, GradientMailError, SchemaMismatch
+from gradientmail_core.plugin import CommittedModel
 
 _ADAPTER_CONFIG: Final = "adapter_config.json"
 _ADAPTER_WEIGHTS: Final = "adapter_model.safetensors"

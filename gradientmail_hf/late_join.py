@@ -11,17 +11,19 @@ The trainer also continues at the run's position within the epoch. Then epochs e
 """
 
 import inspect
+import itertools
 import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import DefaultFlowCallback, Trainer, TrainerControl
 
 from gradientmail_hf.data import batches_done_in_epoch, steps_per_epoch, unwrap_loader
-from gradientmail_hf.trainer_access import find_scheduler, set_loop_variables
+from gradientmail_hf.internals import RUN_EPOCH, find_scheduler, set_loop_variables, skip_in_averages, start_averages_at
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,37 +42,34 @@ class FastForward:
     position: EpochPosition | None
 
 
-def fast_forward_trainer(trainer: Trainer, loader: object, step: int) -> FastForward | None:
-    """Move ``trainer``, which is about to train on ``loader``, forward to the run's step ``step``.
-
-    Returns None, and changes nothing, if it is already there.
-    """
-    state = trainer.state
-    skipped = step - state.global_step
-    if skipped <= 0:
-        return None
-    state.global_step = step
-    _start_averages_at(trainer, step)
+def find_stepped_schedulers(trainer: Trainer) -> list[LRScheduler]:
+    """Return the trainer's scheduler, unless it depends on metrics: those are stepped after evaluations."""
     scheduler = find_scheduler(trainer)
-    if scheduler is not None and "metrics" not in inspect.signature(scheduler.step).parameters:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # PyTorch expects an optimizer step before each of these
-            for _ in range(skipped):
-                scheduler.step()
-    accumulated = trainer.args.gradient_accumulation_steps
-    steps = steps_per_epoch(loader, accumulated)
-    if steps is not None:
+    return [scheduler] if scheduler and "metrics" not in inspect.signature(scheduler.step).parameters else []
+
+
+def skip_schedules(schedulers: Sequence[LRScheduler], start: int, stop: int) -> None:
+    """Step the schedulers as the trainer does between two of its steps."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # PyTorch expects an optimizer step before each of these
+        for scheduler, _ in itertools.product(schedulers, range(start, stop)):
+            scheduler.step()
+
+
+def fast_forward_trainer(trainer: Trainer, loader: object, step: int) -> FastForward:
+    """Move the counters and the schedule of ``trainer``, which trains on ``loader``, forward to ``step``."""
+    state, accumulated = trainer.state, trainer.args.gradient_accumulation_steps
+    before, state.global_step = state.global_step, step
+    skip_schedules(find_stepped_schedulers(trainer), before, step)
+    if (steps := steps_per_epoch(loader, accumulated)) is not None:
         state.epoch = step / steps
-    return FastForward(skipped, find_epoch_position(loader, step, accumulated))
+    return FastForward(step - before, find_epoch_position(loader, step, accumulated))
 
 
 def skip_to_end(trainer: Trainer, loader: object, control: TrainerControl) -> None:
     """Let the step that ``trainer`` has just made be its last one, with what it evaluates and saves then."""
-    state, counters = trainer.state, vars(trainer)
-    skipped = state.max_steps - state.global_step
-    averages = {name: counters.get(name, 0) + skipped for name in ("_globalstep_last_logged", "_initial_global_step")}
-    fast_forward_trainer(trainer, loader, state.max_steps)
-    counters.update(averages)
+    state = trainer.state
+    skip_in_averages(trainer, fast_forward_trainer(trainer, loader, state.max_steps).steps)
     DefaultFlowCallback().on_step_end(trainer.args, state, control)
 
 
@@ -80,7 +79,7 @@ def resume_trainer(trainer: Trainer, loader: object, step: int) -> FastForward:
     Its counters and its schedule were restored before. As when it resumes, an ``IterableDataset`` is read up to the
     position.
     """
-    _start_averages_at(trainer, step)
+    start_averages_at(trainer, step)
     accumulated = trainer.args.gradient_accumulation_steps
     steps = steps_per_epoch(loader, accumulated)
     trainer.state.epoch = step / steps if steps is not None else 0
@@ -106,7 +105,7 @@ def shift_epoch_arguments(
 
 def shift_old_loop(trainer: Trainer, skipped: FastForward | None) -> None:
     """Let the loop of transformers 4, which has no ``_run_epoch``, start at the position in ``skipped``."""
-    if skipped is None or hasattr(trainer, "_run_epoch"):
+    if skipped is None or hasattr(trainer, RUN_EPOCH):
         return
     if trainer.state.global_step >= trainer.state.max_steps:
         set_loop_variables(trainer, epochs_trained=sys.maxsize)
@@ -127,8 +126,3 @@ def find_epoch_position(loader: object, step: int, accumulated: int) -> EpochPos
     is_iterable = not isinstance(stock, DataLoader) or isinstance(stock.dataset, IterableDataset)
     has_indices = not is_iterable and getattr(stock, "batch_sampler", None) is not None
     return EpochPosition(step // steps, batches_done_in_epoch(loader, step, accumulated) if has_indices else 0)
-
-
-def _start_averages_at(trainer: Trainer, step: int) -> None:
-    """Let the trainer compute its average loss and speed from ``step`` on."""
-    vars(trainer).update(_globalstep_last_logged=step, _initial_global_step=step)

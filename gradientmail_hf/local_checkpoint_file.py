@@ -11,9 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.protocol.node_names import check_node_id
-from gradientmail_core.session.migration.translation import translate_progress
+from gradientmail_core import ConfigurationError
+from gradientmail_core.plugin import check_node_id, translate_progress
 
 logger = logging.getLogger("gradientmail")
 

@@ -15,10 +15,11 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, SequentialSampler
 from transformers import Trainer
 
-from gradientmail_core.adapters.data_loading.torch_sampler_seeding import ShiftedSampler
-from gradientmail_core.adapters.torch_checkpoint import Stateful, TorchCheckpoint, decode_value, set_random_state
+from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
+from gradientmail_core.plugin.torch import ShiftedSampler, Stateful, decode_value, set_random_state
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_hf.data import sampler_of, unwrap_loader
+from gradientmail_hf.internals import restart_token_speed
 
 _COUNTERS: Final = ("global_step", "num_input_tokens_seen", "total_flos", "log_history")
 
@@ -92,7 +93,7 @@ class TrainerCheckpoint:
         """Set the trainer's counters."""
         state = self._trainer.state
         vars(state).update({name: state_dict[name] for name in _COUNTERS})
-        vars(self._trainer)["_initial_num_input_tokens_seen"] = state.num_input_tokens_seen
+        restart_token_speed(self._trainer)
         self.restored = RestoredProgress(state.global_step, cast(DataPosition, state_dict["data_position"]))
 
     def omit_unsaved_data(self, loader: object, *, has_position: bool) -> None:

@@ -5,49 +5,33 @@ each step of this node, as if that were a whole epoch. Before each call, the ste
 where the job is. The Trainer then logs, evaluates and saves as usual.
 """
 
-import inspect
 from collections.abc import Iterable, Mapping, Sized
+from functools import partial
 from typing import cast
 
 from torch import Tensor
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
-from gradientmail_core.adapters.torch_lr_schedules import TrainerSchedules
-from gradientmail_core.job.position import Interval
-from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.session import Session
-from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.shared_job import SharedJob, on_leader_of
+from gradientmail_core.plugin import Interval, Job, JobLoop, JobPlan
+from gradientmail_core.plugin.torch import TrainerSchedules, count_dataset, find_ranks, open_loader
 from gradientmail_hf.data import steps_per_epoch
-from gradientmail_hf.trainer_access import Method, find_scheduler
+from gradientmail_hf.internals import Method, get_loss_sum, load_random_state, start_averages_at
+from gradientmail_hf.late_join import find_stepped_schedulers, skip_schedules
 
 
-class TrainerJob:
-    """The job of a trainer that is about to train on ``loader``. Call :meth:`join` next."""
+class TrainerJob(JobLoop):
+    """The job of a trainer that is about to train on ``loader``."""
 
     def __init__(self, trainer: Trainer, loader: Iterable[object]) -> None:
         self._trainer, self._loader = trainer, loader
-        state, scheduler = trainer.state, find_scheduler(trainer)
+        state, stepped = trainer.state, find_stepped_schedulers(trainer)
         epoch_steps = steps_per_epoch(loader, trainer.args.gradient_accumulation_steps)
         self._job = Job(state.max_steps, epoch_steps or 0, count_dataset(loader))
-        # Schedules that depend on metrics are stepped after evaluations.
-        stepped = [one for one in [scheduler] if one and "metrics" not in inspect.signature(one.step).parameters]
-
-        def skip(start: int, stop: int) -> None:
-            for one in stepped:
-                for _ in range(start, stop):
-                    one.step()
-
-        self._schedules = TrainerSchedules(stepped, skip, state.global_step)
-        self._shared: SharedJob | None = None
-        self._earlier = StepSet.between(0, state.global_step)
+        self._schedules = TrainerSchedules(stepped, partial(skip_schedules, stepped), state.global_step)
         self._counted_steps = 0
         self._loss_before: Tensor | None = None
 
-    def join(self, node: NodeSession[Session]) -> int:
-        """Take part in the job of the node's run, and return how far that is."""
+    def describe(self) -> JobPlan:
         args, state = self._trainer.args, self._trainer.state
         source = open_loader(
             self._loader,
@@ -56,34 +40,18 @@ class TrainerJob:
             steps=self._job.steps,
             ranks=find_ranks(args.world_size),
         )
-        self._shared = SharedJob(
-            on_leader_of(node),
-            self._job,
-            source,
-            earlier=self._earlier,
-            position=state.global_step,
-            intervals=_find_intervals(args, state),
-        )
-        return self._shared.position
-
-    def leave_stage(self, node: NodeSession[Session]) -> None:
-        """Leave the run. The next :meth:`join` shares the steps that are left."""
-        assert self._shared is not None
-        self._earlier = self._shared.leave_stage(node)
+        return JobPlan(self._job, source, _find_intervals(args, state), state.global_step)
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
-        assert self._shared is not None, "join comes first"
-        self._shared.wait_for_step()
-        self._move_to(self._shared.position)
-        step = self._trainer.state.global_step
-        vars(self._trainer).update(_globalstep_last_logged=step, _initial_global_step=step)
+        self.shared.wait_for_step()
+        self._move_to(self.shared.position)
+        start_averages_at(self._trainer, self.shared.position)
 
     def run_epoch(self, stock: Method, arguments: Mapping[str, object]) -> None:
         """Train until the job reaches the end of an epoch. ``stock`` is the Trainer's ``_run_epoch``."""
         trainer, handler = self._trainer, self._trainer.callback_handler
-        assert self._shared is not None
-        if not self._shared.wait_for_step():  # other nodes have finished a stage that began with this epoch
+        if not self.shared.wait_for_step():  # other nodes have finished a stage that began with this epoch
             self._move_to(self._job.steps)
             trainer.control.should_training_stop = True
             return
@@ -101,7 +69,7 @@ class TrainerJob:
         vars(handler)["on_epoch_end"] = end_step
         try:
             if isinstance(checkpoint, str):
-                trainer._load_rng_state(checkpoint)
+                load_random_state(trainer, checkpoint)
             while not has_ended:
                 batches = self._begin_step()
                 one_step = {
@@ -114,36 +82,26 @@ class TrainerJob:
             del vars(handler)["on_epoch_end"]
 
     def _begin_step(self) -> list[object]:
-        assert self._shared is not None
-        before, batches = self._trainer.state.global_step, list(self._shared.begin_step().batches)
-        self._schedules.begin_step(self._shared.position)
-        self._move_counters(self._shared.position - 1)
-        self._counted_steps, self._loss_before = self._shared.position - before, self._trainer._tr_loss.clone()
+        before, batches = self._trainer.state.global_step, list(self.shared.begin_step().batches)
+        self._schedules.begin_step(self.shared.position)
+        self._move_counters(self.shared.position - 1)
+        self._counted_steps, self._loss_before = self.shared.position - before, get_loss_sum(self._trainer).clone()
         return batches
 
-    def finish_step(self) -> None:
-        """Note that the session has counted the step. Call :meth:`wait_for_step` next."""
-        assert self._shared is not None
-        self._shared.finish_step()
-
-    def wait_for_step(self, control: TrainerControl) -> None:
+    def wait_for_step(self) -> bool:
         """After the node's last step, wait for the job's end. If another step turns up, take back the trainer's end."""
-        assert self._shared is not None and self._loss_before is not None
-        trainer, expected = self._trainer, self._trainer.state.global_step
-        self._shared.wait_for_step()
-        position = self._shared.position
+        assert self._loss_before is not None
+        control, expected = self._trainer.control, self._trainer.state.global_step
+        has_step, position = self.shared.wait_for_step(), self.shared.position
         if position < expected:
             control.should_training_stop = control.should_evaluate = control.should_save = False
         self._counted_steps += position - expected
         self._move_to(position)
         # The Trainer divides the sum of the losses by the steps on its counter.
         if self._counted_steps != 1:
-            trainer._tr_loss += (trainer._tr_loss - self._loss_before) * (self._counted_steps - 1)
-
-    def close(self) -> None:
-        """Release the loader's workers."""
-        if self._shared is not None:
-            self._shared.close()
+            loss = get_loss_sum(self._trainer)
+            loss.add_((loss - self._loss_before) * (self._counted_steps - 1))
+        return has_step
 
     def _move_to(self, position: int) -> None:
         self._schedules.move_to(position)

@@ -1,95 +1,140 @@
-"""Gives a callback access to its trainer.
+"""Describes a ``Trainer`` to its :class:`Training`."""
 
-The events of a ``Trainer`` contain the model, the optimizer and the loader, but neither the trainer nor the batch, and
-there is no event for an exception. So the callback finds the trainer among the callers of its events, and wraps some
-methods of this one object.
-"""
+from collections.abc import Callable, Iterable, Mapping
+from typing import Final, cast
 
-import ctypes
-import functools
-import sys
-from collections.abc import Callable
-from dataclasses import dataclass
-from types import FrameType
-from typing import TypeAlias
+import torch.distributed as dist
+from torch import nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+from transformers import Trainer
+from transformers.utils import logging as transformers_logging
 
-from torch.optim.lr_scheduler import LRScheduler
-from transformers import Trainer, TrainerCallback
-from transformers.trainer_callback import DefaultFlowCallback
+from gradientmail_core.adapters.torch import TorchModel
+from gradientmail_core.plugin import (
+    Description,
+    NodeProcesses,
+    Recipe,
+    SingleProcess,
+    TrainerOptions,
+    describe_tokenizer,
+    fingerprint,
+    select_fields,
+)
+from gradientmail_core.plugin.torch import TorchAccess, TorchProcesses, describe_held_out, is_skipped, reports_steps
+from gradientmail_hf.internals import find_module, start_averages_at
+from gradientmail_hf.late_join import (
+    FastForward,
+    fast_forward_trainer,
+)
+from gradientmail_hf.remote_checkpoint_contents import DataPosition, TrainerCheckpoint
+from gradientmail_hf.split_work import TrainerJob
+from gradientmail_hf.unsupported_trainers import (
+    check_remote_checkpoints,
+)
 
-from gradientmail_core.adapters.torch_parameter_names import is_a
-from gradientmail_core.errors import ConfigurationError
-
-Method: TypeAlias = Callable[..., object]
-
-
-@dataclass(frozen=True, slots=True)
-class Caller:
-    """A trainer that is calling the callback, and the checkpoint it resumes from."""
-
-    trainer: Trainer
-    checkpoint: str | None
-
-
-def find_caller(callback: TrainerCallback) -> Caller | None:
-    """The innermost trainer on the call stack that has ``callback`` among its callbacks."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        variables = frame.f_locals
-        trainer = variables.get("self")
-        if isinstance(trainer, Trainer) and any(other is callback for other in _callbacks_of(trainer)):
-            checkpoint = variables.get("resume_from_checkpoint")
-            return Caller(trainer, checkpoint if isinstance(checkpoint, str) else None)
-        frame = frame.f_back
-    return None
+_SCHEDULE: Final = ("learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio")
 
 
-def _callbacks_of(trainer: Trainer) -> list[TrainerCallback]:
-    handler = getattr(trainer, "callback_handler", None)  # missing at the start of Trainer.__init__
-    return handler.callbacks if handler is not None else []
+logger = transformers_logging.get_logger("transformers.gradientmail")
 
 
-def find_scheduler(trainer: Trainer) -> LRScheduler | None:
-    """The trainer's scheduler, without Accelerate's wrapper for DeepSpeed, whose ``step()`` does nothing."""
-    scheduler: LRScheduler | None = trainer.lr_scheduler
-    return vars(scheduler)["scheduler"] if is_a(scheduler, "DeepSpeedSchedulerWrapper") else scheduler
+class HfAccess(TorchAccess):
+    """A ``trainer`` with the ``parts`` that its events name. ``data_position`` returns that of elastic batches.
 
-
-def set_loop_variables(trainer: Trainer, **values: int) -> None:
-    """Set local variables of the running training loop, as a debugger does. transformers 4 has no other way."""
-    frame: FrameType | None = sys._getframe(1)
-    while frame is not None:
-        variables = frame.f_locals
-        if variables.get("self") is trainer and variables.keys() >= values.keys():
-            variables.update(values)
-            if sys.version_info < (3, 13):  # f_locals is a copy there
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-            return
-        frame = frame.f_back
-    raise ConfigurationError(
-        "This trainer's loop can't continue in the middle of a run.", "Run: pip install --upgrade transformers"
-    )
-
-
-def insert_callback(trainer: Trainer, callback: TrainerCallback) -> None:
-    """Move ``callback`` right behind the one that decides when the trainer logs, evaluates and saves.
-
-    There it steps the session before any of that happens, and all loggers see the metrics that it adds. Raises
-    :class:`ConfigurationError` if the trainer has another callback of this class.
+    If it ``is_resumed``, nothing is restored from a remote checkpoint.
     """
-    callbacks = trainer.callback_handler.callbacks
-    if any(isinstance(other, type(callback)) and other is not callback for other in callbacks):
-        raise ConfigurationError(
-            f"The trainer has two {type(callback).__name__}s.", "A trainer takes part in one run: remove one of them."
-        )
-    if any(other is callback for other in callbacks):
-        callbacks.remove(callback)
-    flow = [index for index, other in enumerate(callbacks) if isinstance(other, DefaultFlowCallback)]
-    callbacks.insert(flow[0] + 1 if flow else 0, callback)
+
+    checkpoint: TrainerCheckpoint | None
+
+    def __init__(
+        self,
+        trainer: Trainer,
+        parts: Mapping[str, object],
+        options: TrainerOptions,
+        data_position: Callable[[], DataPosition],
+        *,
+        is_resumed: bool,
+    ) -> None:
+        super().__init__(find_module(trainer), options)
+        self._trainer, self.parts, self._data_position, self._is_resumed = trainer, parts, data_position, is_resumed
+        self._step_hook: RemovableHandle | None = None
+        self.skipped: FastForward | None = None
+        self.has_overflow = False
+
+    def open_stage(self) -> NodeProcesses:
+        self.close()
+        trainer, model, wrapped = self._trainer, cast(nn.Module, self.parts["model"]), self.parts["optimizer"]
+        optimizer, is_ignored = getattr(wrapped, "optimizer", wrapped), self._is_resumed or self.adapter is not None
+        adapter = self.adapt(model, [optimizer] if isinstance(optimizer, Optimizer) else [])
+        adapter.trainer_description = describe_trainer(trainer)
+        if isinstance(optimizer, Optimizer) and reports_steps(optimizer):
+            adapter.track_optimizer(optimizer)
+            self._step_hook = optimizer.register_step_post_hook(self._note_overflow)
+        processes = _make_processes(trainer, adapter)
+        if self.options.remote_checkpoint_every is not None:
+            check_remote_checkpoints(processes.size, uses_deepspeed=adapter.uses_deepspeed)
+            self.checkpoint = TrainerCheckpoint(trainer, model, wrapped, self._data_position, is_ignored=is_ignored)
+            # A new process gets to a later stage in the same way, and would ignore its checkpoint, too.
+            self.restores_later_stages = not is_ignored
+        return processes
+
+    def count_steps(self) -> tuple[int, int]:
+        return self._trainer.state.global_step, self._trainer.state.max_steps
+
+    def make_job(self) -> TrainerJob:
+        return TrainerJob(self._trainer, cast("Iterable[object]", self.parts["train_dataloader"]))
+
+    def skip_to(self, step: int) -> None:
+        self.skipped = fast_forward_trainer(self._trainer, self.parts["train_dataloader"], step)
+        start_averages_at(self._trainer, step)
+
+    def tell(self, text: str) -> None:
+        if self._trainer.state.is_world_process_zero:
+            logger.warning("GradientMail: %s", text)
+
+    def close(self) -> None:
+        """Stop watching the optimizer."""
+        if self._step_hook is not None:
+            self._step_hook.remove()
+
+    def _note_overflow(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
+        self.has_overflow = is_skipped(optimizer)
 
 
-def wrap_method(trainer: Trainer, name: str, wrap: Callable[[Method], Method]) -> None:
-    """Replace the trainer's method ``name`` by ``wrap(method)``, on this object only. Does nothing if it has none."""
-    stock = getattr(trainer, name, None)
-    if stock is not None:
-        setattr(trainer, name, functools.wraps(stock)(wrap(stock)))
+def _make_processes(trainer: Trainer, adapter: TorchModel) -> NodeProcesses:
+    if not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1:
+        return SingleProcess(adapter)
+    same_data = 1
+    for degree in ("get_tp_size", "get_cp_size", "get_sp_size"):
+        same_data *= getattr(trainer, degree, lambda: 1)()
+    return TorchProcesses(adapter, trainer.args.device, replicas=dist.get_world_size() // same_data)
+
+
+def describe_trainer(trainer: Trainer) -> Description:
+    """Return the trainer's tokenizer, schedule and held-out data."""
+    processor = trainer.processing_class
+    tokenizer = describe_tokenizer(processor) or describe_tokenizer(trainer.data_collator)
+    training = select_fields({name: getattr(trainer.args, name, None) for name in _SCHEDULE})
+    training |= {"steps": trainer.state.max_steps, "held_out": describe_held_out(trainer.eval_dataset)}
+    if template := getattr(processor, "chat_template", None):
+        training["chat_template"] = f"digest {fingerprint(template):.16}"
+    return Description(model={"tokenizer": tokenizer} if tokenizer else {}, training=training)
+
+
+def describe_recipe(trainer: Trainer) -> Recipe | None:
+    """Return what tells this training from others of the process; None without ``max_steps``, or for unknown data."""
+    if trainer.args.max_steps <= 0 or "digest" not in (data := describe_held_out(trainer.train_dataset)):
+        return None
+    # logging_dir contains the time.
+    arguments = {name: value for name, value in vars(trainer.args).items() if name not in ("max_steps", "logging_dir")}
+    parts = list(trainer.model.modules()) if trainer.model is not None else []
+    fields = [{name: value for name, value in vars(part).items() if _is_setting(name, value)} for part in parts]
+    optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
+    kinds = [type(part).__qualname__ for part in (trainer, optimizer, trainer.lr_scheduler)]
+    settings = [arguments, kinds, getattr(optimizer, "defaults", None), trainer.model, fields, data]
+    return Recipe(fingerprint(repr(settings)), trainer.args.max_steps)
+
+
+def _is_setting(name: str, value: object) -> bool:
+    return name.endswith("config") or (isinstance(value, str | int | float) and name != "training")

@@ -4,7 +4,7 @@ from typing import Final
 
 from transformers import Trainer, TrainerState
 
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core import ConfigurationError
 
 _UNSUPPORTED: Final = {
     "MEGATRON_LM": "Megatron-LM divides the model into parts with other names and shapes",
@@ -39,10 +39,6 @@ def check_remote_checkpoints(processes: int, *, uses_deepspeed: bool) -> None:
 def check_splittable(trainer: Trainer) -> None:
     """Raise :class:`ConfigurationError` if the trainer's steps can't be shared."""
     args = trainer.args
-    if not hasattr(trainer, "_run_epoch"):
-        raise ConfigurationError(
-            "split_work needs a newer version of transformers.", "Run: pip install --upgrade transformers"
-        )
     generated = (getattr(args, "steps_per_generation", None) or 1) * getattr(args, "num_iterations", 1)
     if args.gradient_accumulation_steps % generated:
         raise ConfigurationError(

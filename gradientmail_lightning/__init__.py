@@ -14,8 +14,8 @@ package registers the names ``"gradientmail"``, ``"gradientmail_ddp"``, ``"gradi
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQueueDataset
-from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core import DiLoCo
+from gradientmail_core.plugin.torch import SharedQueueDataset
 
 if TYPE_CHECKING or find_spec("lightning") is not None:
     from gradientmail_lightning.lightning_pytorch import (

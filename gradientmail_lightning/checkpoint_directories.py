@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from gradientmail_core.adapters.file_claims import Claim, claim_file
+from gradientmail_core.plugin.torch import Claim, claim_file
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -15,17 +15,15 @@ from typing import cast
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
+from gradientmail_core.plugin.torch import (
     BatchSizeFn,
     ElasticBatchSampler,
     make_elastic,
-    why_not_resizable,
-)
-from gradientmail_core.adapters.data_loading.torch_loader_copies import with_batches
-from gradientmail_core.adapters.data_loading.torch_sampler_seeding import (
     seed_of,
     seed_sampler,
     shift_batches,
+    why_not_resizable,
+    with_batches,
     with_own_sampler,
 )
 

@@ -7,7 +7,7 @@ from torch import Tensor
 from torch.nn import Module
 from torch.optim import Optimizer
 
-from gradientmail_core.adapters.torch_deepspeed import Untyped
+from gradientmail_core.plugin.torch import Untyped
 from gradientmail_lightning.strategy import MultiProcessMixin
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ class DeepSpeedMixin(MultiProcessMixin):
         super().pre_backward(closure_loss)
         module = self.lightning_module
         if self._job is not None and module is not None and module.automatic_optimization:
-            self._engine.set_gradient_accumulation_boundary(not module.trainer.fit_loop._should_accumulate())
+            self._engine.set_gradient_accumulation_boundary(not self._job.batches_left)
 
     def optimizer_step(
         self,

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Final, cast
 import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, RandomSampler, SequentialSampler
 
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import CommonOrder, ElasticBatchSampler
-from gradientmail_core.adapters.data_loading.torch_sampler_seeding import seed_of, seed_sampler, with_own_sampler
-from gradientmail_lightning.late_join import _batches_trained_in_epoch
+from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, seed_of, seed_sampler, with_own_sampler
+from gradientmail_lightning.internals import count_epoch_batches
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -47,7 +46,7 @@ def follow_common_order(
         batches.load_state_dict(saved)
         return True
     batches_in_epoch = int(min(trainer.num_training_batches, len(batches)))
-    trained = epochs * batches_in_epoch + _batches_trained_in_epoch(trainer) + skipped_batches
+    trained = epochs * batches_in_epoch + count_epoch_batches(trainer) + skipped_batches
     batches.seek(trained * global_batch_size // common.accumulated())
     return True
 

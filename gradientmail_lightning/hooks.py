@@ -8,9 +8,9 @@ remove the callbacks: they can search for a learning rate without joining the ru
 import signal
 from typing import TYPE_CHECKING, Protocol
 
-from gradientmail_lightning import checkpoint_keys
 from gradientmail_lightning.checkpoint_directories import CheckpointDirectories
-from gradientmail_lightning.sigterm import outlive_other_processes, share_sigterm
+from gradientmail_lightning.internals import outlive_other_processes, share_sigterm, starts_batch_norm_epoch
+from gradientmail_lightning.remote_checkpoint_contents import NODE_STATE
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -57,7 +57,7 @@ class FitHandler(Protocol):
         """Training is over, and the last checkpoint is saved."""
         ...
 
-    def abort_run(self, reason: str) -> None:
+    def abort_run(self, reason: str | BaseException) -> None:
         """Training failed or was interrupted."""
         ...
 
@@ -80,7 +80,7 @@ class SessionHooks:
     @property
     def state_key(self) -> str:
         """The key of :meth:`state_dict` in a checkpoint."""
-        return checkpoint_keys.NODE_STATE
+        return NODE_STATE
 
     def setup(self, trainer: "Trainer", pl_module: "LightningModule", stage: str) -> None:
         """Look at the trainer before it chooses directories and restores a checkpoint."""
@@ -103,7 +103,7 @@ class SessionHooks:
 
     def on_train_epoch_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Leave before stochastic weight averaging replaces the model, for an epoch that only updates BatchNorm."""
-        if any(_starts_batch_norm_epoch(callback, trainer.current_epoch) for callback in trainer.callbacks):  # type: ignore[attr-defined]  # set later
+        if any(starts_batch_norm_epoch(callback, trainer.current_epoch) for callback in trainer.callbacks):  # type: ignore[attr-defined]  # set later
             self._handler.leave_run()
 
     def on_train_batch_start(
@@ -146,7 +146,7 @@ class SessionHooks:
             if isinstance(exception, SystemExit) and exception.code is None:
                 # Lightning would end the process with code 0, as if it had finished.
                 exception.code = 128 + signal.SIGTERM
-        self._handler.abort_run(f"{type(exception).__name__}: {exception}".removesuffix(": "))
+        self._handler.abort_run(exception)
         self._directories.release()
 
     def state_dict(self) -> dict[str, object]:
@@ -156,9 +156,3 @@ class SessionHooks:
     def load_state_dict(self, state: dict[str, object]) -> None:
         """Continue from ``state`` once the run is joined."""
         self._handler.load_node_state(state)
-
-
-def _starts_batch_norm_epoch(callback: object, epoch: int) -> bool:
-    """Whether ``callback`` is a ``StochasticWeightAveraging`` that adds an epoch for BatchNorm's statistics now."""
-    has_batch_norm = getattr(callback, "_model_contains_batch_norm", False)
-    return bool(has_batch_norm) and epoch == getattr(callback, "swa_end", -2) + 1

@@ -9,64 +9,40 @@ A schedule with a fixed number of steps (``OneCycleLR``) always keeps enough of 
 
 import math
 import warnings
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from gradientmail_lightning import internals
+
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
-    from lightning.pytorch.loops.progress import _ProcessedTracker
     from lightning.pytorch.utilities.types import LRSchedulerConfig
 
 
-class FastForward(NamedTuple):
-    """How far a trainer was moved forward.
-
-    ``batches`` is how many batches of its epoch are skipped, too. Lightning sets its count back when the epoch begins,
-    so pass it to :func:`skip_batches` when the next batch starts.
-    """
-
-    steps: int
-    batches: int
-
-
-def fast_forward_trainer(trainer: "Trainer", step: int) -> FastForward:
+def fast_forward_trainer(trainer: "Trainer", step: int) -> int:
     """Move ``trainer`` forward to the run's step ``step``, before training starts or between two steps.
 
-    In manual optimization, each optimizer is assumed to step once in every step of the run. The schedules aren't moved
-    then, because the module steps them.
+    Returns how many batches of its epoch are skipped, too. Lightning sets that count back when the epoch begins, so
+    pass it to ``skip_batches`` when the next batch starts. In manual optimization, the module steps the schedules.
     """
-    is_automatic = trainer.lightning_module.automatic_optimization
-    optimizer_steps = 1 if is_automatic else max(1, len(trainer.optimizers))
-    current = trainer.global_step // optimizer_steps
+    current = trainer.global_step // internals.count_optimizers(trainer)
     skipped = step - current
-    if skipped <= 0:
-        return FastForward(0, 0)
-    _skip_steps(trainer, skipped * optimizer_steps, is_automatic)
-    trained = _batches_trained_in_epoch(trainer)
+    internals.add_steps(trainer, skipped)
+    trained = internals.count_epoch_batches(trainer)
     steps_per_epoch, accumulated = _steps_per_epoch(trainer), trainer.accumulate_grad_batches
     epochs, position = divmod(trained // accumulated + skipped, steps_per_epoch) if steps_per_epoch else (0, 0)
-    _skip_epochs(trainer, epochs)
-    if is_automatic:
+    internals.add_epochs(trainer, epochs)
+    if trainer.lightning_module.automatic_optimization:
         for config in trainer.lr_scheduler_configs:
             _skip_schedule(trainer, config, current, step, epochs, position)
-    return FastForward(skipped, position * accumulated - trained if steps_per_epoch else 0)
-
-
-def skip_batches(trainer: "Trainer", batches: int) -> None:
-    """Count ``batches`` of the epoch as trained, so that it ends earlier. Call it when its first batch starts."""
-    loop = trainer.fit_loop
-    for counters in (loop.epoch_loop.batch_progress.total, loop.epoch_loop.batch_progress.current):
-        for name, count in vars(counters).items():
-            setattr(counters, name, count + batches)
-    if loop._data_fetcher is not None:
-        loop._data_fetcher.fetched += batches
+    return position * accumulated - trained if steps_per_epoch else 0
 
 
 def count_steps(trainer: "Trainer") -> tuple[int, int | None]:
     """The steps of the run that ``trainer`` has made, and those it will have made at the end; None if that is open."""
-    optimizer_steps = 1 if trainer.lightning_module.automatic_optimization else max(1, len(trainer.optimizers))
-    position = _batches_trained_in_epoch(trainer) // trainer.accumulate_grad_batches
+    optimizer_steps = internals.count_optimizers(trainer)
+    position = internals.count_epoch_batches(trainer) // trainer.accumulate_grad_batches
     trained, remaining = trainer.global_step // optimizer_steps, _remaining_steps(trainer, position, optimizer_steps)
     return trained, trained + remaining if remaining else None
 
@@ -76,36 +52,22 @@ def fast_forward_epochs(trainer: "Trainer", epoch: int) -> None:
     epochs = epoch - trainer.current_epoch
     if epochs <= 0:
         return
-    _skip_epochs(trainer, epochs)
+    internals.add_epochs(trainer, epochs)
     for config in trainer.lr_scheduler_configs if trainer.lightning_module.automatic_optimization else ():
         if config.interval == "epoch":
             _skip_schedule(trainer, config, 0, 0, epochs)
 
 
-def _skip_steps(trainer: "Trainer", steps: int, is_automatic: bool) -> None:
-    loop = trainer.fit_loop.epoch_loop
-    if is_automatic:
-        progress = loop.automatic_optimization.optim_progress.optimizer.step
-    else:
-        progress = loop.manual_optimization.optim_step_progress
-    progress.total.ready += steps
-    progress.total.completed += steps
-    loop._batches_that_stepped += steps  # the step that loggers write
-
-
-def _skip_epochs(trainer: "Trainer", epochs: int) -> None:
-    progress = trainer.fit_loop.epoch_progress
-    for counters in (progress.total, progress.current):
-        for name, count in vars(counters).items():
-            setattr(counters, name, count + epochs)
-
-
-def _batches_trained_in_epoch(trainer: "Trainer") -> int:
-    """The batches that Lightning counts in this epoch, or in the one that begins next."""
-    epochs = cast("_ProcessedTracker", trainer.fit_loop.epoch_progress.current)
-    batches = cast("_ProcessedTracker", trainer.fit_loop.epoch_loop.batch_progress.current)
-    trained = batches.processed if epochs.started > epochs.processed else 0
-    return trained if trained < trainer.num_training_batches else 0
+def step_scheduler(trainer: "Trainer", config: "LRSchedulerConfig", step: int, epoch: int) -> None:
+    """Step a scheduler as Lightning does after ``step``. The module may pass it these counters, as timm's need."""
+    steps, epochs = step - trainer.global_step, epoch - trainer.current_epoch
+    internals.add_steps(trainer, steps)
+    internals.add_epochs(trainer, epochs)
+    try:
+        trainer.lightning_module.lr_scheduler_step(config.scheduler, None)
+    finally:
+        internals.add_steps(trainer, -steps)
+        internals.add_epochs(trainer, -epochs)
 
 
 def _skip_schedule(
@@ -118,17 +80,20 @@ def _skip_schedule(
     scheduler = config.scheduler
     if isinstance(scheduler, ReduceLROnPlateau):
         return
+    every, length = config.frequency, _steps_per_epoch(trainer)
     if config.interval == "step":
-        count = step // config.frequency - current // config.frequency
+        steps = range(current - current % every + every, step + 1, every)
+        points = [(one, (one - 1) // length if length else trainer.current_epoch) for one in steps]
     else:
-        count = epochs // config.frequency
+        ended = range(trainer.current_epoch - epochs + every - 1, trainer.current_epoch, every)
+        points = [((one + 1) * length if length else trainer.global_step, one) for one in ended]
     total_steps = getattr(scheduler, "total_steps", None)
     if isinstance(total_steps, int):
-        count = min(count, total_steps - scheduler.last_epoch - _remaining_steps(trainer, position))
+        points = points[: max(total_steps - scheduler.last_epoch - _remaining_steps(trainer, position), 0)]
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # PyTorch expects an optimizer step before each of these
-        for _ in range(count):
-            scheduler.step()
+        for point in points:
+            step_scheduler(trainer, config, *point)
 
 
 def _steps_per_epoch(trainer: "Trainer") -> int | None:

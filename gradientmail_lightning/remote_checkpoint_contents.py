@@ -12,7 +12,10 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final, cast
 
-from gradientmail_core.adapters.torch_checkpoint import (
+from gradientmail_core import ConfigurationError, Event, Mailbox
+from gradientmail_core.events import RemoteCheckpointSkipped
+from gradientmail_core.plugin import Array, Callback, combine_callbacks, download_remote_checkpoint
+from gradientmail_core.plugin.torch import (
     OptimizerState,
     check_state_names,
     decode_value,
@@ -21,12 +24,8 @@ from gradientmail_core.adapters.torch_checkpoint import (
     set_random_state,
     trainable_state_names,
 )
-from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.events import Callback, Event, RemoteCheckpointSkipped, combine_callbacks
-from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.protocol.saved_state import Array, SavedState
-from gradientmail_core.session.download_without_joining import download_remote_checkpoint
-from gradientmail_lightning import checkpoint_keys
+from gradientmail_core.protocol.saved_state import SavedState
+from gradientmail_lightning import internals
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -34,8 +33,15 @@ if TYPE_CHECKING:
 else:
     _StockStrategy = object
 
+NODE_STATE: Final = "gradientmail"
+"""The node's position in the run and in its data, among the states of the callbacks."""
+IS_REMOTE: Final = "gradientmail_remote"
+"""Present in a checkpoint that came from the mailbox."""
+OPTIMIZERS: Final = "gradientmail_optimizers"
+"""The class and the parameter groups of each optimizer, in a checkpoint from the mailbox."""
+
 _EXCLUDED: Final = ("hparams", "hyper_parameters")
-_REQUIRED: Final = frozenset(("state_dict", "optimizer_states", checkpoint_keys.OPTIMIZERS, "lr_schedulers", "loops"))
+_REQUIRED: Final = frozenset(("state_dict", "optimizer_states", OPTIMIZERS, "lr_schedulers", "loops"))
 
 
 class TrainerCheckpoint:
@@ -84,7 +90,7 @@ class TrainerCheckpoint:
             return
         found = trainer.strategy.broadcast(self._download(node) if trainer.is_global_zero else None)
         if found is not None:
-            trainer._checkpoint_connector._loaded_checkpoint = self._decode(found, node)
+            internals.offer_checkpoint(trainer, self._decode(found, node))
 
     def _download(self, node: str) -> SavedState | None:
         """The newest usable checkpoint.
@@ -125,13 +131,11 @@ class TrainerCheckpoint:
             raise ConfigurationError(
                 "The optimizer's state is divided among several processes.", "Save checkpoints on disk instead."
             )
-        checkpoint = trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+        checkpoint = internals.dump_checkpoint(trainer)
         names = trainable_state_names(trainer.lightning_module)
         checkpoint["state_dict"] = {name: checkpoint["state_dict"][name] for name in names}
-        checkpoint["callbacks"].get(checkpoint_keys.NODE_STATE, {}).pop("session", None)  # saved by the session itself
-        checkpoint[checkpoint_keys.OPTIMIZERS] = [
-            OptimizerState(optimizer).describe() for optimizer in trainer.strategy.optimizers
-        ]
+        checkpoint["callbacks"].get(NODE_STATE, {}).pop("session", None)  # saved by the session itself
+        checkpoint[OPTIMIZERS] = [OptimizerState(optimizer).describe() for optimizer in trainer.strategy.optimizers]
         arrays: dict[str, Array] = {}
         callbacks = self._encode_parts(checkpoint.pop("callbacks"), "callback ", arrays)
         parts = {name: part for name, part in checkpoint.items() if not any(word in name for word in _EXCLUDED)}
@@ -174,8 +178,8 @@ class TrainerCheckpoint:
         checkpoint = cast("dict[str, object]", decode_value(trainer["checkpoint"], found.arrays))
         self._random_state = decode_value(trainer["random"], found.arrays)
         callbacks = cast("dict[str, dict[str, object]]", checkpoint["callbacks"])
-        callbacks.setdefault(checkpoint_keys.NODE_STATE, {})["session"] = session
-        return {**checkpoint, checkpoint_keys.IS_REMOTE: True}
+        callbacks.setdefault(NODE_STATE, {})["session"] = session
+        return {**checkpoint, IS_REMOTE: True}
 
 
 class RestoreMixin(_StockStrategy):
@@ -187,7 +191,7 @@ class RestoreMixin(_StockStrategy):
 
     def load_model_state_dict(self, checkpoint: Mapping[str, object], strict: bool = True) -> None:
         """Restore the parameters. A remote checkpoint has no frozen ones, so these stay as they are."""
-        is_remote = checkpoint_keys.IS_REMOTE in checkpoint
+        is_remote = IS_REMOTE in checkpoint
         if is_remote:
             assert self.lightning_module is not None
             check_state_names(self.lightning_module, cast("Mapping[str, object]", checkpoint["state_dict"]))
@@ -195,8 +199,8 @@ class RestoreMixin(_StockStrategy):
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, object]) -> None:
         """Restore the optimizers. Raises :class:`ConfigurationError` for a remote checkpoint of other optimizers."""
-        descriptions = checkpoint.get(checkpoint_keys.OPTIMIZERS)
-        if checkpoint_keys.IS_REMOTE in checkpoint and isinstance(descriptions, list):
+        descriptions = checkpoint.get(OPTIMIZERS)
+        if IS_REMOTE in checkpoint and isinstance(descriptions, list):
             if len(descriptions) != len(self.optimizers):
                 raise ConfigurationError(
                     f"The remote checkpoint has {len(descriptions)} optimizers, this program {len(self.optimizers)}.",

@@ -16,25 +16,23 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from torch.utils.data import DataLoader
 
-from gradientmail_core.adapters.data_loading.shared_queue_dataset import (
+from gradientmail_core import ConfigurationError, DiLoCo, Session
+from gradientmail_core.plugin import NodeSession, SharedPasses
+from gradientmail_core.plugin.torch import (
+    BatchSizeFn,
     SharedQueueDataset,
     is_shuffled,
     slice_for_process,
     with_shared_samples,
 )
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import BatchSizeFn
-from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.patterns.shared_passes import SharedPasses
-from gradientmail_core.session import Algorithm, Session
-from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core.session import Algorithm
 from gradientmail_lightning.late_join import fast_forward_epochs
 from gradientmail_lightning.sigterm import interruptible_waits
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
-JoinFn: TypeAlias = Callable[["Trainer"], NodeSession[Session] | None]
+JoinFn: TypeAlias = Callable[["Trainer"], NodeSession | None]
 """Returns the node's session, and joins the run before if necessary; None outside of a run."""
 
 

@@ -6,22 +6,23 @@ Lightning then steps, logs, validates, saves and ends epochs as usual.
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sized
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
-from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
-from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules
-from gradientmail_core.adapters.torch_parameter_names import is_a
-from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.job.position import Interval
-from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.session import Session
-from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.shared_job import SharedJob, on_leader_of
+from gradientmail_core import ConfigurationError
+from gradientmail_core.plugin import Interval, Job, JobLoop, JobPlan
+from gradientmail_core.plugin.torch import (
+    ScriptSchedules,
+    TrainerSchedules,
+    count_dataset,
+    find_ranks,
+    is_a,
+    open_loader,
+)
+from gradientmail_lightning import internals
+from gradientmail_lightning.late_join import step_scheduler
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
-    from torch.optim import Optimizer
 
 
 class JobLoader:
@@ -69,8 +70,8 @@ class JobLoader:
             yield batch
 
 
-class TrainerJob:
-    """The job of a trainer that is about to train. Call :meth:`join` next.
+class TrainerJob(JobLoop):
+    """The job of a trainer that is about to train.
 
     ``begin_epoch`` is called before the first step of each epoch. Raises :class:`ConfigurationError` if the steps can't
     be shared.
@@ -80,7 +81,7 @@ class TrainerJob:
         self._begin_epoch = begin_epoch
         self._trainer, self._loop, self._loader = trainer, trainer.fit_loop.epoch_loop, _find_loader(trainer)
         self._is_automatic = trainer.lightning_module.automatic_optimization
-        self._optimizer_steps = 1 if self._is_automatic else max(len(trainer.optimizers), 1)
+        self._optimizer_steps = internals.count_optimizers(trainer)
         self._batches, self._accumulate = int(trainer.num_training_batches), trainer.accumulate_grad_batches
         self._epoch_steps = -(-self._batches // self._accumulate)
         steps = min(
@@ -98,13 +99,10 @@ class TrainerJob:
             if self._is_automatic
             else ScriptSchedules(schedulers)
         )
-        self._shared: SharedJob | None = None
-        self._earlier = StepSet.between(0, self._position)
-        self._batches_left = self._batches_read = 0
+        self.batches_left = self._batches_read = 0
         self._is_in_step = False
 
-    def join(self, node: NodeSession[Session]) -> int:
-        """Take part in the job of the node's run, and return how far that is."""
+    def describe(self) -> JobPlan:
         source = open_loader(
             self._loader.loader,
             batches=self._batches if self._job.epoch_steps else None,
@@ -113,55 +111,27 @@ class TrainerJob:
             ranks=find_ranks(self._trainer.world_size),
             reads_ahead=False,
         )
-        self._shared = SharedJob(
-            on_leader_of(node),
-            self._job,
-            source,
-            earlier=self._earlier,
-            position=self._position,
-            intervals=self._find_intervals(),
-        )
-        return self._shared.position
-
-    def leave_stage(self, node: NodeSession[Session]) -> None:
-        """Leave the run. The next :meth:`join` shares the steps that are left."""
-        assert self._shared is not None
-        self._earlier = self._shared.leave_stage(node)
+        return JobPlan(self._job, source, self._find_intervals(), self._position)
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
-        assert self._shared is not None, "join comes first"
         self._loader.job_batches = self._read_batches()
         if self._is_automatic:
             # The last step of an epoch may have fewer batches, and a node may train it anywhere in its own epoch.
-            optimization = self._loop.automatic_optimization
-            stock = optimization._make_zero_grad_fn
-
-            def make_zero_grad(batch_index: int, optimizer: "Optimizer") -> object:
-                first = batch_index - batch_index % self._accumulate
-                return stock(first, optimizer) if self._batches_read == 1 else None
-
-            optimization.__dict__["_make_zero_grad_fn"] = make_zero_grad
-            cast(dict[str, Any], vars(self._loop))["_should_accumulate"] = lambda: self._batches_left > 0
+            internals.set_accumulation(self._trainer, lambda: self._batches_read == 1, lambda: self.batches_left > 0)
         if self.wait_for_step():
-            self._move_to(self._shared.position)
+            self._move_to(self.shared.position)
         self._move_epochs(self._position // self._epoch_steps)
 
-    def finish_batch(self) -> bool:
-        """Note that the session has counted the batch. If that ends a step, return True: call :meth:`wait_for_step`."""
-        assert self._shared is not None
-        if self._batches_left:
-            return False
+    def finish_step(self) -> None:
         self._is_in_step = False
         if isinstance(self._schedules, ScriptSchedules):
             self._schedules.finish_step(is_usual=not self._trainer.is_last_batch)
-        self._shared.finish_step()
-        return True
+        self.shared.finish_step()
 
     def wait_for_step(self) -> bool:
         """Return whether there is a step to train, or else wait for the job's end."""
-        assert self._shared is not None
-        has_step, position = self._shared.wait_for_step(), self._shared.position
+        has_step, position = self.shared.wait_for_step(), self.shared.position
         if not has_step:
             # In manual optimization, the counter lacks the steps that an optimizer has left out.
             self._trainer.should_stop |= position > self._position or not self._is_automatic
@@ -169,18 +139,14 @@ class TrainerJob:
         elif position < self._position:  # the trainer was about to end
             self._move_to(position)
             self._move_batches(position + 1, 1)
-            progress, fetcher = self._loop.batch_progress, self._trainer.fit_loop._data_fetcher
-            assert fetcher is not None
-            progress.is_last_batch = fetcher.done = False
+            internals.continue_epoch(self._trainer)
         return has_step
 
     def close(self) -> None:
         """Give the trainer its own loader and accumulation back, and release the loader's workers."""
         self._loader.job_batches = None
-        self._loop.automatic_optimization.__dict__.pop("_make_zero_grad_fn", None)
-        cast(dict[str, Any], vars(self._loop)).pop("_should_accumulate", None)
-        if self._shared is not None:
-            self._shared.close()
+        internals.reset_accumulation(self._trainer)
+        super().close()
 
     def _read_batches(self) -> Iterator[object]:
         while True:
@@ -188,17 +154,16 @@ class TrainerJob:
                 self._begin_epoch()
             if not self.wait_for_step():
                 return
-            assert self._shared is not None
-            step = self._shared.begin_step()
-            self._schedules.begin_step(self._shared.position)
-            self._move_steps(self._shared.position - 1)
+            step = self.shared.begin_step()
+            self._schedules.begin_step(self.shared.position)
+            self._move_steps(self.shared.position - 1)
             self._position += 1
             self._move_batches(self._position, step.count)
             for self._batches_read, batch in enumerate(step.batches, 1):
-                self._batches_left, self._is_in_step = step.count - self._batches_read, True
+                self.batches_left, self._is_in_step = step.count - self._batches_read, True
                 yield batch
             if self._is_in_step:  # Lightning calls no hook after a batch that is None or that the module skips
-                self.finish_batch()
+                self.finish_step()
 
     # -- Lightning's counters ------------------------------------------------------------------------------
 
@@ -207,31 +172,21 @@ class TrainerJob:
         self._move_steps(position)
 
     def _move_steps(self, position: int) -> None:
-        steps, self._position = (position - self._position) * self._optimizer_steps, position
-        if self._is_automatic:
-            _add(self._loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
-        else:
-            _add(self._loop.manual_optimization.optim_step_progress.total, steps)
-        self._loop._batches_that_stepped += steps // self._optimizer_steps  # the step that loggers write
+        internals.add_steps(self._trainer, position - self._position)
+        self._position = position
 
     def _move_epochs(self, epoch: int) -> None:
-        progress, epochs = self._trainer.fit_loop.epoch_progress, epoch - self._trainer.current_epoch
-        _add(progress.total, epochs)
-        _add(progress.current, epochs)
+        internals.add_epochs(self._trainer, epoch - self._trainer.current_epoch)
 
     def _move_batches(self, position: int, count: int) -> None:
         """Count the batches so that the step that ends at ``position`` needs ``count`` more."""
         epoch, step = divmod(position - 1, self._epoch_steps)
         self._move_epochs(epoch)
-        progress, fetcher = self._loop.batch_progress, self._trainer.fit_loop._data_fetcher
-        assert fetcher is not None
-        fetcher.fetched = batches = min((step + 1) * self._accumulate, self._batches) - count
-        _add(progress.current, batches - progress.current.ready)
-        _add(progress.total, epoch * self._batches + batches - progress.total.ready)
+        batches = min((step + 1) * self._accumulate, self._batches) - count
+        internals.set_batches(self._trainer, batches, epoch * self._batches + batches)
 
     def _skip_schedules(self, start: int, stop: int) -> None:
         """Step the schedulers as Lightning does in the steps between two positions."""
-        module = self._trainer.lightning_module
         for position in range(start, stop):
             epoch, step = divmod(position, self._epoch_steps)
             batches = min((step + 1) * self._accumulate, self._batches)
@@ -243,32 +198,25 @@ class TrainerJob:
                     and (is_step or batches == self._batches)
                     and not count % config.frequency
                 ):
-                    module.lr_scheduler_step(config.scheduler, None)
+                    step_scheduler(self._trainer, config, position + 1, epoch)
 
     def _find_intervals(self) -> list[Interval]:
         trainer = self._trainer
         intervals = [Interval(trainer.log_every_n_steps or 0)]  # type: ignore[attr-defined]  # set later
-        for callback in trainer.checkpoint_callbacks:
-            steps = getattr(callback, "_every_n_train_steps", 0)
-            intervals.append(Interval(steps // math.gcd(steps, self._optimizer_steps)))
+        saves = internals.list_save_intervals(trainer)
+        intervals += [Interval(steps // math.gcd(steps, self._optimizer_steps)) for steps in saves]
         if trainer.enable_validation and trainer.val_check_batch not in (None, math.inf):
             period = 0 if trainer.check_val_every_n_epoch is None else self._epoch_steps
             intervals.append(Interval(cast(int, trainer.val_check_batch) / self._accumulate, period))
         return intervals
 
 
-def _add(counters: object, count: int) -> None:
-    for name, value in vars(counters).items():
-        setattr(counters, name, value + count)
-
-
 def _find_loader(trainer: "Trainer") -> JobLoader:
-    loop = trainer.fit_loop
-    loaders = loop._combined_loader.flattened if loop._combined_loader is not None else []
+    loaders = internals.list_loaders(trainer)
     obstacles = {
         "several train loaders": len(loaders) != 1,
         "reload_dataloaders_every_n_epochs": trainer.reload_dataloaders_every_n_epochs > 0,  # type: ignore[attr-defined]  # set later
-        "a training_step that takes dataloader_iter": is_a(loop._data_fetcher, "_DataLoaderIterDataFetcher"),
+        "a training_step that takes dataloader_iter": internals.takes_iterator(trainer),
         "GradientAccumulationScheduler": any(is_a(one, "GradientAccumulationScheduler") for one in trainer.callbacks),  # type: ignore[attr-defined]  # set later
     }
     for obstacle, is_used in obstacles.items():

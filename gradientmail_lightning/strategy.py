@@ -12,7 +12,7 @@ several optimizers step in one batch, as in a GAN, that is one step.
 import logging
 import os
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeAlias, cast
 
@@ -23,45 +23,56 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
-from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQueueDataset
-from gradientmail_core.adapters.data_loading.torch_elastic_batches import BatchSizeFn, CommonOrder
-from gradientmail_core.adapters.data_loading.torch_sample_counting import count_samples
-from gradientmail_core.adapters.data_loading.torch_sampler_seeding import describe_fixed_order
-from gradientmail_core.adapters.description.torch_fingerprint import sample_weights
-from gradientmail_core.adapters.optimizer_step_hooks import is_skipped, reports_steps
+from gradientmail_core import ConfigurationError, Mailbox, Session
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_distributed import TorchProcesses
-from gradientmail_core.adapters.torch_parameter_names import is_a
-from gradientmail_core.algorithms.global_batch import BatchPart
-from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
-from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.events import Callback
-from gradientmail_core.mailbox import Mailbox
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
-from gradientmail_core.session import Algorithm, Session
-from gradientmail_core.session.deprecated import accept_old_arguments
-from gradientmail_core.session.environment_variables import (
+from gradientmail_core.plugin import (
+    DEFAULT_EVALUATION,
+    DEFAULT_MIN_NODES,
+    LEASE_TIMEOUT,
+    METRIC_PREFIX,
+    PROGRESS_BAR_METRICS,
+    PROGRESS_TIMEOUT,
+    BatchPart,
+    BufferMode,
+    Callback,
+    Description,
+    NodeProcesses,
+    NodeSession,
     SettingValue,
+    SingleProcess,
+    Stage,
+    TrainerOptions,
+    Training,
+    accept_old_arguments,
     algorithm_from_settings,
+    describe_overtaken,
+    describe_tokenizer,
+    new_node_name,
+    resume_node_name,
 )
-from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION
-from gradientmail_core.session.joining import check_steps_left
-from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
-from gradientmail_core.session.name_after_restart import new_node_name, resume_node_name
-from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
-from gradientmail_core.session.plugin_options import TrainerOptions, check_data_options, describe_unmerged_buffers
-from gradientmail_core.session.stages.stage import Stage, describe_next_stage
+from gradientmail_core.plugin.torch import (
+    BatchSizeFn,
+    CommonOrder,
+    SharedQueueDataset,
+    TorchAccess,
+    TorchProcesses,
+    count_samples,
+    describe_fixed_order,
+    describe_held_out,
+    is_a,
+    is_skipped,
+    reports_steps,
+)
+from gradientmail_core.session import Algorithm
 from gradientmail_core.sinks import Reporter
-from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
-from gradientmail_core.tensors.model import Model
-from gradientmail_lightning.compared_on_join import describe_trainer
+from gradientmail_lightning import internals
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.global_batch_order import follow_common_order
 from gradientmail_lightning.hooks import SessionHooks
-from gradientmail_lightning.late_join import count_steps, fast_forward_trainer, skip_batches
+from gradientmail_lightning.late_join import count_steps, fast_forward_trainer
 from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, TrainerCheckpoint
 from gradientmail_lightning.shared_datasets import SharedDatasets
-from gradientmail_lightning.sigterm import interruptible_waits, stop_after_batch
+from gradientmail_lightning.sigterm import interruptible_waits
 from gradientmail_lightning.split_work import JobLoader, TrainerJob
 
 if TYPE_CHECKING:
@@ -81,42 +92,14 @@ class SavedFile(NamedTuple):
 class GradientMailMixin(TrainerOptions, RestoreMixin):
     """Arguments of every GradientMail strategy. All others are passed to the stock strategy.
 
-    * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
-      (default: ``GRADIENTMAIL_MAILBOX`` in the environment).
-    * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; the same on every node
-      (default: ``GRADIENTMAIL_SPLIT_WORK``, else every node makes all the steps).
-    * ``algorithm``: how the models are merged, the same on every node; also a dictionary of ``DiLoCo``'s settings
-      (default: ``DiLoCo()`` with the settings in the environment).
-    * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
-      (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else $25 a day unless ``sync_every`` is set).
-    * ``node``: name of this node (default: ``GRADIENTMAIL_NODE``, else the host name and a random suffix).
-    * ``min_nodes``: wait for this many nodes before training starts.
-    * ``syncer``: name of the only node that merges, the same on every node; for stores without conditional writes
-      (default: ``GRADIENTMAIL_SYNCER``, else none).
-    * ``role``: ``"both"``; ``"learner"`` for a node that never merges for others; ``"either"`` for one that pauses
-      training while it is elected to merge for all (default: ``GRADIENTMAIL_ROLE``, else ``"both"``).
-    * ``secret``: text, or a file with text, that all nodes of the run share; objects that were written without it are
-      ignored (default: ``GRADIENTMAIL_SECRET``, else none).
-    * ``encrypt``: also encrypt everything in the mailbox. Needs a secret.
-    * ``lease_timeout``: seconds without a sign of life after which other nodes consider this one crashed.
-    * ``progress_timeout``: seconds without a training step after which other nodes stop waiting for this one.
-    * ``close_timeout``: when training ends, seconds without progress after which the node stops waiting for its last
-      ones.
-    * ``remote_checkpoint_every``: save the whole training state to the mailbox every so many steps. A process that
-      starts with the same ``node`` continues from there (default: ``GRADIENTMAIL_REMOTE_CHECKPOINT_EVERY``, else
-      never).
-    * ``callbacks``: functions that receive every event of the session, instead of the one that prints the important
-      events. They aren't Lightning callbacks.
-    * ``tokens``: function that returns the size of a batch (default: the tokens in ``input_ids``, else the samples).
-    * ``own_order``: read other samples than every other node.
-    * ``buffers``: ``"statistics"`` merges the running statistics of BatchNorm and similar layers, ``"mean"`` all
-      buffers, and ``"local"`` none; the same on every node (default: ``"statistics"``, with a warning if there are
-      others).
-    * ``max_batch_size``: with ``global_batch_size``, the largest batch of one process.
+    * ``mailbox``: URL of the bucket or directory that the nodes share (default: ``GRADIENTMAIL_MAILBOX``).
+    * ``split_work``: the machines share the training's steps, and so finish sooner; the same on every node.
+    * ``algorithm``: may also be a dictionary of ``DiLoCo``'s settings.
+    * ``callbacks``: functions that receive every event of the session. They aren't Lightning callbacks.
     * ``epoch``: with ``global_batch_size``, ``"steps"`` keeps the number of batches in an epoch, and ``"samples"``
       makes an epoch one pass over the data, whose number of batches isn't known in advance.
-    * ``evaluate``: ``"global"`` validates and tests the last merged parameters, ``"local"`` the node's own.
-    * ``follow_run``: start at the run's current step, so that ``max_steps`` and ``max_epochs`` hold for the whole run.
+
+    :class:`gradientmail_core.plugin.TrainerOptions` describes the others, which all integrations have.
     """
 
     _hooks_class: ClassVar[type[SessionHooks]]
@@ -151,39 +134,19 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         follow_run: bool = True,
         **stock: object,
     ) -> None:
-        check_data_options(tokens=tokens, max_batch_size=max_batch_size, evaluate=evaluate)
         if epoch not in ("steps", "samples"):
             raise ConfigurationError(f"epoch is {epoch!r}.", "Use 'steps' or 'samples'.")
         super().__init__(**stock)  # type: ignore[arg-type]  # each stock strategy has its own
-        self.event_callbacks: tuple[Callback, ...] = (Reporter(),) if callbacks is None else tuple(callbacks)
-        self.set_options(
-            mailbox=os.fspath(mailbox) if isinstance(mailbox, os.PathLike) else mailbox,
-            algorithm=algorithm_from_settings(algorithm) if isinstance(algorithm, dict) else algorithm,
-            split_work=split_work,
-            max_cost=max_cost,
-            node=node,
-            min_nodes=min_nodes,
-            syncer=syncer,
-            role=role,
-            secret=secret,
-            encrypt=encrypt,
-            lease_timeout=lease_timeout,
-            progress_timeout=progress_timeout,
-            close_timeout=close_timeout,
-            remote_checkpoint_every=remote_checkpoint_every,
-            callbacks=self.event_callbacks,
-        )
+        self.event_callbacks = callbacks = (Reporter(),) if callbacks is None else tuple(callbacks)
+        mailbox = os.fspath(mailbox) if isinstance(mailbox, os.PathLike) else mailbox
+        algorithm = algorithm_from_settings(algorithm) if isinstance(algorithm, dict) else algorithm
+        self.set_options(locals())
         self.node = self.fixed_name or new_node_name()
         if self.remote_checkpoint_every is not None and not self._supports_remote_checkpoint:
             raise ConfigurationError(
                 "remote_checkpoint_every doesn't support sharded models.", "Save checkpoints on disk instead."
             )
-        self.follows_run = follow_run
         self._tokens = tokens or count_samples
-        self._own_order = own_order
-        self._buffers = buffers
-        self._max_batch_size = max_batch_size
-        self._evaluates_committed = evaluate == "global"
 
         batch_size_fn: BatchSizeFn | None = None
         if self.algorithm.global_batch_size is not None:
@@ -197,9 +160,8 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._shared_datasets = SharedDatasets(self.algorithm, self._join_for_data, batch_size_fn)
         self._remote_checkpoint = TrainerCheckpoint(self.mailbox, self.event_callbacks, secret)
 
-        self._node_session: NodeSession[Session] | None = None
+        self._training = Training(self)
         self._adapter: TorchModel | None = None
-        self._job: TrainerJob | None = None
         self._is_moved = False
         self._skipped_batches = 0
         self._searches_rate = self._joins_late = False
@@ -224,7 +186,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._stock_loader, self._is_moved = None, False
         self._shared_datasets.begin()
         self._may_join_for_data = False
-        callbacks = model.trainer.callbacks if model._trainer is not None else None  # type: ignore[attr-defined]  # typed as if it had none
+        callbacks = model.trainer.callbacks if internals.find_trainer(model) is not None else None  # type: ignore[attr-defined]  # typed as if it had none
         if callbacks is not None and not any(isinstance(callback, SessionHooks) for callback in callbacks):
             callbacks.insert(0, self._hooks_class(self))
 
@@ -250,7 +212,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     ) -> object:
         """The stock step."""
         result = super().optimizer_step(optimizer, closure, model, **kwargs)
-        if not reports_steps(getattr(optimizer, "_optimizer", optimizer)):
+        if not reports_steps(internals.unwrap_optimizer(optimizer)):
             self._optimizer_stepped = True  # can't tell whether it was skipped
         return result
 
@@ -263,10 +225,10 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         if self.split_work:
             return JobLoader(cast("Iterable[object]", loader), trainer)
         is_shared = isinstance(getattr(loader, "dataset", None), SharedQueueDataset)
-        if self._own_order and not is_shared and not trainer.overfit_batches:  # type: ignore[attr-defined]  # set later
+        if self.own_order and not is_shared and not trainer.overfit_batches:  # type: ignore[attr-defined]  # set later
             loader = self._shuffled_loaders.add(loader, trainer.current_epoch)
-            if self._node_session is not None:
-                self._shuffle(self._node_session)
+            if self._training.node is not None:
+                self._shuffle(self._training.node)
         elif self.remote_checkpoint_every is not None:
             self._remote_checkpoint.omit_unseeded_order(loader)
         # A tuner has removed the hooks, and tries batch sizes of its own.
@@ -277,7 +239,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             return self._shared_datasets.replace(cast("DataLoader[object]", loader), trainer, *self.replica)
         if self._follows_share or self.remote_checkpoint_every is not None:
             self._stock_loader, loader = stock, self._elastic_loaders.replace(loader)
-            if self._node_session is not None:
+            if self._training.node is not None:
                 self._share_order(trainer)
         return loader
 
@@ -286,7 +248,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     ) -> None:
         """The stock method. Checkpoints of the last step are noted, to be saved again with the merged parameters."""
         super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
-        if self._node_session is not None:
+        if self._training.node is not None:
             step = cast(int, checkpoint["global_step"])
             self._saved_files = {path: saved for path, saved in self._saved_files.items() if saved.step == step}
             self._saved_files[os.fspath(filepath)] = SavedFile(step, weights_only="optimizer_states" not in checkpoint)
@@ -331,18 +293,18 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             return self._begin_job(trainer)
         if self._joins_late:
             if self._share_order(trainer):
-                iter(trainer.fit_loop._data_fetcher)  # type: ignore[arg-type]  # it exists while training
+                internals.restart_loaders(trainer)
             return
         if not self._joined_for_data:
             self._join_run(trainer)
         self._joined_for_data = False
-        node = self._node_session
+        node = self._training.node
         if node is not None and self._share_order(trainer):
-            iter(trainer.fit_loop._data_fetcher)  # type: ignore[arg-type]  # it exists while training
+            internals.restart_loaders(trainer)
         elif node is not None and not self._elastic_loaders.is_restored and self._shuffle(node):
             # Lightning has created the iterators already, and their workers may have read in the stock order.
             self._elastic_loaders.restart()
-            iter(trainer.fit_loop._data_fetcher)  # type: ignore[arg-type]  # it exists while training
+            internals.restart_loaders(trainer)
         if node is not None and node.is_leader and self._shuffled_loaders.why_fixed is not None:
             self._logger.warning("GradientMail: %s", describe_fixed_order(self._shuffled_loaders.why_fixed))
         if self.follows_run:
@@ -355,14 +317,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
                 "All parameters are frozen when training begins, so split_work can't join the run yet.",
                 "Unfreeze the first ones before trainer.fit().",
             )
-        job = None if trainer.fast_dev_run else TrainerJob(trainer, lambda: self._begin_next_stage_if_needed(trainer))  # type: ignore[attr-defined]  # set later
         self._join_run(trainer)
-        if job is not None and self._node_session is not None:
-            self._job, (trained, last) = job, count_steps(trainer)
-            with interruptible_waits():
-                step = job.join(self._node_session)
-                check_steps_left(self.mailbox, run_step=step, trained_steps=trained, last_step=last)
-                job.begin()
         self._warn_about_found_rate()
 
     def count_batch(self, trainer: "Trainer", batch: object, *, is_first: bool) -> None:
@@ -371,42 +326,36 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             self._joins_late = False
             self._join_run(trainer)
         if is_first and self._job is None:
-            self._begin_next_stage_if_needed(trainer)
+            self._training.follow_unfreezing()
         skipped, self._skipped_batches = self._skipped_batches, 0
         if skipped:
-            skip_batches(trainer, skipped)
-        if self._node_session is None or self._adapter is None:
+            internals.skip_batches(trainer, skipped)
+        if self._training.node is None:
             return
         self._remote_checkpoint.restore_random_state()
         self._optimizer_stepped = False
         self._batch_counted = batch is not None  # a module can also fetch its batches itself
         if self._batch_counted:
-            self._node_session.add_samples(self._tokens(batch))
+            self._training.node.add_samples(self._tokens(batch))
 
     def finish_batch(self, trainer: "Trainer", module: "LightningModule", batch: object) -> None:
         """Count a step if an optimizer stepped in this batch."""
         self._elastic_loaders.mark_trained()
         self._shared_datasets.mark_trained()
-        if self._node_session is None or self._adapter is None:
+        if self._training.node is None:
             return
         if not self._batch_counted and batch is not None:
-            self._node_session.add_samples(self._tokens(batch))
-        changed = self._optimizer_stepped and self._step(trainer, module, self._node_session)
-        if self._job is not None and not self._job.finish_batch():
-            return
-        if changed:
-            self._begin_next_stage_if_needed(trainer)
-        if self._job is not None and not trainer.received_sigterm:
-            with interruptible_waits():
-                self._job.wait_for_step()
+            self._training.node.add_samples(self._tokens(batch))
+        changed = self._optimizer_stepped and self._step(trainer, module, self._training.node)
+        if self._job is None or not self._job.batches_left:
+            self._training.finish_step(may_unfreeze=changed)
 
-    def _step(self, trainer: "Trainer", module: "LightningModule", node: NodeSession[Session]) -> bool:
+    def _step(self, trainer: "Trainer", module: "LightningModule", node: NodeSession) -> bool:
         """Count a step; whether merged parameters were written into the model."""
         self._optimizer_stepped = False
-        with interruptible_waits():
-            changed = node.step()
+        changed = self._training.step()
         if node.must_stop:  # the notice of a spot machine reaches only the first process
-            stop_after_batch(trainer)
+            internals.stop_after_batch(trainer)
         self._batch_share = node.batch_share
         self._steps += 1
         if node.is_overtaken and not trainer.should_stop:
@@ -423,27 +372,24 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     def report_loss(self, trainer: "Trainer", outputs: object) -> None:
         """Show the loss in ``gradientmail status``, if the training step returned one."""
         loss = outputs.get("loss") if isinstance(outputs, Mapping) else None
-        if self._node_session is not None and isinstance(loss, Tensor) and loss.numel() == 1:
+        if self._training.node is not None and isinstance(loss, Tensor) and loss.numel() == 1:
             # Lightning has divided it by the number of batches in a step.
-            self._node_session.report_loss(loss * trainer.accumulate_grad_batches)
+            self._training.node.report_loss(loss * trainer.accumulate_grad_batches)
 
     def begin_evaluation(self, trainer: "Trainer") -> None:
         """Load the parameters to evaluate. Outside of a training, the last merged ones come from the mailbox.
 
         Raises what :func:`gradientmail_core.session.load_latest` raises.
         """
-        is_alone = self._node_session is None and trainer.state.fn in ("validate", "test")
-        if is_alone and self._evaluates_committed:
-            assert self.lightning_module is not None
-            processes = self._make_processes(self._make_adapter(self.lightning_module))
-            self._node_session = NodeSession(processes, self._open_session, mailbox=self.mailbox, secret=self._secret)
-        if self._node_session is not None:
-            self._evaluation.enter_context(self._node_session.evaluation(committed=self._evaluates_committed))
+        is_alone = self._training.node is None and trainer.state.fn in ("validate", "test")
+        if is_alone and self.evaluates_committed:
+            self._training.open(LightningAccess(trainer, self))
+        self._evaluation.enter_context(self._training.evaluation())
 
     def end_evaluation(self) -> None:
         """Restore the node's own parameters, bit for bit."""
         self._evaluation.close()
-        if self._node_session is not None and not self._node_session.is_joined:
+        if self._training.node is not None and not self._training.node.is_joined:
             self.leave_run()
 
     def end_training(self, trainer: "Trainer") -> None:
@@ -453,8 +399,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         before = adapter.fingerprint if adapter is not None and last_files else None
         self.leave_run()
         if not trainer.fast_dev_run:  # type: ignore[attr-defined]  # set later
-            module = trainer.lightning_module
-            self.stages.finish(count_steps(trainer)[0], module, sample_weights(module))
+            self._training.finish(LightningAccess(trainer, self))
         # Saving is a collective, and the statistics of BatchNorm may have changed on some processes only.
         if (
             adapter is not None
@@ -464,30 +409,17 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             for path, saved in last_files.items():
                 trainer.save_checkpoint(path, weights_only=saved.weights_only)
 
-    def leave_run(self, within: float | None = None) -> None:
-        """Wait for the rounds in flight, load the newest commit into the model, and leave.
+    def leave_run(self) -> None:
+        """See :meth:`Training.leave`."""
+        session = self.session
+        self._training.leave()
+        self._forget_run(session)
 
-        With ``within``, this takes at most so many seconds, and a failure only ends it.
-        """
-        if self._node_session is not None:
-            try:
-                with interruptible_waits() if within is None else nullcontext():
-                    self._node_session.close(within=within)
-            except Exception as error:
-                if within is None:
-                    raise
-                self._node_session.abort(f"{type(error).__name__} while leaving")
-        self._forget_run()
-
-    def abort_run(self, reason: str) -> None:
-        """Leave the run at once; only after a signal with the last steps. Never raises; does nothing outside of a run.
-
-        The model keeps the node's own parameters, also during an evaluation.
-        """
-        if self._node_session is not None:
-            is_restartable = self.remote_checkpoint_every is not None
-            self.stages.abort(self._node_session, reason, self.lightning_module, is_restartable=is_restartable)
-        self._forget_run()
+    def abort_run(self, reason: str | BaseException) -> None:
+        """See :meth:`Training.abort`."""
+        session = self.session
+        self._training.abort(reason)
+        self._forget_run(session)
 
     def node_state(self) -> dict[str, object]:
         """The node's position in the run and in its data, as plain types."""
@@ -500,8 +432,8 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             state["units"] = units
         if self.stages.current.number:
             state["stage"] = self.stages.current.state_dict()
-        if self._node_session is not None and self._node_session.is_leader:
-            state["session"] = self._node_session.state_dict()
+        if self._training.node is not None and self._training.node.is_leader:
+            state["session"] = self._training.node.state_dict()
         return state
 
     def load_node_state(self, state: Mapping[str, object]) -> None:
@@ -522,7 +454,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     @property
     def session(self) -> Session | None:
         """The session, on the node's first process and while it is in a run."""
-        return self._node_session.session if self._node_session is not None else None
+        return self._training.node.session if self._training.node is not None else None
 
     @property
     def replica(self) -> tuple[int, int]:
@@ -531,10 +463,16 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
 
     def progress(self) -> dict[str, object]:
         """The node's name, and the run's step and round as this node knows them; after training, those of its end."""
-        if self.session is not None:
-            step, rounds = self.session.global_step, self.session.rounds_seen
-            self._progress = {"node": self.node, "global_step": step, "rounds": rounds}
+        self._note_progress(self.session)
         return dict(self._progress)
+
+    def _note_progress(self, session: Session | None) -> None:
+        if session is not None:
+            self._progress = {"node": self.node, "global_step": session.global_step, "rounds": session.rounds_seen}
+
+    @property
+    def _job(self) -> TrainerJob | None:
+        return cast("TrainerJob | None", self._training.job)
 
     def _join_run(self, trainer: "Trainer") -> None:
         self.abort_run("a new training started")
@@ -543,52 +481,28 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             self._log_info("fast_dev_run doesn't join the run")
             return
         loaded, self._loaded_state = self._loaded_state, {}
-        self._choose_stage(trainer, Stage.parse(loaded.get("stage")) if loaded else None)
-        self._steps = 0
-        self._join_stage(trainer, loaded.get("session"))
-        self.stages.begin(sample_weights(trainer.lightning_module))
-        if self._buffers is None and self._adapter is not None:
-            self._warn_about_buffers(self._adapter.unmerged_buffers)
-
-    def _choose_stage(self, trainer: "Trainer", saved: Stage | None) -> None:
-        """Choose a new run if this training doesn't continue the one that this process has finished last."""
-        module, (step, _) = trainer.lightning_module, count_steps(trainer)
+        job = TrainerJob(trainer, self._training.follow_unfreezing) if self.split_work else None
+        access, self._steps = LightningAccess(trainer, self, job), 0
         # With remote checkpoints, a new strategy stands for a restart, also if none of them is usable.
         is_restart = self.remote_checkpoint_every is not None and self._remote_checkpoint.is_unused
-        from_checkpoint = trainer.ckpt_path is not None or is_restart
-        notice = self.stages.choose(
-            saved, module, sample_weights(module), step, from_checkpoint=from_checkpoint, is_job=self.split_work
+        self._training.join(
+            access,
+            self.node,
+            stage=Stage.parse(loaded.get("stage")) if loaded else None,
+            saved=loaded.get("session"),
+            from_checkpoint=trainer.ckpt_path is not None or is_restart,
         )
-        if notice is not None and self.is_global_zero:
-            self._logger.warning("GradientMail: %s", notice)
+        access.warn_about_buffers()
 
-    def _join_stage(self, trainer: "Trainer", saved: object = None, trained: Collection[str] = ()) -> None:
-        """Join the run of the current stage, with the ``saved`` state of an earlier session.
-
-        ``trained`` has the names of the parameters that earlier stages have merged.
-        """
-        assert self.lightning_module is not None
-        self._adapter = self._make_adapter(self.lightning_module, trained)
-        self._adapter.trainer_description = describe_trainer(trainer)
-        for optimizer in self.optimizers:
-            self._adapter.track_optimizer(optimizer)
+    def _begin_stage(self, trainer: "Trainer", adapter: TorchModel, *, is_later: bool) -> None:
+        if is_later:
+            self._forget_run(None)
+            self._shared_datasets.begin()
         self._remote_checkpoint.begin(trainer, replicas=self.replica[1])
-        self._optimizer_stepped = self._batch_counted = False
-        self._node_session = NodeSession(
-            self._make_processes(self._adapter), self._open_session, is_stopping=lambda: trainer.received_sigterm
-        )
-        with interruptible_waits():
-            self._node_session.join(saved if isinstance(saved, dict) else None)
-        if self.split_work:
-            return
-        _, last_step = count_steps(trainer)
-        self._batch_share = self._node_session.batch_share
-        if self.follows_run and not self.stages.is_repeated:
-            self._fast_forward(trainer, self._node_session)
-        if last_step is not None:
-            self._node_session.expect_steps(last_step - count_steps(trainer)[0], follows_run=self.follows_run)
+        self._optimizer_stepped = self._batch_counted = self._is_moved = False
+        self._adapter, self._skipped_batches = adapter, 0
 
-    def _shuffle(self, node: NodeSession[Session]) -> bool:
+    def _shuffle(self, node: NodeSession) -> bool:
         """Let the new train loaders shuffle in this node's own order; returns whether that is another one."""
         return self._shuffled_loaders.shuffle(lambda seed: node.run_on_leader(lambda session: session.data_seed(seed)))
 
@@ -597,7 +511,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         whole, batches, stock = self.algorithm.global_batch_size, self._elastic_loaders.only_batches, self._stock_loader
         if not self._shares_order or whole is None or batches is None or not isinstance(stock, DataLoader):
             return False
-        common = CommonOrder(self._get_batch_part, lambda: trainer.accumulate_grad_batches, self._max_batch_size)
+        common = CommonOrder(self._get_batch_part, lambda: trainer.accumulate_grad_batches, self.max_batch_size)
         part = self._get_batch_part()
         if part is None and not self._joins_late:
             return False
@@ -615,72 +529,35 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         )
 
     def _get_batch_part(self) -> BatchPart | None:
-        return self._node_session.batch_part if self._node_session is not None else None
+        return self._training.node.batch_part if self._training.node is not None else None
 
-    def _begin_next_stage_if_needed(self, trainer: "Trainer") -> None:
-        """If parameters became trainable, leave the run, and continue in one that merges them, too."""
-        unfrozen = self._adapter.find_newly_trainable() if self._adapter is not None else []
-        if self._adapter is None or not unfrozen:
-            return
-        trained, job, self._job = self._adapter.parameter_names, self._job, None
-        if job is not None and self._node_session is not None:
-            job.leave_stage(self._node_session)
-        self.leave_run()
-        self.stages.advance(count_steps(trainer)[0])
-        self._shared_datasets.begin()
-        if self.is_global_zero:
-            self._logger.warning("GradientMail: %s", describe_next_stage(unfrozen))
-        self._join_stage(trainer, trained=trained)
-        if job is not None and self._node_session is not None:
-            self._job = job
-            job.join(self._node_session)
-
-    def _join_for_data(self, trainer: "Trainer") -> NodeSession[Session] | None:
+    def _join_for_data(self, trainer: "Trainer") -> NodeSession | None:
         """The node's session for a loader that needs it before training begins; None outside of a run."""
-        if self._node_session is None and self._may_join_for_data and not trainer.fit_loop.skip:
+        if self._training.node is None and self._may_join_for_data and not trainer.fit_loop.skip:
             self._join_run(trainer)
             self._joined_for_data = True
-        return self._node_session
+        return self._training.node
 
-    def _fast_forward(self, trainer: "Trainer", node: NodeSession[Session]) -> None:
-        step = self.stages.find_run_step(node)
-        trained, last = count_steps(trainer)
-        check_steps_left(self.mailbox, run_step=step, trained_steps=trained, last_step=last)
-        skipped, self._skipped_batches = fast_forward_trainer(trainer, step)
-        self._is_moved = skipped > 0
-        if skipped and self.is_global_zero:
-            self._log_info(f"continuing at step {step}, where the run is ({skipped} steps skipped)")
-
-    def _forget_run(self) -> None:
-        self.progress()
-        if self._job is not None:
-            self._job.close()
-        self._node_session = self._adapter = self._job = None
+    def _forget_run(self, session: Session | None) -> None:
+        self._note_progress(session)
+        self._adapter = None
         self._evaluation.pop_all()  # after an exception, abort() has restored the parameters
         self._joined_for_data = False
         self._saved_files = {}
 
-    def _make_adapter(self, module: "LightningModule", trained: Collection[str] = ()) -> TorchModel:
-        optimizers = [getattr(optimizer, "_optimizer", optimizer) for optimizer in self.optimizers]
-        return TorchModel(module, buffers=self._buffers or DEFAULT_BUFFERS, trained=trained, optimizers=optimizers)
-
     def _make_processes(self, adapter: TorchModel) -> NodeProcesses:
         return SingleProcess(adapter)
-
-    def _open_session(self, model: Model) -> Session:
-        # A new process downloads its checkpoint from the first stage.
-        return self.make_session(
-            model, self.node, self._remote_checkpoint, is_restorable=not self.stages.current.number
-        )
 
     def _compute_batch_size(self) -> int:
         """The size of one process's next batch, rounded up."""
         trainer = self.lightning_module.trainer if self.lightning_module is not None else None
+        if self._training.node is not None:
+            self._batch_share = self._training.node.batch_share or self._batch_share
         # Loaders may prefetch before the run is joined: then assume that min_nodes nodes start it.
         share = self._batch_share or -(-(self.algorithm.global_batch_size or 1) // self.min_nodes)
         parts = self.replica[1] * (trainer.accumulate_grad_batches if trainer is not None else 1)
         size = -(-share // parts)
-        return size if self._max_batch_size is None else min(size, self._max_batch_size)
+        return size if self.max_batch_size is None else min(size, self.max_batch_size)
 
     # -- messages ------------------------------------------------------------------------------------------
 
@@ -689,10 +566,6 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             self._remote_checkpoint.omit("the position in the data", reason)
         if self.is_global_zero and self._follows_share:
             self._logger.warning("GradientMail: the train loaders keep their batch size: %s.", reason)
-
-    def _warn_about_buffers(self, names: list[str]) -> None:
-        if names and self.is_global_zero:
-            self._logger.warning("GradientMail: %s", describe_unmerged_buffers(names))
 
     def _warn_about_found_rate(self) -> None:
         searched, self._searches_rate = self._searches_rate, False
@@ -704,9 +577,9 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             )
 
     def _log_metrics(self, trainer: "Trainer", module: "LightningModule", only: Collection[str] | None = None) -> None:
-        if self._node_session is None or trainer.barebones:
+        if self._training.node is None or trainer.barebones:
             return
-        for name, value in self._node_session.metrics().items():
+        for name, value in self._training.node.metrics().items():
             if only is None or name in only:
                 module.log(
                     METRIC_PREFIX + name,
@@ -726,6 +599,58 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
 
     def _log_info(self, text: str) -> None:
         self._logger.info("GradientMail: %s", text)
+
+
+class LightningAccess(TorchAccess):
+    """Describes a ``trainer`` and its ``strategy`` to their :class:`Training`."""
+
+    handles_sigterm = True
+
+    def __init__(self, trainer: "Trainer", strategy: GradientMailMixin, job: TrainerJob | None = None) -> None:
+        super().__init__(trainer.lightning_module, strategy)
+        self._trainer, self._strategy, self._job, self.checkpoint = trainer, strategy, job, strategy._remote_checkpoint
+
+    def open_stage(self) -> NodeProcesses:
+        strategy, is_later = self._strategy, self.adapter is not None
+        adapter = self.adapt(self.module, [internals.unwrap_optimizer(one) for one in strategy.optimizers])
+        if self._trainer.state.fn == "fit":
+            adapter.trainer_description = _describe_trainer(self._trainer)
+            for optimizer in strategy.optimizers:
+                adapter.track_optimizer(optimizer)
+            strategy._begin_stage(self._trainer, adapter, is_later=is_later)
+        return strategy._make_processes(adapter)
+
+    def count_steps(self) -> tuple[int, int | None]:
+        return count_steps(self._trainer)
+
+    def make_job(self) -> TrainerJob:
+        assert self._job is not None, "it is made before joining, so that a trainer that can't share leaves no run"
+        return self._job
+
+    def skip_to(self, step: int) -> None:
+        self._strategy._skipped_batches, self._strategy._is_moved = fast_forward_trainer(self._trainer, step), True
+
+    def tell(self, text: str) -> None:
+        if self._strategy.is_global_zero:
+            self._strategy._logger.warning("GradientMail: %s", text)
+
+    def is_stopping(self) -> bool:
+        return self._trainer.received_sigterm
+
+    def waiting(self) -> AbstractContextManager[None]:
+        return interruptible_waits()
+
+
+def _describe_trainer(trainer: "Trainer") -> Description:
+    """Return the data module's tokenizer, the schedule, and the held-out data if it is loaded by now."""
+    tokenizer = describe_tokenizer(getattr(trainer, "datamodule", None))
+    training = {
+        "max_steps": trainer.max_steps,
+        "max_epochs": trainer.max_epochs,
+        "schedulers": [type(config.scheduler).__name__ for config in trainer.lr_scheduler_configs],
+        "held_out": describe_held_out(trainer.val_dataloaders),
+    }
+    return Description(model={"tokenizer": tokenizer} if tokenizer else {}, training=training)
 
 
 class SingleProcessMixin(GradientMailMixin):

@@ -8,7 +8,7 @@
 a ``--mailbox``. If you call mlx-lm's own ``train``, use :class:`GradientMailCallback`.
 """
 
-from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core import DiLoCo
 from gradientmail_mlx.callback import GradientMailCallback
 from gradientmail_mlx.training import train
 

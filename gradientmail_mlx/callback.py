@@ -20,13 +20,17 @@ from mlx.optimizers import Optimizer
 from mlx_lm.tuner import trainer as stock
 from mlx_lm.tuner.callbacks import TrainingCallback
 
+from gradientmail_core import ConfigurationError, Session
 from gradientmail_core.adapters.mlx import MlxModel
-from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.session import Session
-from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
-from gradientmail_core.session.metrics import METRIC_PREFIX
-from gradientmail_core.session.node_session import NodeSession, SingleProcess, describe_overtaken
-from gradientmail_core.session.plugin_options import check_data_options
+from gradientmail_core.plugin import (
+    DEFAULT_EVALUATION,
+    METRIC_PREFIX,
+    EvaluationMode,
+    NodeSession,
+    SingleProcess,
+    check_data_options,
+    describe_overtaken,
+)
 from gradientmail_mlx.data import (
     Batch,
     IterateBatches,
@@ -67,7 +71,7 @@ class NodeCallback(TrainingCallback):
 
     def __init__(
         self,
-        node: NodeSession[Session],
+        node: NodeSession,
         args: stock.TrainingArgs,
         options: DataOptions,
         next_callback: TrainingCallback | None = None,
@@ -344,16 +348,15 @@ class GradientMailCallback(NodeCallback):
             )
         node = NodeSession(SingleProcess(model), lambda _: session)
         node.join()
-        expect_iterations(node, args)
+        node.expect_steps(args.iters // args.grad_accumulation_steps, follows_run=True)
+        expect_end_of_others(node, args)
         options = DataOptions(iterate_batches, tokens, max_batch_size, own_order, evaluate)
         super().__init__(node, args, options, training_callback)
 
 
-def expect_iterations(node: NodeSession[Session], args: stock.TrainingArgs, trained: int = 0) -> None:
-    """Tell ``node`` in optimizer steps when training ends, of whose iterations it has ``trained`` some before."""
-    last, done = args.iters // args.grad_accumulation_steps, trained // args.grad_accumulation_steps
-    node.expect_steps(max(last - done, 0), follows_run=True)
-    # A node that couldn't skip to the run's step makes all its iterations, but the others end before.
+def expect_end_of_others(node: NodeSession, args: stock.TrainingArgs) -> None:
+    """A node that couldn't skip to the run's step makes all its iterations. Tell it that the others end before."""
+    last = args.iters // args.grad_accumulation_steps
     node.run_on_leader(lambda session: session.expect_last_step(last) if session.global_step < last else None)
 
 

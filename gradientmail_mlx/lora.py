@@ -14,16 +14,17 @@ from typing import Final
 
 from mlx_lm import lora as stock
 
-from gradientmail_core.errors import GradientMailError
-from gradientmail_core.session.deprecated import rename_flags
-from gradientmail_core.session.environment_variables import (
+from gradientmail_core import GradientMailError
+from gradientmail_core.plugin import (
+    ENV_PREFIX,
     algorithm_from_env,
     mailbox_from_env,
+    read_variable,
+    rename_flags,
+    resolve_checkpoint_interval,
     resolve_role,
     resolve_split_work,
 )
-from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval
-from gradientmail_core.user_text import ENV_PREFIX, read_variable
 from gradientmail_mlx.training import train
 
 FAILED, INTERRUPTED = 1, 130

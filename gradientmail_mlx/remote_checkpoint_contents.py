@@ -13,7 +13,7 @@ from typing import TypeAlias, cast
 
 import numpy as np
 
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core import ConfigurationError
 
 GeneratorState: TypeAlias = list[object]
 """The state of NumPy's global generator, as plain values."""

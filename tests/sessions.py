@@ -28,6 +28,7 @@ class RecordingSession:
     """Records its calls in place of a session. At step ``n``, it sets all parameters to ``commits[n]``."""
 
     node = "a"
+    mailbox_url = "memory://"
     splits_work = False
     parts: Mapping[int, BatchPart] = {}
 

@@ -3,6 +3,7 @@
 import ast
 import gc
 import graphlib
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,9 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 CORE = ROOT / "core" / "gradientmail_core"
 FRAMEWORKS = ("accelerate", "jax", "lightning", "mlx", "mlx_lm", "pytorch_lightning", "torch", "transformers")
+INTERFACE = ("gradientmail_core.plugin", "gradientmail_core.plugin.mlx", "gradientmail_core.plugin.torch")
+WITH_FRAMEWORKS = ("gradientmail_core.adapters.", *INTERFACE[1:])
+PLUGINS = ("gradientmail_hf", "gradientmail_lightning", "gradientmail_mlx")
 
 IMPORT_WITHOUT_FRAMEWORKS = """
 import importlib, pkgutil, sys
@@ -20,7 +24,7 @@ for framework in {frameworks!r}:
     sys.modules[framework] = None
 import gradientmail_core
 for module in pkgutil.walk_packages(gradientmail_core.__path__, "gradientmail_core."):
-    if not module.name.startswith("gradientmail_core.adapters.") and not module.name.endswith("__main__"):
+    if not module.name.startswith({skipped!r}) and not module.name.endswith("__main__"):
         importlib.import_module(module.name)
 """
 
@@ -48,7 +52,7 @@ def imports() -> dict[str, set[str]]:
     return {
         str(path.relative_to(ROOT)): set().union(*map(imported_roots, ast.walk(ast.parse(path.read_text("utf-8")))))
         for path in CORE.rglob("*.py")
-        if CORE / "adapters" not in path.parents
+        if not ".".join(path.relative_to(CORE.parent).parts).startswith(WITH_FRAMEWORKS)
     }
 
 
@@ -70,6 +74,39 @@ def imported_roots(node: ast.AST) -> set[str]:
 
 
 def test_core_imports_without_frameworks() -> None:
-    program = IMPORT_WITHOUT_FRAMEWORKS.format(frameworks=FRAMEWORKS)
+    program = IMPORT_WITHOUT_FRAMEWORKS.format(frameworks=FRAMEWORKS, skipped=WITH_FRAMEWORKS)
     run = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stderr
+
+
+def walk_plugin(plugin: str) -> list[tuple[str, ast.AST]]:
+    """All nodes of the plugin's syntax trees, each with the name of its file."""
+    gc.collect()  # as above
+    paths = (ROOT / plugin).rglob("*.py")
+    return [(path.name, node) for path in paths for node in ast.walk(ast.parse(path.read_text("utf-8")))]
+
+
+@pytest.mark.parametrize("plugin", PLUGINS)
+def test_plugins_import_only_their_interface_and_public_names(plugin: str) -> None:
+    public = set((ROOT / "tests" / "released" / "public_names.txt").read_text("utf-8").splitlines())
+    imported = {
+        f"{getattr(node, 'module', '')}.{alias.name}"
+        for _, node in walk_plugin(plugin)
+        if "gradientmail_core" in imported_roots(node)
+        for alias in node.names
+    }
+    assert "gradientmail_core.plugin.Training" in imported
+    assert [name for name in imported - public if name.rpartition(".")[0] not in INTERFACE] == []
+
+
+@pytest.mark.parametrize("plugin", PLUGINS)
+def test_private_names_of_a_trainer_are_in_one_file(plugin: str) -> None:
+    own, used = set(), set()
+    for file, node in walk_plugin(plugin):
+        match node:
+            case ast.Attribute(value=ast.Name(id="self"), attr=name) | ast.FunctionDef(name=name):
+                own.add(name)
+            case ast.Attribute(attr=name) | ast.Constant(value=str(name)) | ast.keyword(arg=str(name)):
+                used.add((file, name))
+    files = {file for file, name in used if re.fullmatch(r"_[A-Za-z]\w+", name) and name not in own}
+    assert files - {"export.py"} == {"internals.py"}  # that command has no trainer

@@ -150,3 +150,43 @@ def test_loggers_count_the_runs_steps(pl, tmp_path):
     logged = [line.split(",") for line in (tmp_path / "lightning_logs/version_0/metrics.csv").read_text().split()]
     column = logged[0].index("step")
     assert [int(row[column]) for row in logged[1:]] == [10, 11, 12, 13]
+
+
+class TimmScheduler:
+    """Like timm's: no ``LRScheduler``, and told where training is."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+
+    def step(self, epoch):
+        self.optimizer.param_groups[0]["lr"] = 0.1 / (2 + epoch)
+
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+@pytest.mark.parametrize("split_work", [False, True])
+@pytest.mark.parametrize("interval", ["epoch", "step"])
+def test_late_node_lets_the_module_step_its_scheduler(lightning, interval, split_work, tmp_path):
+    class Module(lightning.Module):
+        def configure_optimizers(self):
+            optimizer = torch.optim.SGD(self.parameters(), lr=0.1)
+            return [optimizer], [{"scheduler": TimmScheduler(optimizer), "interval": interval}]
+
+        def lr_scheduler_step(self, scheduler, metric):
+            scheduler.step(self.current_epoch if interval == "epoch" else self.global_step)
+
+        def on_train_batch_start(self, batch, batch_idx):
+            self.rates.append(self.optimizers().param_groups[0]["lr"])
+
+    def train(node, epochs):
+        module = Module()
+        module.rates = []
+        strategy = lightning.gm.GradientMailStrategy(tmp_path, node=node, split_work=split_work) if node else "auto"
+        lightning.fit(module, strategy, max_epochs=epochs)
+        return module.rates
+
+    assert train("first", 2) + train("late", 4) == train(None, 4)

@@ -373,7 +373,7 @@ def test_role_syncer_is_refused(lightning, monkeypatch):
     monkeypatch.setenv("GRADIENTMAIL_ROLE", "either")
     assert lightning.gm.GradientMailStrategy("file:///there").role == "either"
     strategy = lightning.gm.GradientMailStrategy("file:///there", role="learner")
-    assert strategy._open_session(TorchModel(lightning.Module()))._engine._role == "learner"
+    assert strategy.make_session(TorchModel(lightning.Module()), "a", None)._engine._role == "learner"
     with pytest.raises(ConfigurationError, match="gradientmail syncer URL"):
         lightning.gm.GradientMailStrategy("file:///there", role="syncer")
     with pytest.raises(ConfigurationError, match="role is 'boss'"):
@@ -395,3 +395,12 @@ def test_session_learns_when_training_ends(pl, options, last_step):
     strategy = pl.Strategy()
     pl.fit(pl.Module(), strategy, **options)
     assert strategy.recorded.last_step == last_step
+
+
+def test_missing_private_name_names_the_versions(lightning):
+    strategy = lightning.Strategy()
+    trainer = lightning.pl.Trainer(strategy=strategy, accelerator="cpu", logger=False, max_epochs=1)
+    del trainer.fit_loop.epoch_loop._batches_that_stepped
+    with pytest.raises(ConfigurationError, match=r"_batches_that_stepped.*Install lightning 2\.4 to"):
+        trainer.fit(lightning.Module(), batches())
+    assert strategy.sessions == []

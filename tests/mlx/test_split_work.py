@@ -35,3 +35,11 @@ def test_callback_for_the_stock_loop_is_refused(tmp_path):
             GradientMailCallback(session, node.args)
         train(node.model, node.optimizer, counting(), args=node.args, session=session)
     assert node.optimizer.step.item() == 6
+
+
+def test_unknown_loop_names_the_version_before_a_run_exists(tmp_path, monkeypatch):
+    monkeypatch.setattr(stock, "train", lambda *_, **__: None)
+    node = Node(tmp_path)
+    with pytest.raises(ConfigurationError, match=r"Install mlx-lm 0\.32"):
+        train(node.model, node.optimizer, counting(), args=node.args, mailbox=tmp_path / "run", split_work=True)
+    assert not (tmp_path / "run").exists()

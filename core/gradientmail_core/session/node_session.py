@@ -10,14 +10,15 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, Generic, Protocol, SupportsFloat, TypeVar
+from typing import Any, Final, Protocol, SupportsFloat, TypeVar
 
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.download_without_joining import load_latest
+from gradientmail_core.session.session import Session
 from gradientmail_core.tensors.model import Model, RestorableModel, backup_parameters
 
 T = TypeVar("T")
@@ -110,77 +111,7 @@ class SingleProcess:
         pass
 
 
-class LeaderSession(Protocol):
-    """What a :class:`NodeSession` needs from the leader's session; :class:`Session` has all of it."""
-
-    @property
-    def is_joined(self) -> bool:
-        """Whether the run was joined, and not left yet."""
-        ...
-
-    @property
-    def batch_size(self) -> int | None:
-        """The node's share of ``global_batch_size``; None if the run has none."""
-        ...
-
-    def _find_batch_part(self) -> BatchPart | None:
-        """Which samples of the next global batch are the node's; None if the run has none."""
-        ...
-
-    @property
-    def global_step(self) -> int:
-        """Optimizer steps of the run so far."""
-        ...
-
-    def expect_last_step(self, step: int | None) -> None:
-        """Note at which step of the run training ends."""
-        ...
-
-    def join(self) -> object:
-        """Join the run, and load its newest parameters into the model."""
-        ...
-
-    def step(self, samples: int = 1) -> bool:
-        """Count one optimizer step; whether committed parameters were written into the model."""
-        ...
-
-    def pause(self) -> AbstractContextManager[None]:
-        """Within this context no other node waits for this one."""
-        ...
-
-    def global_model(self) -> AbstractContextManager[int | None]:
-        """Within this context the model holds the newest committed parameters, and the node is paused."""
-        ...
-
-    def close(self, *, within: float | None = None) -> None:
-        """Wait for the rounds in flight, load the newest commit into the model, and leave, perhaps in limited time."""
-        ...
-
-    def abort(self, reason: str = "aborted") -> None:
-        """Leave at once; does nothing if the session has ended."""
-        ...
-
-    def metrics(self) -> dict[str, float]:
-        """Numbers for a progress bar or a logger, by name."""
-        ...
-
-    def report_loss(self, loss: SupportsFloat) -> None:
-        """Show the training loss in ``gradientmail status``."""
-        ...
-
-    def state_dict(self) -> dict[str, object]:
-        """What a later session needs to continue from here, as plain JSON."""
-        ...
-
-    def load_state_dict(self, state: Mapping[str, object]) -> None:
-        """Continue from ``state`` when the run is joined."""
-        ...
-
-
-S = TypeVar("S", bound=LeaderSession)
-
-
-class NodeSession(Generic[S]):
+class NodeSession:
     """Joins, steps and leaves a run on all processes of a node.
 
     * ``open_session`` makes the session from the model it is given. It is called once, by the leader, in :meth:`join`.
@@ -193,7 +124,7 @@ class NodeSession(Generic[S]):
     def __init__(
         self,
         processes: NodeProcesses,
-        open_session: Callable[[Model], S],
+        open_session: Callable[[Model], Session],
         *,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
         secret: str | os.PathLike[str] | None = None,
@@ -204,7 +135,7 @@ class NodeSession(Generic[S]):
         self._mailbox = mailbox
         self._secret = secret
         self._is_stopping = is_stopping
-        self._session: S | None = None
+        self._session: Session | None = None
         self._has_joined = self._has_left = False
         self._pending_samples = self._steps = 0
         self._plan: StepPlan | None = None
@@ -227,7 +158,7 @@ class NodeSession(Generic[S]):
         with a warning.
         """
 
-        def join_run(session: S) -> None:
+        def join_run(session: Session) -> None:
             if saved:
                 try:
                     session.load_state_dict(saved)
@@ -281,7 +212,7 @@ class NodeSession(Generic[S]):
         finally:
             self._evaluation_depth -= 1
 
-    def run_on_leader(self, work: Callable[[S], T]) -> T:
+    def run_on_leader(self, work: Callable[[Session], T]) -> T:
         """Call ``work(session)`` on the leader, and return its result, a value that JSON can hold, on all processes.
 
         An error is raised on all processes.
@@ -317,7 +248,7 @@ class NodeSession(Generic[S]):
         the node ``follows_run``, the steps of faster nodes count too: see :attr:`is_overtaken`.
         """
 
-        def expect(session: S) -> int:
+        def expect(session: Session) -> int:
             session.expect_last_step(last_step := session.global_step + steps)
             return last_step
 
@@ -359,7 +290,7 @@ class NodeSession(Generic[S]):
         return self._session.state_dict() if self._session is not None else {}
 
     @property
-    def session(self) -> S | None:
+    def session(self) -> Session | None:
         """The session, on the leader."""
         return self._session
 

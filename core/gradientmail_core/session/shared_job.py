@@ -19,7 +19,6 @@ from gradientmail_core.protocol.job_records import Job, agree_on_order
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
-from gradientmail_core.session.node_session import LeaderSession, NodeSession
 from gradientmail_core.session.training_thread import next_report
 from gradientmail_core.session.wiring import Parts
 
@@ -113,18 +112,6 @@ class OnLeader(Protocol):
     def __call__(self, work: Callable[[SessionJob], T], /) -> T: ...
 
 
-class _SharingSession(LeaderSession, Protocol):
-    def _get_job(self) -> SessionJob: ...
-
-
-S = TypeVar("S", bound=_SharingSession)
-
-
-def on_leader_of(node: NodeSession[S]) -> OnLeader:
-    """Return the function through which the processes of ``node`` reach its job."""
-    return lambda work: node.run_on_leader(lambda session: work(session._get_job()))
-
-
 def set_stride(stride: int) -> None:
     """Tell PyTorch's optimizers for how many of the job's steps this thread's next one stands."""
     if "torch" in sys.modules:  # the core has to work without PyTorch
@@ -188,13 +175,6 @@ class SharedJob:
         """Return the steps that the merged model contains."""
         ranges = self._on_leader(lambda leader: leader.share.done.ranges)
         return StepSet(tuple((start, stop) for start, stop in ranges))  # other processes get lists
-
-    def leave_stage(self, node: NodeSession[S]) -> StepSet:
-        """Leave the run. Return the steps that its model contains, so that the next stage trains only the others."""
-        node.run_on_leader(lambda session: session.close())
-        done = self.find_done_steps()
-        self.close()
-        return done
 
     def close(self) -> None:
         """Release the loader's workers."""

@@ -9,7 +9,7 @@ import torch
 
 from gradientmail_core import ConfigurationError, Session, load_latest
 from gradientmail_core.events import NodeWaiting
-from gradientmail_core.session.plugin_stages import TrainerStages
+from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.session.stages.earlier_trainings import EarlierTrainings, Start
 from gradientmail_core.session.stages.stage import Stage
 

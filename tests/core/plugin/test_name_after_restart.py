@@ -1,11 +1,11 @@
 import subprocess
 import sys
 
-from gradientmail_core.session.name_after_restart import new_node_name, resume_node_name
+from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
 
 RESUME = """
 import sys
-from gradientmail_core.session.name_after_restart import resume_node_name
+from gradientmail_core.plugin.name_after_restart import resume_node_name
 print(resume_node_name(sys.argv[1], "own"))
 """
 
@@ -19,7 +19,7 @@ def test_name_is_used_again_after_its_process_ended():
     command = [
         sys.executable,
         "-c",
-        "from gradientmail_core.session.name_after_restart import *; print(new_node_name())",
+        "from gradientmail_core.plugin.name_after_restart import *; print(new_node_name())",
     ]
     name = subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
     assert resume_node_name(name, "own") == name

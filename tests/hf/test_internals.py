@@ -5,8 +5,8 @@ from transformers import TrainerCallback
 from transformers.trainer_callback import DefaultFlowCallback
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_hf.trainer_access import find_caller, insert_callback, set_loop_variables, wrap_method
-from tests.hf.nodes import RecordingCallback, make_trainer
+from gradientmail_hf.internals import find_caller, insert_callback, set_loop_variables, wrap_method
+from tests.hf.nodes import RecordingCallback, fit, make_trainer
 
 
 class Finder(TrainerCallback):
@@ -98,3 +98,11 @@ def test_loop_of_transformers_4_starts_where_it_is_told():
 def test_callback_needs_a_trainer():
     with pytest.raises(ConfigurationError, match="not called by a Trainer"):
         RecordingCallback().on_train_begin(None, None, None)
+
+
+def test_missing_private_name_names_the_versions(tmp_path, monkeypatch):
+    monkeypatch.delattr("transformers.Trainer._load_rng_state")
+    callback = RecordingCallback(split_work=True)
+    with pytest.raises(ConfigurationError, match=r"_load_rng_state.*Install transformers 5\.3 to"):
+        fit(tmp_path, callback)
+    assert callback.sessions == []

@@ -1,20 +1,19 @@
 """The options of all integrations."""
 
-import inspect
+from collections import defaultdict
 
 import pytest
 import torch
 
 from gradientmail_core import ConfigurationError
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.session.plugin_options import TrainerOptions, check_data_options
+from gradientmail_core.plugin.options import TrainerOptions, check_data_options
 
 
 def make_options(**given):
-    defaults = dict.fromkeys(inspect.signature(TrainerOptions().set_options).parameters)
-    defaults |= {"min_nodes": 1, "encrypt": False, "lease_timeout": 120.0, "progress_timeout": 300.0}
+    defaults = {"min_nodes": 1, "lease_timeout": 120.0, "progress_timeout": 300.0, "evaluate": "local"}
     options = TrainerOptions()
-    options.set_options(**defaults | given)
+    options.set_options(defaultdict(lambda: None, defaults | given))
     return options
 
 

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from gradientmail_core import Session
-from gradientmail_core.session.plugin_stages import TrainerStages
+from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.session.stages.earlier_trainings import Recipe
 from gradientmail_core.session.stages.stage import EXTENDING, STARTING_OVER, Stage
 

@@ -4,23 +4,25 @@ import os
 
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.session import Session
 from gradientmail_core.session.stages.earlier_trainings import EarlierTrainings, Recipe, Samples
 from gradientmail_core.session.stages.stage import EXTENDING, STARTING_OVER, Stage
 
 
 class TrainerStages:
-    """The stage of a trainer with this ``mailbox`` and fixed ``node`` name. Steps are those of the trainer."""
+    """The stage of a trainer with this ``mailbox`` and fixed ``node`` name. Steps are those of the trainer.
+
+    Without a mailbox, there is one stage, and no training is remembered.
+    """
 
     def __init__(
-        self, mailbox: str | os.PathLike[str] | Mailbox, node: str | None, secret: str | os.PathLike[str] | None
+        self, mailbox: str | os.PathLike[str] | Mailbox | None, node: str | None, secret: str | os.PathLike[str] | None
     ) -> None:
         self.current = Stage()
         self.is_repeated = False
         """Whether the trainer counts steps again that it has made in this run. Then it doesn't follow the run."""
         self.is_further = False
         """Whether this process has trained in the run before."""
-        self._earlier = EarlierTrainings(mailbox, node, secret)
+        self._earlier = None if mailbox is None else EarlierTrainings(mailbox, node, secret)
         self._last_step = 0
         self._recipe: Recipe | None = None
 
@@ -39,6 +41,8 @@ class TrainerStages:
 
         For the arguments, see :meth:`EarlierTrainings.choose_start`.
         """
+        if self._earlier is None:
+            return None
         start = self._earlier.choose_start(
             saved, model, weights, step, from_checkpoint=from_checkpoint, is_job=is_job, recipe=recipe
         )
@@ -58,23 +62,24 @@ class TrainerStages:
 
     def begin(self, weights: Samples) -> None:
         """Note that the training has joined its run, and has got these ``weights``."""
-        self._earlier.begin(weights)
+        if self._earlier is not None:
+            self._earlier.begin(weights)
 
     def advance(self, step: int) -> None:
         """Go on to the next stage, because parameters became trainable."""
         self.current = self.current.next(step)
 
-    def find_run_step(self, node: NodeSession[Session]) -> int:
+    def find_run_step(self, node: NodeSession) -> int:
         """Collective. Return the trainer's step at which the run is."""
         return self.current.first_step + node.run_on_leader(lambda session: session.global_step)
 
     def finish(self, step: int, model: object, weights: Samples) -> None:
         """Note that the training has ended."""
         self._last_step = step
-        self._earlier.finish(self.current, step, model, weights, self._recipe)
+        if self._earlier is not None:
+            self._earlier.finish(self.current, step, model, weights, self._recipe)
 
-    def abort(self, node: NodeSession[Session], reason: str, model: object, *, is_restartable: bool) -> None:
-        """Leave the run at once. With remote checkpoints the training ``is_restartable`` with any new model."""
-        node.abort(reason)
-        if node.was_alone and not is_restartable:
+    def interrupt(self, model: object) -> None:
+        """Note that a training without other nodes was aborted."""
+        if self._earlier is not None:
             self._earlier.interrupt(self.current, model)

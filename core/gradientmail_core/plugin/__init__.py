@@ -1,0 +1,43 @@
+"""What a plugin imports from the core, beside the public names.
+
+It implements :class:`TrainerAccess` and :class:`JobLoop`, and forwards its trainer's hooks to a :class:`Training`. What
+needs a framework is in ``plugin.torch`` and ``plugin.mlx``.
+"""
+
+from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import Ranks, StreamSource, fingerprint
+from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
+from gradientmail_core.algorithms.global_batch import BatchPart
+from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
+from gradientmail_core.events import Callback, combine_callbacks, join_names
+from gradientmail_core.job.position import Interval
+from gradientmail_core.patterns.shared_passes import SharedPasses
+from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
+from gradientmail_core.plugin.options import SessionOptions, TrainerOptions, check_data_options
+from gradientmail_core.plugin.stages import TrainerStages
+from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess, check_internals
+from gradientmail_core.plugin.training import Training
+from gradientmail_core.protocol.description_record import Description
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
+from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.node_names import check_node_id
+from gradientmail_core.protocol.saved_state import Array
+from gradientmail_core.session.deprecated import accept_old_arguments, rename_flags
+from gradientmail_core.session.download_without_joining import CommittedModel, download_remote_checkpoint
+from gradientmail_core.session.environment_variables import (
+    SettingValue,
+    algorithm_from_env,
+    algorithm_from_settings,
+    mailbox_from_env,
+    resolve_role,
+    resolve_split_work,
+)
+from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
+from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
+from gradientmail_core.session.migration.translation import translate_progress
+from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
+from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval
+from gradientmail_core.session.stages.earlier_trainings import Recipe, Samples
+from gradientmail_core.session.stages.stage import Stage
+from gradientmail_core.session.stopping.sigterm import TERMINATION
+from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
+from gradientmail_core.user_text import ENV_PREFIX, read_variable

@@ -1,0 +1,167 @@
+"""The options that all integrations have: their defaults from the environment, their checks, and their session."""
+
+import logging
+import os
+from collections.abc import Mapping
+from typing import Any, get_args
+
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.job.checks import check_splitting
+from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.mailbox.secret import resolve_secret
+from gradientmail_core.plugin.stages import TrainerStages
+from gradientmail_core.session.algorithm_dispatch import with_budget
+from gradientmail_core.session.argument_checks import check_numbers
+from gradientmail_core.session.environment_variables import (
+    algorithm_from_env,
+    mailbox_from_env,
+    resolve_role,
+    resolve_split_work,
+)
+from gradientmail_core.session.evaluation_weights import EvaluationMode
+from gradientmail_core.session.remote_checkpoint import Checkpointable, resolve_checkpoint_interval
+from gradientmail_core.session.session import Session
+from gradientmail_core.session.stages.earlier_trainings import allow_new_model
+from gradientmail_core.tensors.batchnorm_buffers import BufferMode
+from gradientmail_core.tensors.model import Model
+from gradientmail_core.user_text import ENV_PREFIX, read_variable
+
+logger = logging.getLogger("gradientmail")
+
+
+class TrainerOptions:
+    """The arguments that all integrations have. They become attributes of the callback or the strategy.
+
+    * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
+      (default: ``GRADIENTMAIL_MAILBOX`` in the environment).
+    * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; the same on every node
+      (default: ``GRADIENTMAIL_SPLIT_WORK``, else every node makes all the steps).
+    * ``algorithm``: how the models are merged, the same on every node
+      (default: ``DiLoCo()`` with the settings in the environment).
+    * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
+      (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else $25 a day unless ``sync_every`` is set).
+    * ``node``: name of this node (default: ``GRADIENTMAIL_NODE``, else the host name and a random suffix; a training
+      that resumes on the same machine keeps its name).
+    * ``min_nodes``: wait for this many nodes before training starts.
+    * ``syncer``: name of the only node that merges, the same on every node; for stores without conditional writes
+      (default: ``GRADIENTMAIL_SYNCER``, else none).
+    * ``role``: ``"both"``; ``"learner"`` for a node that never merges for others; ``"either"`` for one that pauses
+      training while it is elected to merge for all (default: ``GRADIENTMAIL_ROLE``, else ``"both"``).
+    * ``secret``: text, or a file with text, that all nodes of the run share; objects that were written without it are
+      ignored (default: ``GRADIENTMAIL_SECRET``, else none).
+    * ``encrypt``: also encrypt everything in the mailbox. Needs a secret.
+    * ``lease_timeout``: seconds without a sign of life after which other nodes consider this one crashed.
+    * ``progress_timeout``: seconds without a training step after which other nodes stop waiting for this one.
+    * ``close_timeout``: when training ends, seconds without progress after which the node stops waiting for its last
+      ones.
+    * ``remote_checkpoint_every``: save the whole training state to the mailbox every so many steps. A process that
+      starts with the same ``node`` continues from there (default: ``GRADIENTMAIL_REMOTE_CHECKPOINT_EVERY``, else
+      never).
+    * ``tokens``: function that returns the size of a batch (default: the tokens in ``input_ids``, else the samples).
+    * ``buffers``: ``"statistics"`` merges the running statistics of BatchNorm and similar layers, ``"mean"`` all
+      buffers, and ``"local"`` none; the same on every node (default: ``"statistics"``, with a warning if there are
+      others).
+    * ``own_order``: read other samples than every other node.
+    * ``max_batch_size``: with ``global_batch_size``, the largest batch of one process.
+    * ``follow_run``: start at the run's current step, so that the trainer's steps and epochs hold for the whole run.
+    * ``evaluate``: ``"global"`` evaluates the last merged parameters while training, ``"local"`` the node's own.
+    * ``callbacks``: functions that receive every event of the session, instead of the one that prints the important
+      events.
+    """
+
+    # Not a constructor, because a strategy passes its other arguments on to Lightning's.
+    def set_options(self, given: Mapping[str, Any]) -> None:
+        """Take the options from the arguments of an integration, by name, and missing ones from the environment.
+
+        Raises :class:`ConfigurationError` for those that can't work.
+        """
+        check_data_options(tokens=given["tokens"], max_batch_size=given["max_batch_size"], evaluate=given["evaluate"])
+        self.min_nodes: int = given["min_nodes"]
+        self.lease_timeout: float = given["lease_timeout"]
+        self.progress_timeout: float = given["progress_timeout"]
+        self.close_timeout: float | None = given["close_timeout"]
+        check_numbers(self.min_nodes, self.lease_timeout, self.progress_timeout)
+        self.mailbox: str | os.PathLike[str] | Mailbox = given["mailbox"] or mailbox_from_env(os.environ)
+        self.algorithm = with_budget(given["algorithm"] or algorithm_from_env(os.environ), given["max_cost"])
+        self.fixed_name: str | None = given["node"] or read_variable(ENV_PREFIX + "NODE")
+        self.syncer: str | None = given["syncer"] or read_variable(ENV_PREFIX + "SYNCER")
+        self.role = resolve_role(given["role"], os.environ)
+        self.split_work = resolve_split_work(given["split_work"], os.environ)
+        if self.split_work:
+            check_splitting(self.algorithm, self.role)
+        every = given["remote_checkpoint_every"]
+        self.remote_checkpoint_every = resolve_checkpoint_interval(every, self.fixed_name, os.environ)
+        self.buffers: BufferMode | None = given["buffers"]
+        self.own_order: bool = given["own_order"]
+        self.max_batch_size: int | None = given["max_batch_size"]
+        self.follows_run: bool = given.get("follow_run", True)
+        self.evaluates_committed: bool = given["evaluate"] == "global"
+        self._secret, self._encrypt, self._callbacks = given["secret"], given["encrypt"], given["callbacks"]
+        self._has_stopped_saving = False
+        self.stages = TrainerStages(self.mailbox, self.fixed_name, self._secret)
+
+    def make_session(
+        self, model: Model, node: str | None, checkpoint: Checkpointable | None, *, is_restorable: bool = True
+    ) -> Session:
+        """Return a session in the current stage.
+
+        It saves ``checkpoint`` if remote checkpoints are on, and if one of this stage ``is_restorable`` by a restart.
+        """
+        stage, every = self.stages.current, self.remote_checkpoint_every
+        if every is not None and not is_restorable:
+            if not self._has_stopped_saving:
+                logger.warning(
+                    "This node saves no more remote checkpoints, because a restart restores only those of its first "
+                    "run, and training continues in a new one. Its weights are still merged. To keep the rest of its "
+                    "state, save checkpoints on disk."
+                )
+            every, self._has_stopped_saving = None, True
+        allow_new_model(model)
+        return Session(
+            model,
+            mailbox=stage.mailbox(self.mailbox, model.schema),
+            split_work=self.split_work,
+            algorithm=self.algorithm,
+            node=node,
+            min_nodes=self.min_nodes,
+            own_order=False,  # each integration changes the order of its trainer's batches
+            syncer=self.syncer,
+            role=stage.role(self.role),
+            secret=self._secret,
+            encrypt=self._encrypt,
+            lease_timeout=self.lease_timeout,
+            progress_timeout=self.progress_timeout,
+            close_timeout=self.close_timeout,
+            remote_checkpoint=checkpoint if every is not None else None,
+            remote_checkpoint_every=every,
+            callbacks=self._callbacks,
+        )
+
+
+class SessionOptions(TrainerOptions):
+    """The options of a training in a ``session`` that its user has made. That is its only stage."""
+
+    def __init__(self, session: Session) -> None:
+        self._session, self.mailbox, self.split_work = session, session.mailbox_url, session.splits_work
+        self.fixed_name = self.remote_checkpoint_every = self._secret = None
+        self.follows_run, self.stages = True, TrainerStages(None, None, None)
+
+    def make_session(self, *_: object, **__: object) -> Session:
+        return self._session
+
+    def compare_protection(self, secret: str | os.PathLike[str] | None, *, encrypt: bool) -> dict[str, bool]:
+        """Return, for each of these arguments, whether the session lacks what it asks for."""
+        return {
+            "secret": secret is not None and resolve_secret(secret, {}) != self._session._secret,
+            "encrypt": encrypt and not self._session._encrypt,
+        }
+
+
+def check_data_options(*, tokens: object, max_batch_size: int | None, evaluate: str) -> None:
+    """Raise :class:`ConfigurationError` if one of these options can't work."""
+    if tokens is not None and not callable(tokens):
+        raise ConfigurationError(f"tokens is {tokens!r}.", "Pass a function that returns the size of a batch.")
+    if max_batch_size is not None and max_batch_size < 1:
+        raise ConfigurationError(f"max_batch_size is {max_batch_size}.", "Use 1 or more.")
+    if evaluate not in get_args(EvaluationMode):
+        raise ConfigurationError(f"evaluate is {evaluate!r}.", "Use 'local' or 'global'.")

@@ -1,0 +1,122 @@
+"""What a plugin implements, so that a :class:`Training` can take its trainer through a run."""
+
+import operator
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+
+from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import BatchSource
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.job.position import Interval
+from gradientmail_core.plugin.stages import TrainerStages
+from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.session.node_session import NodeProcesses, NodeSession
+from gradientmail_core.session.remote_checkpoint import Checkpointable
+from gradientmail_core.session.shared_job import SharedJob
+from gradientmail_core.session.stages.earlier_trainings import Samples
+
+
+@dataclass(frozen=True, slots=True)
+class JobPlan:
+    """A trainer's ``job``, its batches, the ``intervals`` at which it logs, evaluates and saves, and its counter.
+
+    A trainer whose counter always begins at 0 says whether it ``is_restored`` from a checkpoint.
+    """
+
+    job: Job
+    source: BatchSource
+    intervals: Sequence[Interval]
+    position: int = 0
+    is_restored: bool = False
+
+
+class JobLoop(ABC):
+    """Feeds a trainer's loop with ``shared.begin_step()``, and keeps its counters at ``shared.position``."""
+
+    shared: SharedJob
+    """The job in the current stage, which the training sets."""
+
+    @abstractmethod
+    def describe(self) -> JobPlan:
+        """Return the job. Each stage asks again."""
+
+    def begin(self) -> None:
+        """Prepare the first step."""
+        self.wait_for_step()
+
+    def finish_step(self) -> None:
+        """Note that the session has counted the step."""
+        self.shared.finish_step()
+
+    def wait_for_step(self) -> bool:
+        """Return whether there is a step to train, or else wait for the job's end."""
+        return self.shared.wait_for_step()
+
+    def close(self) -> None:
+        """Release the loader's workers, and undo changes to the trainer."""
+        self.shared.close()
+
+
+class TrainerAccess(ABC):
+    """A trainer during one training. Steps are those of the optimizer."""
+
+    module: object
+    """The model."""
+    checkpoint: Checkpointable | None = None
+    """What remote checkpoints contain in the current stage."""
+    restores_later_stages = False
+    """Whether a restart would restore ``checkpoint`` although its stage isn't the first."""
+    handles_sigterm = False
+
+    @abstractmethod
+    def open_stage(self) -> NodeProcesses:
+        """Return the node's processes, with all parameters that are trainable now or were in an earlier stage."""
+
+    @abstractmethod
+    def sample_weights(self) -> Samples:
+        """Return a few values of each trained tensor."""
+
+    @abstractmethod
+    def count_steps(self) -> tuple[int, int | None]:
+        """Return the trainer's step, and its last one if that is known."""
+
+    @abstractmethod
+    def make_job(self) -> JobLoop:
+        """With ``split_work``, return the loop. The run was joined, and a remote checkpoint restored."""
+
+    @abstractmethod
+    def skip_to(self, step: int) -> None:
+        """Without ``split_work``, move the counters and schedules forward to ``step``."""
+
+    @abstractmethod
+    def tell(self, text: str) -> None:
+        """Show a message, on the first process only."""
+
+    def find_run_step(self, node: NodeSession, stages: TrainerStages) -> int:
+        """Return the step for :meth:`skip_to`, or 0 to stay."""
+        return 0 if stages.is_repeated else stages.find_run_step(node)
+
+    def find_newly_trainable(self) -> list[str]:
+        """Return the names of the parameters that became trainable in this stage."""
+        return []
+
+    def is_stopping(self) -> bool:
+        """Return whether a trainer that ``handles_sigterm`` has got one."""
+        return False
+
+    def waiting(self) -> AbstractContextManager[None]:
+        """Return the context in which the node may wait for others."""
+        return nullcontext()
+
+
+def check_internals(owner: object, names: Iterable[str], package: str, versions: str) -> None:
+    """Raise :class:`ConfigurationError` unless ``owner`` has these attributes, as in ``versions`` of its package."""
+    for name in names:
+        try:
+            operator.attrgetter(name)(owner)
+        except AttributeError:
+            raise ConfigurationError(
+                f"GradientMail needs {name}, which this version of {package} doesn't have.",
+                f"Install {package} {versions}.",
+            ) from None

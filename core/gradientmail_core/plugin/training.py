@@ -1,0 +1,198 @@
+"""Takes a trainer through a run: joining, stages, its share of a job, and leaving."""
+
+from contextlib import AbstractContextManager, nullcontext
+
+from gradientmail_core.plugin.options import TrainerOptions
+from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
+from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.session.joining import check_steps_left
+from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core.session.session import Session
+from gradientmail_core.session.shared_job import SharedJob
+from gradientmail_core.session.stages.earlier_trainings import Recipe
+from gradientmail_core.session.stages.stage import Stage, describe_next_stage
+from gradientmail_core.session.stopping import sigterm
+from gradientmail_core.tensors.model import Model
+
+
+class Training:
+    """The trainings of one callback or strategy. All processes of a node call the methods in the same order.
+
+        training.join(trainer, name)
+        for each step:
+            training.finish_step(may_unfreeze=training.step())
+        training.finish(trainer)  # after an exception: training.abort(error)
+
+    While the trainer is in a run, there is a ``node``, and with ``split_work`` a ``job``.
+    """
+
+    def __init__(self, options: TrainerOptions) -> None:
+        self._options, self._stages = options, options.stages
+        self._trainer: TrainerAccess | None = None
+        self._name: str | None = None
+        self.node: NodeSession | None = None
+        self.job: JobLoop | None = None
+
+    def join(
+        self,
+        trainer: TrainerAccess,
+        name: str | None,
+        *,
+        stage: Stage | None = None,
+        saved: object = None,
+        from_checkpoint: bool = False,
+        recipe: Recipe | None = None,
+    ) -> NodeSession:
+        """Join the run as the node with this ``name``, and move the trainer to where the run is.
+
+        ``stage`` and ``saved``, the session's state, come from a checkpoint. It is a new run in the same mailbox if
+        this training doesn't continue the last one of the process. Raises what :meth:`Session.join` raises.
+        """
+        self._trainer, self._name, is_job = trainer, name, self._options.split_work
+        weights, (step, _) = trainer.sample_weights(), trainer.count_steps()
+        notice = self._stages.choose(
+            stage, trainer.module, weights, step, from_checkpoint=from_checkpoint, is_job=is_job, recipe=recipe
+        )
+        if notice is not None:
+            trainer.tell(notice)
+        if not trainer.handles_sigterm:
+            sigterm.exit_on_sigterm()
+        node = self._join_stage(trainer, saved)
+        self._stages.begin(trainer.sample_weights())
+        if is_job:
+            job = trainer.make_job()
+            plan = job.describe()
+            with trainer.waiting():
+                job.shared, self.job = _share(node, plan, StepSet.between(0, plan.position)), job
+                self._check_steps_left(job.shared.position, plan.position or plan.is_restored, plan.job.steps)
+                job.begin()
+        return node
+
+    def open(self, trainer: TrainerAccess) -> NodeSession:
+        """Set up the node without joining, which is enough for an :meth:`evaluation` of the merged model."""
+        options, self._trainer = self._options, trainer
+
+        def open_session(model: Model) -> Session:
+            is_restorable = trainer.restores_later_stages or not self._stages.current.number
+            return options.make_session(model, self._name, trainer.checkpoint, is_restorable=is_restorable)
+
+        processes = trainer.open_stage()
+        self.node = NodeSession(
+            processes, open_session, mailbox=options.mailbox, secret=options._secret, is_stopping=trainer.is_stopping
+        )
+        return self.node
+
+    def step(self, *, is_total: bool = False) -> bool:
+        """Count a step that the optimizer has made; see :meth:`NodeSession.step`."""
+        assert self.node is not None and self._trainer is not None, "join comes first"
+        with self._trainer.waiting():
+            return self.node.step(is_total=is_total)
+
+    def finish_step(self, *, may_unfreeze: bool = False) -> None:
+        """End a step, also one that the optimizer has skipped. In a job, wait for the next one or for the end."""
+        assert self._trainer is not None, "join comes first"
+        if self.job is not None:
+            self.job.finish_step()
+        if may_unfreeze:
+            self.follow_unfreezing()
+        if self.job is not None and not self._trainer.is_stopping():
+            with self._trainer.waiting():
+                self.job.wait_for_step()
+
+    def follow_unfreezing(self) -> None:
+        """If parameters became trainable, leave the run, and continue in one that merges them, too."""
+        trainer, node, job = self._trainer, self.node, self.job
+        if trainer is None or node is None or not (unfrozen := trainer.find_newly_trainable()):
+            return
+        done = StepSet()
+        with trainer.waiting():
+            if job is not None:
+                node.run_on_leader(lambda session: session.close())
+                done = job.shared.find_done_steps()
+                job.shared.close()
+            node.close()
+        self._stages.advance(trainer.count_steps()[0])
+        trainer.tell(describe_next_stage(unfrozen))
+        node = self._join_stage(trainer, None)
+        if job is not None:
+            job.shared = _share(node, job.describe(), done)
+
+    def evaluation(self) -> AbstractContextManager[object]:
+        """Within this context no node waits for this one, and the model is the one that ``evaluate`` asks for."""
+        return nullcontext() if self.node is None else self.node.evaluation(committed=self._options.evaluates_committed)
+
+    def leave(self) -> None:
+        """Wait for the rounds in flight, load the merged model, and leave. Does nothing outside of a run."""
+        if self.node is not None and self._trainer is not None:
+            with self._trainer.waiting():
+                self.node.close()
+        self._forget_run()
+
+    def finish(self, trainer: TrainerAccess) -> None:
+        """Leave, and remember the result for later trainings of this process."""
+        self.leave()
+        self._stages.finish(trainer.count_steps()[0], trainer.module, trainer.sample_weights())
+
+    def abort(self, reason: str | BaseException) -> None:
+        """Leave at once; only after a signal with the last steps. The model keeps the node's own parameters."""
+        text = reason if isinstance(reason, str) else f"{type(reason).__name__}: {reason}".removesuffix(": ")
+        try:
+            if self.node is not None and self._trainer is not None:
+                self.node.abort(text)
+                # With remote checkpoints, any new model may restart the training.
+                if self.node.was_alone and self._options.remote_checkpoint_every is None:
+                    self._stages.interrupt(self._trainer.module)
+        finally:
+            self._forget_run()
+
+    def _join_stage(self, trainer: TrainerAccess, saved: object) -> NodeSession:
+        node = self.open(trainer)
+        with trainer.waiting():
+            node.join(saved if isinstance(saved, dict) else None)
+        if not self._options.split_work:
+            self._follow_run(trainer, node)
+        return node
+
+    def _follow_run(self, trainer: TrainerAccess, node: NodeSession) -> None:
+        """Let a trainer that makes all steps itself start at the run's step, and end with the run."""
+        (trained, last), follows_run = trainer.count_steps(), self._options.follows_run
+        if follows_run and (step := trainer.find_run_step(node, self._stages)) > trained:
+            self._check_steps_left(step, trained, last)
+            trainer.skip_to(step)
+            trainer.tell(_describe_skip(trained, step, last))
+            trained = step
+        if last is not None:
+            node.expect_steps(last - trained, follows_run=follows_run)
+
+    def _check_steps_left(self, step: int, trained: int, last: int | None) -> None:
+        check_steps_left(self._options.mailbox, run_step=step, trained_steps=trained, last_step=last)
+
+    def _forget_run(self) -> None:
+        trainer, job = self._trainer, self.job
+        self._trainer = self.node = self.job = None
+        if job is not None:
+            job.close()
+        if trainer is not None and not trainer.handles_sigterm:
+            sigterm.restore_default_sigterm()  # any sooner, the signal would end the process while it leaves
+
+
+def _share(node: NodeSession, plan: JobPlan, earlier: StepSet) -> SharedJob:
+    return SharedJob(
+        lambda work: node.run_on_leader(lambda session: work(session._get_job())),
+        plan.job,
+        plan.source,
+        earlier=earlier,
+        position=plan.position,
+        intervals=plan.intervals,
+    )
+
+
+def _describe_skip(trained: int, step: int, last: int | None) -> str:
+    if last is not None and step >= last:
+        return (
+            f"the run is at step {step}, and this trainer ends at step {last}: nothing is left to train. "
+            "To continue the run, increase max_steps. To count this node's own steps, set follow_run=False."
+        )
+    return (
+        f"continuing at step {step}{f' of {last}' if last else ''}, where the run is ({step - trained} steps skipped)."
+    )

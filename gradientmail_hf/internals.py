@@ -1,0 +1,139 @@
+"""Everything that the callback uses of a ``Trainer`` beyond its public interface.
+
+The events of a ``Trainer`` contain the model, the optimizer and the loader, but neither the trainer nor the batch, and
+there is no event for an exception. So the callback finds the trainer among the callers of its events, and wraps some
+methods of this one object.
+"""
+
+import ctypes
+import functools
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from types import FrameType
+from typing import Final, TypeAlias, cast
+
+from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_callback import DefaultFlowCallback
+
+from gradientmail_core import ConfigurationError
+from gradientmail_core.plugin import check_internals
+from gradientmail_core.plugin.torch import is_a
+
+Method: TypeAlias = Callable[..., object]
+
+RUN_EPOCH: Final = "_run_epoch"
+SAVE_CHECKPOINT: Final = "_save_checkpoint"
+_AVERAGE_STARTS: Final = ("_globalstep_last_logged", "_initial_global_step")
+
+
+def check_version(trainer: Trainer, *, splits_work: bool) -> None:
+    """Raise :class:`ConfigurationError` if a trainer that begins to train lacks something that is used here."""
+    check_internals(trainer, [SAVE_CHECKPOINT], "transformers", "4.46 to 5.24")
+    if splits_work:
+        names = [RUN_EPOCH, "_tr_loss", "_load_rng_state", "_globalstep_last_logged"]
+        check_internals(trainer, names, "transformers", "5.3 to 5.24, or leave split_work out")
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """A trainer that is calling the callback, and the checkpoint it resumes from."""
+
+    trainer: Trainer
+    checkpoint: str | None
+
+
+def find_caller(callback: TrainerCallback) -> Caller | None:
+    """The innermost trainer on the call stack that has ``callback`` among its callbacks."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        variables = frame.f_locals
+        trainer = variables.get("self")
+        if isinstance(trainer, Trainer) and any(other is callback for other in _callbacks_of(trainer)):
+            checkpoint = variables.get("resume_from_checkpoint")
+            return Caller(trainer, checkpoint if isinstance(checkpoint, str) else None)
+        frame = frame.f_back
+    return None
+
+
+def _callbacks_of(trainer: Trainer) -> list[TrainerCallback]:
+    handler = getattr(trainer, "callback_handler", None)  # missing at the start of Trainer.__init__
+    return handler.callbacks if handler is not None else []
+
+
+def find_scheduler(trainer: Trainer) -> LRScheduler | None:
+    """The trainer's scheduler, without Accelerate's wrapper for DeepSpeed, whose ``step()`` does nothing."""
+    scheduler: LRScheduler | None = trainer.lr_scheduler
+    return vars(scheduler)["scheduler"] if is_a(scheduler, "DeepSpeedSchedulerWrapper") else scheduler
+
+
+def set_loop_variables(trainer: Trainer, **values: int) -> None:
+    """Set local variables of the running training loop, as a debugger does. transformers 4 has no other way."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        variables = frame.f_locals
+        if variables.get("self") is trainer and variables.keys() >= values.keys():
+            variables.update(values)
+            if sys.version_info < (3, 13):  # f_locals is a copy there
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+            return
+        frame = frame.f_back
+    raise ConfigurationError(
+        "This trainer's loop can't continue in the middle of a run.", "Run: pip install --upgrade transformers"
+    )
+
+
+def insert_callback(trainer: Trainer, callback: TrainerCallback) -> None:
+    """Move ``callback`` right behind the one that decides when the trainer logs, evaluates and saves.
+
+    There it steps the session before any of that happens, and all loggers see the metrics that it adds. Raises
+    :class:`ConfigurationError` if the trainer has another callback of this class.
+    """
+    callbacks = trainer.callback_handler.callbacks
+    if any(isinstance(other, type(callback)) and other is not callback for other in callbacks):
+        raise ConfigurationError(
+            f"The trainer has two {type(callback).__name__}s.", "A trainer takes part in one run: remove one of them."
+        )
+    if any(other is callback for other in callbacks):
+        callbacks.remove(callback)
+    flow = [index for index, other in enumerate(callbacks) if isinstance(other, DefaultFlowCallback)]
+    callbacks.insert(flow[0] + 1 if flow else 0, callback)
+
+
+def wrap_method(trainer: Trainer, name: str, wrap: Callable[[Method], Method]) -> None:
+    """Replace the trainer's method ``name`` by ``wrap(method)``, on this object only. Does nothing if it has none."""
+    stock = getattr(trainer, name, None)
+    if stock is not None:
+        setattr(trainer, name, functools.wraps(stock)(wrap(stock)))
+
+
+def start_averages_at(trainer: Trainer, step: int) -> None:
+    """Let the trainer compute its average loss and speed from ``step`` on."""
+    vars(trainer).update(dict.fromkeys(_AVERAGE_STARTS, step))
+
+
+def skip_in_averages(trainer: Trainer, steps: int) -> None:
+    """Leave so many steps out of the trainer's average loss and speed."""
+    vars(trainer).update({name: getattr(trainer, name, 0) + steps for name in _AVERAGE_STARTS})
+
+
+def restart_token_speed(trainer: Trainer) -> None:
+    """Leave the tokens that were seen so far out of the trainer's speed."""
+    vars(trainer)["_initial_num_input_tokens_seen"] = trainer.state.num_input_tokens_seen
+
+
+def get_loss_sum(trainer: Trainer) -> Tensor:
+    """Return the tensor to which the trainer adds its losses until it logs."""
+    return trainer._tr_loss
+
+
+def load_random_state(trainer: Trainer, checkpoint: str) -> None:
+    """Set the random generators as they were in the directory ``checkpoint``."""
+    trainer._load_rng_state(checkpoint)
+
+
+def find_module(trainer: Trainer) -> nn.Module:
+    """Return the trainer's model, without the wrapper of ``torch.compile``."""
+    return cast(nn.Module, getattr(trainer.model, "_orig_mod", trainer.model))

@@ -1,0 +1,180 @@
+"""Everything that the strategies use of Lightning beyond its public interface."""
+
+from collections.abc import Callable
+from functools import partial
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from torch.optim import Optimizer
+
+from gradientmail_core.plugin import TERMINATION, check_internals
+from gradientmail_core.plugin.torch import is_a
+
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.loops.fetchers import _DataFetcher
+    from lightning.pytorch.loops.progress import _ProcessedTracker
+
+VERSIONS: Final = "2.4 to 2.6"
+_NAMES: Final = (
+    "_checkpoint_connector._loaded_checkpoint",
+    "_signal_connector._sigterm_notifier_fn",
+    "fit_loop._combined_loader",
+    "fit_loop._data_fetcher",
+    "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop._should_accumulate",
+    "fit_loop.epoch_loop.automatic_optimization._make_zero_grad_fn",
+)
+
+
+def find_trainer(module: "LightningModule") -> "Trainer | None":
+    """Return the module's trainer, if any. Raises :class:`ConfigurationError` if it lacks a name that is used here."""
+    check_internals(module, ["_trainer"], "lightning", VERSIONS)
+    if module._trainer is not None:
+        check_internals(module._trainer, _NAMES, "lightning", VERSIONS)
+    return module._trainer
+
+
+def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
+    """Return the optimizer inside a ``LightningOptimizer``, or any other itself."""
+    return getattr(optimizer, "_optimizer", optimizer)
+
+
+def count_optimizers(trainer: "Trainer") -> int:
+    """Return by how much a step raises ``global_step``. In manual optimization, each optimizer is assumed to step."""
+    return 1 if trainer.lightning_module.automatic_optimization else max(len(trainer.optimizers), 1)
+
+
+def add_steps(trainer: "Trainer", steps: int) -> None:
+    """Move ``global_step``, and the step that loggers write."""
+    loop = trainer.fit_loop.epoch_loop
+    if trainer.lightning_module.automatic_optimization:
+        _add(loop.automatic_optimization.optim_progress.optimizer.step.total, steps)
+    else:
+        _add(loop.manual_optimization.optim_step_progress.total, steps * count_optimizers(trainer))
+    loop._batches_that_stepped += steps
+
+
+def add_epochs(trainer: "Trainer", epochs: int) -> None:
+    """Move ``current_epoch``."""
+    _add(trainer.fit_loop.epoch_progress.total, epochs)
+    _add(trainer.fit_loop.epoch_progress.current, epochs)
+
+
+def skip_batches(trainer: "Trainer", batches: int) -> None:
+    """Count ``batches`` of the epoch as trained, so that it ends earlier. Call it when its first batch starts."""
+    _add(trainer.fit_loop.epoch_loop.batch_progress.total, batches)
+    _add(trainer.fit_loop.epoch_loop.batch_progress.current, batches)
+    _get_fetcher(trainer).fetched += batches
+
+
+def set_batches(trainer: "Trainer", in_epoch: int, total: int) -> None:
+    """Set the counts of the batches that were trained."""
+    progress, _get_fetcher(trainer).fetched = trainer.fit_loop.epoch_loop.batch_progress, in_epoch
+    _add(progress.current, in_epoch - progress.current.ready)
+    _add(progress.total, total - progress.total.ready)
+
+
+def continue_epoch(trainer: "Trainer") -> None:
+    """Take back that the current batch is the epoch's last one."""
+    trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = _get_fetcher(trainer).done = False
+
+
+def restart_loaders(trainer: "Trainer") -> None:
+    """Replace the iterators of the train loaders."""
+    iter(_get_fetcher(trainer))
+
+
+def list_loaders(trainer: "Trainer") -> list[object]:
+    """Return the train loaders."""
+    combined = trainer.fit_loop._combined_loader
+    return combined.flattened if combined is not None else []
+
+
+def takes_iterator(trainer: "Trainer") -> bool:
+    """Return whether ``training_step`` fetches its batches itself."""
+    return is_a(_get_fetcher(trainer), "_DataLoaderIterDataFetcher")
+
+
+def set_accumulation(trainer: "Trainer", is_first: Callable[[], bool], has_more: Callable[[], bool]) -> None:
+    """Let these functions say whether a batch is the first of its step, and whether others follow it."""
+    loop = trainer.fit_loop.epoch_loop
+    stock = loop.automatic_optimization._make_zero_grad_fn
+
+    def make_zero_grad(index: int, optimizer: Optimizer) -> object:
+        return stock(index - index % trainer.accumulate_grad_batches, optimizer) if is_first() else None
+
+    loop.automatic_optimization.__dict__["_make_zero_grad_fn"] = make_zero_grad
+    loop.__dict__["_should_accumulate"] = has_more
+
+
+def reset_accumulation(trainer: "Trainer") -> None:
+    """Undo :func:`set_accumulation`."""
+    trainer.fit_loop.epoch_loop.automatic_optimization.__dict__.pop("_make_zero_grad_fn", None)
+    trainer.fit_loop.epoch_loop.__dict__.pop("_should_accumulate", None)
+
+
+def list_save_intervals(trainer: "Trainer") -> list[int]:
+    """Return the ``every_n_train_steps`` of each checkpoint callback, or 0."""
+    return [getattr(callback, "_every_n_train_steps", 0) for callback in trainer.checkpoint_callbacks]
+
+
+def dump_checkpoint(trainer: "Trainer") -> dict[str, Any]:
+    """Return what a checkpoint file would contain."""
+    return trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+
+
+def offer_checkpoint(trainer: "Trainer", checkpoint: dict[str, object]) -> None:
+    """Let the trainer restore ``checkpoint``, unless it is given a file."""
+    trainer._checkpoint_connector._loaded_checkpoint = checkpoint
+
+
+def share_sigterm(trainer: "Trainer") -> None:
+    """Let the session hear of SIGTERM, too. Call this before Lightning installs its handlers."""
+    trainer._signal_connector._sigterm_notifier_fn = partial(_note_signal, trainer)  # type: ignore[method-assign]  # for this trainer only
+
+
+def _note_signal(trainer: "Trainer", number: int, frame: FrameType) -> None:
+    TERMINATION.note()
+    connector, launcher = trainer._signal_connector, trainer.strategy.launcher
+    if trainer.world_size == 1:
+        type(connector)._sigterm_notifier_fn(connector, number, frame)
+    elif not trainer.received_sigterm:
+        # Lightning's own handler also broadcasts, which never ends while another process waits for this one.
+        stop_after_batch(trainer)
+        if launcher is not None:
+            launcher.kill(number)
+
+
+def stop_after_batch(trainer: "Trainer") -> None:
+    """Let this process end as if it had got SIGTERM."""
+    trainer._signal_connector.received_sigterm = True
+
+
+def outlive_other_processes(trainer: "Trainer") -> None:
+    """Keep Lightning from killing this process when those that it has started end with an error code."""
+    getattr(trainer.strategy.launcher, "procs", []).clear()
+
+
+def count_epoch_batches(trainer: "Trainer") -> int:
+    """The batches that Lightning counts in this epoch, or in the one that begins next."""
+    epochs = cast("_ProcessedTracker", trainer.fit_loop.epoch_progress.current)
+    batches = cast("_ProcessedTracker", trainer.fit_loop.epoch_loop.batch_progress.current)
+    trained = batches.processed if epochs.started > epochs.processed else 0
+    return trained if trained < trainer.num_training_batches else 0
+
+
+def starts_batch_norm_epoch(callback: object, epoch: int) -> bool:
+    """Whether ``callback`` is a ``StochasticWeightAveraging`` that adds an epoch for BatchNorm's statistics now."""
+    has_batch_norm = getattr(callback, "_model_contains_batch_norm", False)
+    return bool(has_batch_norm) and epoch == getattr(callback, "swa_end", -2) + 1
+
+
+def _add(counters: object, count: int) -> None:
+    for name, value in vars(counters).items():
+        setattr(counters, name, value + count)
+
+
+def _get_fetcher(trainer: "Trainer") -> "_DataFetcher":
+    assert trainer.fit_loop._data_fetcher is not None, "it exists while training"
+    return trainer.fit_loop._data_fetcher

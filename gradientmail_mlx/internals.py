@@ -1,0 +1,60 @@
+"""Everything that the plugin uses of MLX and mlx-lm beyond their public interfaces."""
+
+from collections.abc import Callable, Iterator
+from types import FunctionType
+from typing import Final
+
+import mlx.core as mx
+from mlx.optimizers import MultiOptimizer, Optimizer
+from mlx_lm.tuner import trainer as stock
+
+from gradientmail_core import ConfigurationError
+from gradientmail_core.plugin import check_internals
+
+VERSIONS: Final = "0.32"
+
+
+class Schedules:
+    """The schedules of an optimizer before its job. MLX computes them from the optimizer's step."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        parts = optimizer.optimizers if isinstance(optimizer, MultiOptimizer) else [optimizer]
+        for part in parts:
+            check_internals(part, ["_schedulers"], "mlx", VERSIONS)
+        self._first_steps = [(part, int(part.step.item())) for part in parts if part._schedulers]
+
+    def move_to(self, position: int) -> None:
+        """Let the next step use the values that follow ``position`` steps of the job."""
+        for optimizer, first_step in self._first_steps:
+            optimizer.state["step"] = mx.array(first_step + position, mx.uint64)
+
+
+def find_train() -> FunctionType:
+    """Return mlx-lm's ``train``. Raises :class:`ConfigurationError` unless it counts its iterations with ``range``."""
+    if not isinstance(stock.train, FunctionType) or "range" not in stock.train.__code__.co_names:
+        raise ConfigurationError(
+            "split_work doesn't know how this version of mlx-lm counts its iterations.",
+            f"Install mlx-lm {VERSIONS}, or leave split_work out.",
+        )
+    return stock.train
+
+
+def copy_train(count: Callable[[], Iterator[int]], get_iteration: Callable[[], int]) -> Callable[..., object]:
+    """Return a ``train`` that reports, validates and saves by another ``count``, with a progress bar that can jump."""
+
+    def make_progress_bar(*args: object, **kwargs: object) -> object:
+        bar = vars(stock)["TrainUI"](*args, **kwargs)
+        advance, shown = bar.advance, 0
+
+        def catch_up() -> None:
+            nonlocal shown
+            for _ in range(shown, get_iteration()):
+                advance()
+            shown = max(shown, get_iteration())
+
+        bar.advance = catch_up
+        return bar
+
+    train = find_train()
+    names = {**train.__globals__, "range": lambda *_: count(), "TrainUI": make_progress_bar}
+    return FunctionType(train.__code__, names, train.__name__, train.__defaults__, train.__closure__)
