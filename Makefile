@@ -5,6 +5,7 @@ SHELL := /bin/bash
 .PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
+ROUNDS ?= 10
 RUN := .venv/bin/python
 json = $(if $(JSON),--json '$(JSON)')
 
@@ -60,8 +61,8 @@ soak-zero: venv-dev  ## Run the tests with DeepSpeed and 8-bit optimizers.
 	DS_BUILD_OPS=0 DS_ACCELERATOR=cpu $(RUN) -m pip install -q --upgrade --no-deps --no-build-isolation --target build/zero -r requirements/zero.txt
 	PYTHONPATH=build/zero $(RUN) -m pytest -q -m soak tests/zero
 
-soak: soak-zero  ## Run the tests with DeepSpeed once, and the other slow tests ten times.
-	for round in {1..10}; do echo "soak round $$round of 10"; $(RUN) -m pytest -q -m 'slow or soak' $(ARGS); done
+soak: soak-zero  ## Run the tests with DeepSpeed once, and the other slow tests several times. Options: ROUNDS=10.
+	for round in {1..$(ROUNDS)}; do echo "soak round $$round of $(ROUNDS)"; $(RUN) -m pytest -q -m 'slow or soak' $(ARGS); done
 
 lowest: venv-dev  ## Train through S3 with the lowest allowed versions of all dependencies. Options: ARGS=--lowest-torch.
 	$(RUN) -m scripts.check_lowest_versions $(ARGS)

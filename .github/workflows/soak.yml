@@ -1,0 +1,14 @@
+name: Soak
+on:
+  schedule: [{cron: "17 3 * * *"}]
+  workflow_dispatch:
+jobs:
+  soak:
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    steps:
+      - uses: actions/checkout@v4
+        with: {fetch-depth: 0}  # the examples of released commits come from the history
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.11"}
+      - run: make soak ROUNDS=1
