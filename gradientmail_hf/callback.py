@@ -19,69 +19,27 @@ from typing import TypeAlias, cast
 from torch import nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core import ConfigurationError, Mailbox
-from gradientmail_core.plugin import (
-    DEFAULT_EVALUATION,
-    DEFAULT_MIN_NODES,
-    LEASE_TIMEOUT,
-    METRIC_PREFIX,
-    PROGRESS_BAR_METRICS,
-    PROGRESS_TIMEOUT,
-    BatchPart,
-    BufferMode,
-    Callback,
-    EvaluationMode,
-    NodeSession,
-    Stage,
-    TrainerOptions,
-    Training,
-    accept_old_arguments,
-    describe_overtaken,
-    new_node_name,
-    resume_node_name,
-)
+from gradientmail_core import ConfigurationError, Mailbox, plugin
 from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, count_samples, describe_fixed_order
 from gradientmail_core.session import Algorithm
-from gradientmail_hf.data import (
-    batches_done_in_epoch,
-    can_share_order,
-    resize_batches,
-    samples_before_step,
-    seed_sampler,
-    why_batches_fixed,
-    why_order_fixed,
-)
-from gradientmail_hf.internals import (
-    RUN_EPOCH,
-    SAVE_CHECKPOINT,
-    Method,
-    check_version,
-    find_caller,
-    insert_callback,
-    wrap_method,
-)
-from gradientmail_hf.late_join import (
-    FastForward,
-    resume_trainer,
-    shift_epoch_arguments,
-    shift_old_loop,
-    skip_to_end,
-)
+from gradientmail_hf import data, internals, late_join
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
 from gradientmail_hf.split_work import TrainerJob
-from gradientmail_hf.trainer_access import HfAccess, describe_recipe, logger
-from gradientmail_hf.unsupported_trainers import (
+from gradientmail_hf.trainer_access import (
+    HfAccess,
     check_not_searching,
     check_splittable,
     check_trainer,
+    describe_recipe,
+    logger,
 )
 
 TokenCounter: TypeAlias = Callable[[object], int]
 """Returns the size of a batch, in tokens or samples."""
 
 
-class GradientMailCallback(TrainerOptions, TrainerCallback):
+class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     """Lets a ``Trainer`` take part in a run: ``Trainer(..., callbacks=[GradientMailCallback(mailbox=...)])``.
 
     * ``mailbox``: URL of the bucket or directory that the nodes share (default: ``GRADIENTMAIL_MAILBOX``).
@@ -93,7 +51,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
     attached.
     """
 
-    @accept_old_arguments("gradientmail_hf.GradientMailCallback")
+    @plugin.accept_old_arguments("gradientmail_hf.GradientMailCallback")
     def __init__(
         self,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
@@ -102,26 +60,26 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         split_work: bool | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
-        min_nodes: int = DEFAULT_MIN_NODES,
+        min_nodes: int = plugin.DEFAULT_MIN_NODES,
         syncer: str | None = None,
         role: str | None = None,
         secret: str | os.PathLike[str] | None = None,
         encrypt: bool = False,
-        lease_timeout: float = LEASE_TIMEOUT,
-        progress_timeout: float = PROGRESS_TIMEOUT,
+        lease_timeout: float = plugin.LEASE_TIMEOUT,
+        progress_timeout: float = plugin.PROGRESS_TIMEOUT,
         close_timeout: float | None = None,
         remote_checkpoint_every: int | None = None,
         tokens: TokenCounter | None = None,
-        buffers: BufferMode | None = None,
+        buffers: plugin.BufferMode | None = None,
         own_order: bool = True,
         max_batch_size: int | None = None,
         follow_run: bool = True,
-        evaluate: EvaluationMode = DEFAULT_EVALUATION,
-        callbacks: Sequence[Callback] | None = None,
+        evaluate: plugin.EvaluationMode = plugin.DEFAULT_EVALUATION,
+        callbacks: Sequence[plugin.Callback] | None = None,
     ) -> None:
         self.set_options(locals())
         self.node, self._tokens = self.fixed_name, tokens
-        self._training = Training(self)
+        self._training = plugin.Training(self)
         self._attached: weakref.WeakSet[Trainer] = weakref.WeakSet()
         self._trainer: Trainer | None = None
         self._has_trained = False
@@ -130,7 +88,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         self._node_name = self.node or ""
         self._access: HfAccess | None = None
         self._batches: ElasticBatchSampler | None = None
-        self._fast_forward: FastForward | None = None
+        self._fast_forward: late_join.FastForward | None = None
         self._job: TrainerJob | None = None
         self._metrics: dict[str, float] = {}
         self._trainer_tokens: int | None = None
@@ -143,21 +101,21 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         Raises :class:`ConfigurationError` for Megatron-LM, and if the trainer has another such callback.
         """
         check_trainer(trainer)
-        insert_callback(trainer, self)
+        internals.insert_callback(trainer, self)
         self._trainer = trainer
         if trainer in self._attached:
             return
         self._attached.add(trainer)
         # If the callback is added during train(), it is too late to wrap that: then _run_epoch() notices exceptions.
-        wrap_method(trainer, "train", self._abort_on_exception)
-        wrap_method(trainer, RUN_EPOCH, self._wrap_epoch)
-        wrap_method(trainer, "training_step", self._wrap_training_step)
-        if not hasattr(trainer, RUN_EPOCH):  # transformers 4
-            wrap_method(trainer, "training_step", self._abort_on_exception)
-        wrap_method(trainer, "evaluate", self._wrap_evaluate)
-        wrap_method(trainer, SAVE_CHECKPOINT, self._wrap_save)
+        internals.wrap_method(trainer, "train", self._abort_on_exception)
+        internals.wrap_method(trainer, internals.RUN_EPOCH, self._wrap_epoch)
+        internals.wrap_method(trainer, "training_step", self._wrap_training_step)
+        if not hasattr(trainer, internals.RUN_EPOCH):  # transformers 4
+            internals.wrap_method(trainer, "training_step", self._abort_on_exception)
+        internals.wrap_method(trainer, "evaluate", self._wrap_evaluate)
+        internals.wrap_method(trainer, internals.SAVE_CHECKPOINT, self._wrap_save)
 
-    def _abort_on_exception(self, stock: Method) -> Method:
+    def _abort_on_exception(self, stock: internals.Method) -> internals.Method:
         def guarded(*args: object, **kwargs: object) -> object:
             try:
                 return stock(*args, **kwargs)
@@ -167,7 +125,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
 
         return guarded
 
-    def _wrap_epoch(self, stock: Method) -> Method:
+    def _wrap_epoch(self, stock: internals.Method) -> internals.Method:
         run_epoch = self._abort_on_exception(stock)
 
         def run_epoch_of_run(*args: object, **kwargs: object) -> object:
@@ -180,11 +138,13 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
             state = self._trainer.state
             if state.global_step >= state.max_steps:
                 return None
-            return run_epoch(*args, **shift_epoch_arguments(kwargs, self._fast_forward, self._trainer.args.output_dir))
+            return run_epoch(
+                *args, **late_join.shift_epoch_arguments(kwargs, self._fast_forward, self._trainer.args.output_dir)
+            )
 
         return run_epoch_of_run
 
-    def _wrap_training_step(self, stock: Method) -> Method:
+    def _wrap_training_step(self, stock: internals.Method) -> internals.Method:
         def count_and_train(model: nn.Module, inputs: object, *args: object, **kwargs: object) -> object:
             if self._training.node is not None and self._trainer_tokens is None:
                 self._training.node.add_samples((self._tokens or count_samples)(inputs))
@@ -197,14 +157,14 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
 
         return count_and_train
 
-    def _wrap_evaluate(self, stock: Method) -> Method:
+    def _wrap_evaluate(self, stock: internals.Method) -> internals.Method:
         def evaluate(*args: object, **kwargs: object) -> object:
             with self._training.evaluation():
                 return stock(*args, **kwargs)
 
         return evaluate
 
-    def _wrap_save(self, stock: Method) -> Method:
+    def _wrap_save(self, stock: internals.Method) -> internals.Method:
         def leave_and_save(*args: object, **kwargs: object) -> object:
             """Leave before the last checkpoint, if another callback, such as early stopping, ended the training."""
             if self._trainer is not None and self._trainer.control.should_training_stop:
@@ -219,7 +179,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
         """Attach to the trainer that is being created."""
-        caller = find_caller(self)
+        caller = internals.find_caller(self)
         if caller is not None:
             self.attach(caller.trainer)
 
@@ -230,7 +190,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         # auto_find_batch_size starts again without an end, and so does a notebook whose cell was interrupted.
         self._abort("a new training started")
         self._fast_forward = self._job = None
-        caller = find_caller(self)
+        caller = internals.find_caller(self)
         if caller is None:
             raise ConfigurationError(
                 "GradientMailCallback was not called by a Trainer.",
@@ -242,7 +202,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
             return
         try:
             self._join(args, state, kwargs, caller.checkpoint)
-            shift_old_loop(caller.trainer, self._fast_forward)
+            late_join.shift_old_loop(caller.trainer, self._fast_forward)
             if state.global_step >= state.max_steps:
                 control.should_training_stop = True
                 self._leave()
@@ -270,8 +230,8 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         has_merged = not is_skipped and self._step(training.node, state)
         training.finish_step(may_unfreeze=has_merged or (not self.split_work and state.global_step >= state.max_steps))
         if training.node.is_overtaken and self._trainer is not None:
-            access.tell(describe_overtaken(state.global_step, state.max_steps))
-            skip_to_end(self._trainer, kwargs["train_dataloader"], control)
+            access.tell(plugin.describe_overtaken(state.global_step, state.max_steps))
+            late_join.skip_to_end(self._trainer, kwargs["train_dataloader"], control)
         if state.global_step >= state.max_steps:
             self._leave()
 
@@ -292,7 +252,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         if "loss" in logs and self._training.node is not None:
             self._training.node.report_loss(logs["loss"])
         if "loss" in logs or "train_runtime" in logs:
-            metrics = {METRIC_PREFIX + name: value for name, value in self._refresh_metrics().items()}
+            metrics = {plugin.METRIC_PREFIX + name: value for name, value in self._refresh_metrics().items()}
             logs.update(metrics)
             if metrics and state.log_history:
                 state.log_history[-1].update(metrics)
@@ -322,7 +282,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
     ) -> None:
         """Join the run with the trainer's ``parts``, which may have been restored from the directory ``checkpoint``."""
         assert self._trainer is not None
-        check_version(self._trainer, splits_work=self.split_work)
+        internals.check_version(self._trainer, splits_work=self.split_work)
         if self.split_work:
             check_splittable(self._trainer)
             if args.auto_find_batch_size and state.is_world_process_zero:
@@ -332,9 +292,9 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
                     "running out of memory. Set a per_device_train_batch_size that fits on every machine."
                 )
         progress = read_progress(Path(checkpoint)) if checkpoint is not None else None
-        self._node_name = self.node or self._node_name or new_node_name()
+        self._node_name = self.node or self._node_name or plugin.new_node_name()
         if progress is not None:
-            self._node_name = self.node or resume_node_name(progress.node, self._node_name)
+            self._node_name = self.node or plugin.resume_node_name(progress.node, self._node_name)
         self._metrics, loader = {}, parts["train_dataloader"]
         # A checkpoint that the user chose takes precedence, and so does what this process has trained.
         is_resumed = checkpoint is not None or self._has_trained
@@ -342,7 +302,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         node = self._training.join(
             access,
             self._node_name,
-            stage=Stage.parse(progress.stage) if progress else None,
+            stage=plugin.Stage.parse(progress.stage) if progress else None,
             saved=progress.session if progress else None,
             from_checkpoint=checkpoint is not None,
             recipe=describe_recipe(self._trainer),
@@ -353,7 +313,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         if self.split_work:
             return
         if access.skipped is None and access.checkpoint is not None and access.checkpoint.restored is not None:
-            self._fast_forward = resume_trainer(self._trainer, loader, access.checkpoint.restored.step)
+            self._fast_forward = late_join.resume_trainer(self._trainer, loader, access.checkpoint.restored.step)
         self._prepare_data(args, state, loader, progress, node)
         if self._remote_checkpoint is not None:
             self._remote_checkpoint.omit_unsaved_data(loader, has_position=self._batches is not None)
@@ -362,7 +322,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
     def _remote_checkpoint(self) -> TrainerCheckpoint | None:
         return self._access.checkpoint if self._access is not None else None
 
-    def _step(self, node: NodeSession, state: TrainerState) -> bool:
+    def _step(self, node: plugin.NodeSession, state: TrainerState) -> bool:
         """Count a step; whether merged parameters were written into the model."""
         self._has_trained = True
         if self._trainer_tokens is not None:
@@ -402,18 +362,18 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         state: TrainerState,
         loader: object,
         progress: Progress | None,
-        node: NodeSession,
+        node: plugin.NodeSession,
     ) -> None:
         """Let the trainer's loader shuffle in the node's own order, with batches that follow the node's share."""
         whole = self.algorithm.global_batch_size
-        is_common = self.own_order and node.batch_part is not None and can_share_order(loader)
+        is_common = self.own_order and node.batch_part is not None and data.can_share_order(loader)
         if is_common:
-            seed_sampler(loader, args.seed if args.data_seed is None else args.data_seed)
+            data.seed_sampler(loader, args.seed if args.data_seed is None else args.data_seed)
         elif self.own_order:
             self._shuffle(args, loader, node)
         if whole is None:
             return
-        reason = why_batches_fixed(loader)
+        reason = data.why_batches_fixed(loader)
         if reason is not None:
             logger.warning("GradientMail: the training batches keep their size, because %s.", reason)
             return
@@ -424,20 +384,22 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         is_moved = self._fast_forward is not None and self._fast_forward.steps > 0
         is_alone = node.batch_part is not None and node.batch_part.is_whole
         if is_common and (is_moved or not is_alone) and not args.ignore_data_skip:
-            position = samples_before_step(loader, state.global_step, accumulated, whole)
-        self._batches = resize_batches(
+            position = data.samples_before_step(loader, state.global_step, accumulated, whole)
+        self._batches = data.resize_batches(
             loader,
             lambda: min(-(-self._batch_share // parts), largest),
             rank=args.process_index,
             world=args.world_size,
-            skipped=0 if args.ignore_data_skip else batches_done_in_epoch(loader, state.global_step, accumulated),
+            skipped=0 if args.ignore_data_skip else data.batches_done_in_epoch(loader, state.global_step, accumulated),
             position=position,
-            common=CommonOrder(self._get_batch_part, lambda: accumulated, self.max_batch_size) if is_common else None,
+            common=CommonOrder(self._training.get_batch_part, lambda: accumulated, self.max_batch_size)
+            if is_common
+            else None,
         )
 
-    def _shuffle(self, args: TrainingArguments, loader: object, node: NodeSession) -> None:
+    def _shuffle(self, args: TrainingArguments, loader: object, node: plugin.NodeSession) -> None:
         """Let the loader shuffle in the node's own order, if that differs from the trainer's."""
-        reason = why_order_fixed(loader)
+        reason = data.why_order_fixed(loader)
         if reason is not None:
             if node.is_leader:
                 logger.warning("GradientMail: %s", describe_fixed_order(reason))
@@ -446,15 +408,12 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
         seed = node.run_on_leader(lambda session: session.data_seed(stock_seed))
         must_be_reproducible = self.algorithm.global_batch_size is not None or self.remote_checkpoint_every is not None
         if seed != stock_seed or must_be_reproducible:
-            seed_sampler(loader, seed)
+            data.seed_sampler(loader, seed)
 
     @property
     def _batch_share(self) -> int:
         share = self._training.node.batch_share if self._training.node is not None else None
         return share or 1
-
-    def _get_batch_part(self) -> BatchPart | None:
-        return self._training.node.batch_part if self._training.node is not None else None
 
     def _data_position(self) -> Mapping[str, object]:
         """The position of elastic batches in the data; empty if the batches aren't elastic."""
@@ -485,7 +444,7 @@ class GradientMailCallback(TrainerOptions, TrainerCallback):
     def _update_progress_bar(self) -> None:
         assert self._trainer is not None
         metrics = self._refresh_metrics()
-        shown = {label: int(metrics[name]) for name, label in PROGRESS_BAR_METRICS.items() if name in metrics}
+        shown = {label: int(metrics[name]) for name, label in plugin.PROGRESS_BAR_METRICS.items() if name in metrics}
         for callback in self._trainer.callback_handler.callbacks:
             bar = getattr(callback, "training_bar", None)
             if bar is not None and shown:

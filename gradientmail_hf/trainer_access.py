@@ -1,4 +1,4 @@
-"""Describes a ``Trainer`` to its :class:`Training`."""
+"""Describes a ``Trainer`` to its :class:`Training`, and refuses those that can't take part."""
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final, cast
@@ -7,31 +7,16 @@ import torch.distributed as dist
 from torch import nn
 from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
-from transformers import Trainer
+from transformers import Trainer, TrainerState
 from transformers.utils import logging as transformers_logging
 
+from gradientmail_core import ConfigurationError, plugin
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.plugin import (
-    Description,
-    NodeProcesses,
-    Recipe,
-    SingleProcess,
-    TrainerOptions,
-    describe_tokenizer,
-    fingerprint,
-    select_fields,
-)
 from gradientmail_core.plugin.torch import TorchAccess, TorchProcesses, describe_held_out, is_skipped, reports_steps
 from gradientmail_hf.internals import find_module, start_averages_at
-from gradientmail_hf.late_join import (
-    FastForward,
-    fast_forward_trainer,
-)
+from gradientmail_hf.late_join import FastForward, fast_forward_trainer
 from gradientmail_hf.remote_checkpoint_contents import DataPosition, TrainerCheckpoint
 from gradientmail_hf.split_work import TrainerJob
-from gradientmail_hf.unsupported_trainers import (
-    check_remote_checkpoints,
-)
 
 _SCHEDULE: Final = ("learning_rate", "lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "warmup_ratio")
 
@@ -51,7 +36,7 @@ class HfAccess(TorchAccess):
         self,
         trainer: Trainer,
         parts: Mapping[str, object],
-        options: TrainerOptions,
+        options: plugin.TrainerOptions,
         data_position: Callable[[], DataPosition],
         *,
         is_resumed: bool,
@@ -62,7 +47,7 @@ class HfAccess(TorchAccess):
         self.skipped: FastForward | None = None
         self.has_overflow = False
 
-    def open_stage(self) -> NodeProcesses:
+    def open_stage(self) -> plugin.NodeProcesses:
         self.close()
         trainer, model, wrapped = self._trainer, cast(nn.Module, self.parts["model"]), self.parts["optimizer"]
         optimizer, is_ignored = getattr(wrapped, "optimizer", wrapped), self._is_resumed or self.adapter is not None
@@ -102,27 +87,27 @@ class HfAccess(TorchAccess):
         self.has_overflow = is_skipped(optimizer)
 
 
-def _make_processes(trainer: Trainer, adapter: TorchModel) -> NodeProcesses:
+def _make_processes(trainer: Trainer, adapter: TorchModel) -> plugin.NodeProcesses:
     if not (dist.is_available() and dist.is_initialized()) or dist.get_world_size() == 1:
-        return SingleProcess(adapter)
+        return plugin.SingleProcess(adapter)
     same_data = 1
     for degree in ("get_tp_size", "get_cp_size", "get_sp_size"):
         same_data *= getattr(trainer, degree, lambda: 1)()
     return TorchProcesses(adapter, trainer.args.device, replicas=dist.get_world_size() // same_data)
 
 
-def describe_trainer(trainer: Trainer) -> Description:
+def describe_trainer(trainer: Trainer) -> plugin.Description:
     """Return the trainer's tokenizer, schedule and held-out data."""
     processor = trainer.processing_class
-    tokenizer = describe_tokenizer(processor) or describe_tokenizer(trainer.data_collator)
-    training = select_fields({name: getattr(trainer.args, name, None) for name in _SCHEDULE})
+    tokenizer = plugin.describe_tokenizer(processor) or plugin.describe_tokenizer(trainer.data_collator)
+    training = plugin.select_fields({name: getattr(trainer.args, name, None) for name in _SCHEDULE})
     training |= {"steps": trainer.state.max_steps, "held_out": describe_held_out(trainer.eval_dataset)}
     if template := getattr(processor, "chat_template", None):
-        training["chat_template"] = f"digest {fingerprint(template):.16}"
-    return Description(model={"tokenizer": tokenizer} if tokenizer else {}, training=training)
+        training["chat_template"] = f"digest {plugin.fingerprint(template):.16}"
+    return plugin.Description(model={"tokenizer": tokenizer} if tokenizer else {}, training=training)
 
 
-def describe_recipe(trainer: Trainer) -> Recipe | None:
+def describe_recipe(trainer: Trainer) -> plugin.Recipe | None:
     """Return what tells this training from others of the process; None without ``max_steps``, or for unknown data."""
     if trainer.args.max_steps <= 0 or "digest" not in (data := describe_held_out(trainer.train_dataset)):
         return None
@@ -133,8 +118,52 @@ def describe_recipe(trainer: Trainer) -> Recipe | None:
     optimizer = getattr(trainer.optimizer, "optimizer", trainer.optimizer)
     kinds = [type(part).__qualname__ for part in (trainer, optimizer, trainer.lr_scheduler)]
     settings = [arguments, kinds, getattr(optimizer, "defaults", None), trainer.model, fields, data]
-    return Recipe(fingerprint(repr(settings)), trainer.args.max_steps)
+    return plugin.Recipe(plugin.fingerprint(repr(settings)), trainer.args.max_steps)
 
 
 def _is_setting(name: str, value: object) -> bool:
     return name.endswith("config") or (isinstance(value, str | int | float) and name != "training")
+
+
+_UNSUPPORTED: Final = {
+    "MEGATRON_LM": "Megatron-LM divides the model into parts with other names and shapes",
+}
+
+
+def check_trainer(trainer: Trainer) -> None:
+    """Raise :class:`ConfigurationError` if merged parameters can't be written into the trainer's model."""
+    kind = getattr(trainer.accelerator.distributed_type, "name", "")
+    if kind in _UNSUPPORTED:
+        raise ConfigurationError(f"{_UNSUPPORTED[kind]}.", "Train with DDP (torchrun), FSDP2 or DeepSpeed instead.")
+
+
+def check_not_searching(state: TrainerState) -> None:
+    """Raise :class:`ConfigurationError` during a hyperparameter search."""
+    if state.is_hyper_param_search:
+        raise ConfigurationError(
+            "A run trains one model, and a hyperparameter search trains several.",
+            "Search without GradientMailCallback, then train with the best parameters.",
+        )
+
+
+def check_remote_checkpoints(processes: int, *, uses_deepspeed: bool) -> None:
+    """Raise :class:`ConfigurationError` if a node of so many ``processes`` can't save remote checkpoints."""
+    if processes > 1 or uses_deepspeed:
+        raise ConfigurationError(
+            "remote_checkpoint_every doesn't support nodes with several processes, or DeepSpeed.",
+            "Save checkpoints on disk instead.",
+        )
+
+
+def check_splittable(trainer: Trainer) -> None:
+    """Raise :class:`ConfigurationError` if the trainer's steps can't be shared."""
+    args = trainer.args
+    generated = (getattr(args, "steps_per_generation", None) or 1) * getattr(args, "num_iterations", 1)
+    if args.gradient_accumulation_steps % generated:
+        raise ConfigurationError(
+            "This trainer uses its completions in several optimizer steps, and split_work may give these to different "
+            "machines.",
+            "Set num_iterations=1, and leave steps_per_generation out.",
+        )
+    if getattr(trainer, "get_sp_size", lambda: 1)() > 1:
+        raise ConfigurationError("split_work doesn't support sequence parallelism.", "Leave one of them out.")

@@ -1,6 +1,9 @@
 """Everything that the strategies use of Lightning beyond its public interface."""
 
-from collections.abc import Callable
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -178,3 +181,36 @@ def _add(counters: object, count: int) -> None:
 def _get_fetcher(trainer: "Trainer") -> "_DataFetcher":
     assert trainer.fit_loop._data_fetcher is not None, "it exists while training"
     return trainer.fit_loop._data_fetcher
+
+
+@contextmanager
+def interruptible_waits() -> Iterator[None]:
+    """Within this context, SIGTERM raises ``SystemExit(143)`` if the main thread is waiting for another thread.
+
+    Lightning only takes note of the signal, and a batch may end with a wait of minutes for other nodes.
+
+    The previous handler is called first, and restored afterwards. Without a wait nothing is raised, so parameters are
+    never half written. Nor is a node interrupted that leaves after an earlier signal. Does nothing where Python allows
+    no signal handlers (outside the main thread), or if SIGTERM is ignored.
+    """
+    previous = signal.getsignal(signal.SIGTERM)
+    if threading.current_thread() is not threading.main_thread() or previous in (None, signal.SIG_IGN):
+        yield
+        return
+
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        if callable(previous):
+            previous(number, frame)
+        if not callable(previous) or (_is_waiting(frame) and not TERMINATION.is_leaving):
+            raise SystemExit(128 + number)
+
+    signal.signal(signal.SIGTERM, interrupt)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+
+
+def _is_waiting(frame: FrameType | None) -> bool:
+    """Whether the signal arrived inside Python's ``threading`` module."""
+    return frame is not None and frame.f_code.co_filename == threading.__file__

@@ -26,8 +26,8 @@ from gradientmail_core.plugin.torch import (
     with_shared_samples,
 )
 from gradientmail_core.session import Algorithm
+from gradientmail_lightning.internals import interruptible_waits
 from gradientmail_lightning.late_join import fast_forward_epochs
-from gradientmail_lightning.sigterm import interruptible_waits
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer

@@ -23,33 +23,8 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 
-from gradientmail_core import ConfigurationError, Mailbox, Session
+from gradientmail_core import ConfigurationError, Mailbox, Session, plugin
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.plugin import (
-    DEFAULT_EVALUATION,
-    DEFAULT_MIN_NODES,
-    LEASE_TIMEOUT,
-    METRIC_PREFIX,
-    PROGRESS_BAR_METRICS,
-    PROGRESS_TIMEOUT,
-    BatchPart,
-    BufferMode,
-    Callback,
-    Description,
-    NodeProcesses,
-    NodeSession,
-    SettingValue,
-    SingleProcess,
-    Stage,
-    TrainerOptions,
-    Training,
-    accept_old_arguments,
-    algorithm_from_settings,
-    describe_overtaken,
-    describe_tokenizer,
-    new_node_name,
-    resume_node_name,
-)
 from gradientmail_core.plugin.torch import (
     BatchSizeFn,
     CommonOrder,
@@ -68,11 +43,9 @@ from gradientmail_core.sinks import Reporter
 from gradientmail_lightning import internals
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.global_batch_order import follow_common_order
-from gradientmail_lightning.hooks import SessionHooks
 from gradientmail_lightning.late_join import count_steps, fast_forward_trainer
 from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, TrainerCheckpoint
 from gradientmail_lightning.shared_datasets import SharedDatasets
-from gradientmail_lightning.sigterm import interruptible_waits
 from gradientmail_lightning.split_work import JobLoader, TrainerJob
 
 if TYPE_CHECKING:
@@ -89,7 +62,7 @@ class SavedFile(NamedTuple):
     weights_only: bool
 
 
-class GradientMailMixin(TrainerOptions, RestoreMixin):
+class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
     """Arguments of every GradientMail strategy. All others are passed to the stock strategy.
 
     * ``mailbox``: URL of the bucket or directory that the nodes share (default: ``GRADIENTMAIL_MAILBOX``).
@@ -102,35 +75,35 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
     :class:`gradientmail_core.plugin.TrainerOptions` describes the others, which all integrations have.
     """
 
-    _hooks_class: ClassVar[type[SessionHooks]]
+    _hooks_class: ClassVar[type]
     _namespace: ClassVar[str]
     _supports_remote_checkpoint: ClassVar[bool] = True
 
-    @accept_old_arguments("gradientmail_lightning.GradientMailStrategy")
+    @plugin.accept_old_arguments("gradientmail_lightning.GradientMailStrategy")
     def __init__(
         self,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
-        algorithm: dict[str, SettingValue | dict[str, SettingValue]] | Algorithm | None = None,
+        algorithm: dict[str, plugin.SettingValue | dict[str, plugin.SettingValue]] | Algorithm | None = None,
         *,
         split_work: bool | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
-        min_nodes: int = DEFAULT_MIN_NODES,
+        min_nodes: int = plugin.DEFAULT_MIN_NODES,
         syncer: str | None = None,
         role: str | None = None,
         secret: str | os.PathLike[str] | None = None,
         encrypt: bool = False,
-        lease_timeout: float = LEASE_TIMEOUT,
-        progress_timeout: float = PROGRESS_TIMEOUT,
+        lease_timeout: float = plugin.LEASE_TIMEOUT,
+        progress_timeout: float = plugin.PROGRESS_TIMEOUT,
         close_timeout: float | None = None,
         remote_checkpoint_every: int | None = None,
-        callbacks: Sequence[Callback] | None = None,
+        callbacks: Sequence[plugin.Callback] | None = None,
         tokens: TokenCounter | None = None,
         own_order: bool = True,
-        buffers: BufferMode | None = None,
+        buffers: plugin.BufferMode | None = None,
         max_batch_size: int | None = None,
         epoch: str = "steps",
-        evaluate: str = DEFAULT_EVALUATION,
+        evaluate: str = plugin.DEFAULT_EVALUATION,
         follow_run: bool = True,
         **stock: object,
     ) -> None:
@@ -139,9 +112,9 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         super().__init__(**stock)  # type: ignore[arg-type]  # each stock strategy has its own
         self.event_callbacks = callbacks = (Reporter(),) if callbacks is None else tuple(callbacks)
         mailbox = os.fspath(mailbox) if isinstance(mailbox, os.PathLike) else mailbox
-        algorithm = algorithm_from_settings(algorithm) if isinstance(algorithm, dict) else algorithm
+        algorithm = plugin.algorithm_from_settings(algorithm) if isinstance(algorithm, dict) else algorithm
         self.set_options(locals())
-        self.node = self.fixed_name or new_node_name()
+        self.node = self.fixed_name or plugin.new_node_name()
         if self.remote_checkpoint_every is not None and not self._supports_remote_checkpoint:
             raise ConfigurationError(
                 "remote_checkpoint_every doesn't support sharded models.", "Save checkpoints on disk instead."
@@ -160,7 +133,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._shared_datasets = SharedDatasets(self.algorithm, self._join_for_data, batch_size_fn)
         self._remote_checkpoint = TrainerCheckpoint(self.mailbox, self.event_callbacks, secret)
 
-        self._training = Training(self)
+        self._training = plugin.Training(self)
         self._adapter: TorchModel | None = None
         self._is_moved = False
         self._skipped_batches = 0
@@ -187,7 +160,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._shared_datasets.begin()
         self._may_join_for_data = False
         callbacks = model.trainer.callbacks if internals.find_trainer(model) is not None else None  # type: ignore[attr-defined]  # typed as if it had none
-        if callbacks is not None and not any(isinstance(callback, SessionHooks) for callback in callbacks):
+        if callbacks is not None and not any(isinstance(callback, self._hooks_class) for callback in callbacks):
             callbacks.insert(0, self._hooks_class(self))
 
     @property
@@ -232,7 +205,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         elif self.remote_checkpoint_every is not None:
             self._remote_checkpoint.omit_unseeded_order(loader)
         # A tuner has removed the hooks, and tries batch sizes of its own.
-        has_hooks = any(isinstance(callback, SessionHooks) for callback in trainer.callbacks)  # type: ignore[attr-defined]  # set later
+        has_hooks = any(isinstance(callback, self._hooks_class) for callback in trainer.callbacks)  # type: ignore[attr-defined]  # set later
         if not has_hooks or trainer.fast_dev_run or trainer.overfit_batches:  # type: ignore[attr-defined]  # set later
             return loader
         if is_shared:
@@ -289,8 +262,14 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         assert self.lightning_module is not None
         self._elastic_loaders.mark_complete()
         self._joins_late = not any(parameter.requires_grad for parameter in self.lightning_module.parameters())
+        if self.split_work and self._joins_late:
+            raise ConfigurationError(
+                "All parameters are frozen when training begins, so split_work can't join the run yet.",
+                "Unfreeze the first ones before trainer.fit().",
+            )
         if self.split_work:
-            return self._begin_job(trainer)
+            self._join_run(trainer)
+            return self._warn_about_found_rate()
         if self._joins_late:
             if self._share_order(trainer):
                 internals.restart_loaders(trainer)
@@ -309,15 +288,6 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             self._logger.warning("GradientMail: %s", describe_fixed_order(self._shuffled_loaders.why_fixed))
         if self.follows_run:
             self._shared_datasets.fast_forward_epoch(trainer)
-        self._warn_about_found_rate()
-
-    def _begin_job(self, trainer: "Trainer") -> None:
-        if self._joins_late:
-            raise ConfigurationError(
-                "All parameters are frozen when training begins, so split_work can't join the run yet.",
-                "Unfreeze the first ones before trainer.fit().",
-            )
-        self._join_run(trainer)
         self._warn_about_found_rate()
 
     def count_batch(self, trainer: "Trainer", batch: object, *, is_first: bool) -> None:
@@ -350,7 +320,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         if self._job is None or not self._job.batches_left:
             self._training.finish_step(may_unfreeze=changed)
 
-    def _step(self, trainer: "Trainer", module: "LightningModule", node: NodeSession) -> bool:
+    def _step(self, trainer: "Trainer", module: "LightningModule", node: plugin.NodeSession) -> bool:
         """Count a step; whether merged parameters were written into the model."""
         self._optimizer_stepped = False
         changed = self._training.step()
@@ -361,9 +331,9 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         if node.is_overtaken and not trainer.should_stop:
             trainer.should_stop, (trained, last) = True, count_steps(trainer)
             if self.is_global_zero:
-                self._log_info(describe_overtaken(trained, last or trained))
+                self._log_info(plugin.describe_overtaken(trained, last or trained))
         if changed:
-            self._log_metrics(trainer, module, PROGRESS_BAR_METRICS)
+            self._log_metrics(trainer, module, plugin.PROGRESS_BAR_METRICS)
         steps = self._steps if self._job is None else count_steps(trainer)[0]
         if steps % (trainer.log_every_n_steps or 50) == 0:  # type: ignore[attr-defined]  # set later
             self._log_metrics(trainer, module)
@@ -441,7 +411,9 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._loaded_state = state
         saved_node = state.get("node")
         if isinstance(saved_node, str) and self.fixed_name is None:
-            self.node = self.broadcast(resume_node_name(saved_node, self.node) if self.is_global_zero else self.node)
+            self.node = self.broadcast(
+                plugin.resume_node_name(saved_node, self.node) if self.is_global_zero else self.node
+            )
         streams = state.get("streams")
         if isinstance(streams, list) and state.get("node") == self.node:
             self._elastic_loaders.restore(streams)
@@ -488,7 +460,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._training.join(
             access,
             self.node,
-            stage=Stage.parse(loaded.get("stage")) if loaded else None,
+            stage=plugin.Stage.parse(loaded.get("stage")) if loaded else None,
             saved=loaded.get("session"),
             from_checkpoint=trainer.ckpt_path is not None or is_restart,
         )
@@ -502,7 +474,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._optimizer_stepped = self._batch_counted = self._is_moved = False
         self._adapter, self._skipped_batches = adapter, 0
 
-    def _shuffle(self, node: NodeSession) -> bool:
+    def _shuffle(self, node: plugin.NodeSession) -> bool:
         """Let the new train loaders shuffle in this node's own order; returns whether that is another one."""
         return self._shuffled_loaders.shuffle(lambda seed: node.run_on_leader(lambda session: session.data_seed(seed)))
 
@@ -511,8 +483,10 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         whole, batches, stock = self.algorithm.global_batch_size, self._elastic_loaders.only_batches, self._stock_loader
         if not self._shares_order or whole is None or batches is None or not isinstance(stock, DataLoader):
             return False
-        common = CommonOrder(self._get_batch_part, lambda: trainer.accumulate_grad_batches, self.max_batch_size)
-        part = self._get_batch_part()
+        common = CommonOrder(
+            self._training.get_batch_part, lambda: trainer.accumulate_grad_batches, self.max_batch_size
+        )
+        part = self._training.get_batch_part()
         if part is None and not self._joins_late:
             return False
         # Only a node that continues alone, where it stopped, keeps its own position.
@@ -528,10 +502,7 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
             saved=self._elastic_loaders.position if is_own else None,
         )
 
-    def _get_batch_part(self) -> BatchPart | None:
-        return self._training.node.batch_part if self._training.node is not None else None
-
-    def _join_for_data(self, trainer: "Trainer") -> NodeSession | None:
+    def _join_for_data(self, trainer: "Trainer") -> plugin.NodeSession | None:
         """The node's session for a loader that needs it before training begins; None outside of a run."""
         if self._training.node is None and self._may_join_for_data and not trainer.fit_loop.skip:
             self._join_run(trainer)
@@ -545,8 +516,8 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         self._joined_for_data = False
         self._saved_files = {}
 
-    def _make_processes(self, adapter: TorchModel) -> NodeProcesses:
-        return SingleProcess(adapter)
+    def _make_processes(self, adapter: TorchModel) -> plugin.NodeProcesses:
+        return plugin.SingleProcess(adapter)
 
     def _compute_batch_size(self) -> int:
         """The size of one process's next batch, rounded up."""
@@ -582,9 +553,9 @@ class GradientMailMixin(TrainerOptions, RestoreMixin):
         for name, value in self._training.node.metrics().items():
             if only is None or name in only:
                 module.log(
-                    METRIC_PREFIX + name,
+                    plugin.METRIC_PREFIX + name,
                     value,
-                    prog_bar=name in PROGRESS_BAR_METRICS,
+                    prog_bar=name in plugin.PROGRESS_BAR_METRICS,
                     logger=bool(trainer.loggers),
                     on_step=True,
                     on_epoch=False,
@@ -610,7 +581,7 @@ class LightningAccess(TorchAccess):
         super().__init__(trainer.lightning_module, strategy)
         self._trainer, self._strategy, self._job, self.checkpoint = trainer, strategy, job, strategy._remote_checkpoint
 
-    def open_stage(self) -> NodeProcesses:
+    def open_stage(self) -> plugin.NodeProcesses:
         strategy, is_later = self._strategy, self.adapter is not None
         adapter = self.adapt(self.module, [internals.unwrap_optimizer(one) for one in strategy.optimizers])
         if self._trainer.state.fn == "fit":
@@ -638,19 +609,19 @@ class LightningAccess(TorchAccess):
         return self._trainer.received_sigterm
 
     def waiting(self) -> AbstractContextManager[None]:
-        return interruptible_waits()
+        return internals.interruptible_waits()
 
 
-def _describe_trainer(trainer: "Trainer") -> Description:
+def _describe_trainer(trainer: "Trainer") -> plugin.Description:
     """Return the data module's tokenizer, the schedule, and the held-out data if it is loaded by now."""
-    tokenizer = describe_tokenizer(getattr(trainer, "datamodule", None))
+    tokenizer = plugin.describe_tokenizer(getattr(trainer, "datamodule", None))
     training = {
         "max_steps": trainer.max_steps,
         "max_epochs": trainer.max_epochs,
         "schedulers": [type(config.scheduler).__name__ for config in trainer.lr_scheduler_configs],
         "held_out": describe_held_out(trainer.val_dataloaders),
     }
-    return Description(model={"tokenizer": tokenizer} if tokenizer else {}, training=training)
+    return plugin.Description(model={"tokenizer": tokenizer} if tokenizer else {}, training=training)
 
 
 class SingleProcessMixin(GradientMailMixin):
@@ -688,5 +659,5 @@ class MultiProcessMixin(GradientMailMixin):
         kwargs = self.distributed_sampler_kwargs  # type: ignore[attr-defined]  # of ParallelStrategy
         return cast(int, kwargs["rank"]), cast(int, kwargs["num_replicas"])
 
-    def _make_processes(self, adapter: TorchModel) -> NodeProcesses:
+    def _make_processes(self, adapter: TorchModel) -> plugin.NodeProcesses:
         return TorchProcesses(adapter, self.root_device, replicas=self.replica[1])

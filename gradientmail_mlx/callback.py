@@ -20,45 +20,27 @@ from mlx.optimizers import Optimizer
 from mlx_lm.tuner import trainer as stock
 from mlx_lm.tuner.callbacks import TrainingCallback
 
-from gradientmail_core import ConfigurationError, Session
+from gradientmail_core import ConfigurationError, Session, plugin
 from gradientmail_core.adapters.mlx import MlxModel
-from gradientmail_core.plugin import (
-    DEFAULT_EVALUATION,
-    METRIC_PREFIX,
-    EvaluationMode,
-    NodeSession,
-    SingleProcess,
-    check_data_options,
-    describe_overtaken,
-)
-from gradientmail_mlx.data import (
-    Batch,
-    IterateBatches,
-    TokenCounter,
-    change_order,
-    count_tokens,
-    read_common_order,
-    rows_per_iteration,
-    take_own_rows,
-)
+from gradientmail_mlx import data
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.split_work import TrainerJob
 
-_NO_BATCH: Final[Batch] = ()
+_NO_BATCH: Final[data.Batch] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class DataOptions:
     """How a node reads its data; the arguments of :func:`gradientmail_mlx.train` with these names."""
 
-    iterate_batches: IterateBatches = stock.iterate_batches
-    tokens: TokenCounter = count_tokens
+    iterate_batches: data.IterateBatches = stock.iterate_batches
+    tokens: data.TokenCounter = data.count_tokens
     max_batch_size: int | None = None
     own_order: bool = True
-    evaluate: EvaluationMode = DEFAULT_EVALUATION
+    evaluate: plugin.EvaluationMode = plugin.DEFAULT_EVALUATION
 
     def __post_init__(self) -> None:
-        check_data_options(tokens=self.tokens, max_batch_size=self.max_batch_size, evaluate=self.evaluate)
+        plugin.check_data_options(tokens=self.tokens, max_batch_size=self.max_batch_size, evaluate=self.evaluate)
 
 
 class NodeCallback(TrainingCallback):
@@ -71,7 +53,7 @@ class NodeCallback(TrainingCallback):
 
     def __init__(
         self,
-        node: NodeSession,
+        node: plugin.NodeSession,
         args: stock.TrainingArgs,
         options: DataOptions,
         next_callback: TrainingCallback | None = None,
@@ -104,7 +86,7 @@ class NodeCallback(TrainingCallback):
         loop: bool = False,
         *,
         comm_group: mx.distributed.Group | None = None,
-    ) -> Iterator[Batch]:
+    ) -> Iterator[data.Batch]:
         """Batches for mlx-lm. Those for training step the session, and those for validation pause it."""
         if loop and self._job is not None:
             return self._iterate_job(self._job)
@@ -129,7 +111,7 @@ class NodeCallback(TrainingCallback):
         if metrics:
             print(f"GradientMail: {_summarize(metrics)}", flush=True)
         if self._next_callback is not None:
-            named = {METRIC_PREFIX + name: value for name, value in metrics.items()}
+            named = {plugin.METRIC_PREFIX + name: value for name, value in metrics.items()}
             self._next_callback.on_train_loss_report(
                 {**train_info, "iteration": self._previous_iterations + iteration, **named}
             )
@@ -142,7 +124,7 @@ class NodeCallback(TrainingCallback):
 
     # -- batches -------------------------------------------------------------------------------------------
 
-    def _iterate_job(self, job: TrainerJob) -> Iterator[Batch]:
+    def _iterate_job(self, job: TrainerJob) -> Iterator[data.Batch]:
         while True:
             batch = job.read_batch()
             self._node.add_samples(self._options.tokens(batch))
@@ -150,7 +132,7 @@ class NodeCallback(TrainingCallback):
 
     def _iterate_training(
         self, dataset: Sized, batch_size: int, length: int, group: mx.distributed.Group | None
-    ) -> Iterator[Batch]:
+    ) -> Iterator[data.Batch]:
         self._sees_batches = True
         rank, ranks = (group.rank(), group.size()) if group is not None else (0, 1)
         common_rows = self._find_common_rows(dataset, ranks)
@@ -170,25 +152,25 @@ class NodeCallback(TrainingCallback):
                 return
             if common_rows and self._node.batch_part is not None:
                 passes = (self._previous_iterations + iteration) // (len(dataset) // common_rows)
-                batch = take_own_rows(batch, self._node.batch_part, passes, rank, ranks)
+                batch = data.take_own_rows(batch, self._node.batch_part, passes, rank, ranks)
             self._node.add_samples(self._options.tokens(batch))
             iteration += 1
             yield batch
             self._finish_iteration(iteration)
             if self._node.is_overtaken:  # mlx-lm writes its file when the batches end
                 if self._node.is_leader:
-                    print(f"GradientMail: {describe_overtaken(iteration, self._args.iters)}", flush=True)
+                    print(f"GradientMail: {plugin.describe_overtaken(iteration, self._args.iters)}", flush=True)
                 self._leave()
                 return
 
     def _continue_batches(
         self, dataset: Sized, length: int, group: mx.distributed.Group | None
-    ) -> tuple[int, Iterator[Batch]]:
+    ) -> tuple[int, Iterator[data.Batch]]:
         """The iterator at the restored position and its batch size; an empty one and 0 if there is none."""
         position = self._position
         if position is None or not position.is_restored:
             if self._options.own_order:
-                change_order(lambda seed: self._node.run_on_leader(lambda session: session.data_seed(seed)))
+                data.change_order(lambda seed: self._node.run_on_leader(lambda session: session.data_seed(seed)))
             return 0, iter([])
         with position.replay_generator(), position.use_own_generator():
             batches = self._call_iterate_batches(dataset, position.rows, length, loop=True, group=group)
@@ -198,23 +180,23 @@ class NodeCallback(TrainingCallback):
 
     def _start_batches(
         self, dataset: Sized, rows: int, length: int, group: mx.distributed.Group | None
-    ) -> Iterator[Batch]:
+    ) -> Iterator[data.Batch]:
         if self._position is None:
             return self._call_iterate_batches(dataset, rows, length, loop=True, group=group)
         self._position.start_iterator(rows)
         with self._position.use_own_generator():
             return self._call_iterate_batches(dataset, rows, length, loop=True, group=group)
 
-    def _start_common_batches(self, dataset: Sized, rows: int, length: int) -> Iterator[Batch]:
+    def _start_common_batches(self, dataset: Sized, rows: int, length: int) -> Iterator[data.Batch]:
         """The batches of all nodes, from the iteration at which this one starts."""
         if self._position is not None:
             self._position.start_iterator(rows)
-        return read_common_order(
+        return data.read_common_order(
             lambda: self._call_iterate_batches(dataset, rows, length, loop=False, group=None),
             *divmod(self._previous_iterations, len(dataset) // rows),
         )
 
-    def _read_batch(self, batches: Iterator[Batch]) -> Batch:
+    def _read_batch(self, batches: Iterator[data.Batch]) -> data.Batch:
         if self._position is None:
             return next(batches, _NO_BATCH)
         with self._position.use_own_generator():
@@ -224,7 +206,7 @@ class NodeCallback(TrainingCallback):
 
     def _iterate_validation(
         self, dataset: Sized, batch_size: int, length: int, group: mx.distributed.Group | None
-    ) -> Iterator[Batch]:
+    ) -> Iterator[data.Batch]:
         is_global = self._options.evaluate == "global"
         # When mlx-lm has enough batches, it closes this generator on all processes. That isn't an error.
         with self._node.evaluation(committed=is_global), suppress(GeneratorExit):
@@ -232,7 +214,7 @@ class NodeCallback(TrainingCallback):
 
     def _call_iterate_batches(
         self, dataset: Sized, rows: int, length: int, *, loop: bool, group: mx.distributed.Group | None
-    ) -> Iterator[Batch]:
+    ) -> Iterator[data.Batch]:
         return iter(
             self._options.iterate_batches(
                 dataset=dataset, batch_size=rows, max_seq_length=length, loop=loop, comm_group=group
@@ -244,7 +226,7 @@ class NodeCallback(TrainingCallback):
         part, options = self._node.batch_part, self._options
         if part is None or not options.own_order or options.iterate_batches is not stock.iterate_batches:
             return 0
-        rows = rows_per_iteration(sum(part.sizes), self._args.grad_accumulation_steps, ranks, len(dataset))
+        rows = data.rows_per_iteration(sum(part.sizes), self._args.grad_accumulation_steps, ranks, len(dataset))
         return rows if rows <= (options.max_batch_size or rows) else 0
 
     def _choose_rows(self, dataset: Sized, batch_size: int, group: mx.distributed.Group | None) -> int:
@@ -255,7 +237,7 @@ class NodeCallback(TrainingCallback):
         limits = [self._options.max_batch_size, len(dataset) if hasattr(dataset, "__len__") else None]
         limit = min((limit for limit in limits if limit is not None), default=share)
         ranks = group.size() if group is not None else 1
-        return rows_per_iteration(share, self._args.grad_accumulation_steps, ranks, limit)
+        return data.rows_per_iteration(share, self._args.grad_accumulation_steps, ranks, limit)
 
     # -- steps ---------------------------------------------------------------------------------------------
 
@@ -322,11 +304,11 @@ class GradientMailCallback(NodeCallback):
         *,
         optimizer: Optimizer | None = None,
         training_callback: TrainingCallback | None = None,
-        iterate_batches: IterateBatches = stock.iterate_batches,
-        tokens: TokenCounter = count_tokens,
+        iterate_batches: data.IterateBatches = stock.iterate_batches,
+        tokens: data.TokenCounter = data.count_tokens,
         max_batch_size: int | None = None,
         own_order: bool = True,
-        evaluate: EvaluationMode = DEFAULT_EVALUATION,
+        evaluate: plugin.EvaluationMode = plugin.DEFAULT_EVALUATION,
     ) -> None:
         if not session.is_joined:
             raise ConfigurationError(
@@ -346,7 +328,7 @@ class GradientMailCallback(NodeCallback):
             raise ConfigurationError(
                 f"This node has {processes} processes.", "Use gradientmail_mlx.train, on all of them."
             )
-        node = NodeSession(SingleProcess(model), lambda _: session)
+        node = plugin.NodeSession(plugin.SingleProcess(model), lambda _: session)
         node.join()
         node.expect_steps(args.iters // args.grad_accumulation_steps, follows_run=True)
         expect_end_of_others(node, args)
@@ -354,7 +336,7 @@ class GradientMailCallback(NodeCallback):
         super().__init__(node, args, options, training_callback)
 
 
-def expect_end_of_others(node: NodeSession, args: stock.TrainingArgs) -> None:
+def expect_end_of_others(node: plugin.NodeSession, args: stock.TrainingArgs) -> None:
     """A node that couldn't skip to the run's step makes all its iterations. Tell it that the others end before."""
     last = args.iters // args.grad_accumulation_steps
     node.run_on_leader(lambda session: session.expect_last_step(last) if session.global_step < last else None)

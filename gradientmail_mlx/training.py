@@ -18,30 +18,9 @@ from mlx.optimizers import Optimizer
 from mlx_lm.tuner import trainer as stock
 from mlx_lm.tuner.callbacks import TrainingCallback
 
-from gradientmail_core import ConfigurationError, Mailbox, Session
+from gradientmail_core import ConfigurationError, Mailbox, Session, plugin
 from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.adapters.mlx_checkpoint import MlxCheckpoint
-from gradientmail_core.plugin import (
-    DEFAULT_BUFFERS,
-    DEFAULT_EVALUATION,
-    DEFAULT_MIN_NODES,
-    LEASE_TIMEOUT,
-    PROGRESS_TIMEOUT,
-    BufferMode,
-    Callback,
-    EvaluationMode,
-    NodeProcesses,
-    NodeSession,
-    Samples,
-    SessionOptions,
-    SingleProcess,
-    TrainerAccess,
-    TrainerOptions,
-    TrainerStages,
-    Training,
-    accept_old_arguments,
-    join_names,
-)
 from gradientmail_core.plugin.mlx import MlxProcesses, sample_weights
 from gradientmail_core.session import Algorithm
 from gradientmail_mlx.callback import DataOptions, NodeCallback, expect_end_of_others, model_of
@@ -53,7 +32,7 @@ from gradientmail_mlx.split_work import TrainerJob
 logger = logging.getLogger("gradientmail")
 
 
-@accept_old_arguments("gradientmail_mlx.train")
+@plugin.accept_old_arguments("gradientmail_mlx.train")
 def train(
     model: Module,
     optimizer: Optimizer,
@@ -70,21 +49,21 @@ def train(
     algorithm: Algorithm | None = None,
     max_cost: float | str | None = None,
     node: str | None = None,
-    min_nodes: int = DEFAULT_MIN_NODES,
+    min_nodes: int = plugin.DEFAULT_MIN_NODES,
     syncer: str | None = None,
     role: str | None = None,
     secret: str | os.PathLike[str] | None = None,
     encrypt: bool = False,
-    lease_timeout: float = LEASE_TIMEOUT,
-    progress_timeout: float = PROGRESS_TIMEOUT,
+    lease_timeout: float = plugin.LEASE_TIMEOUT,
+    progress_timeout: float = plugin.PROGRESS_TIMEOUT,
     close_timeout: float | None = None,
     remote_checkpoint_every: int | None = None,
-    callbacks: Sequence[Callback] | None = None,
-    buffers: BufferMode | None = None,
+    callbacks: Sequence[plugin.Callback] | None = None,
+    buffers: plugin.BufferMode | None = None,
     tokens: TokenCounter = count_tokens,
     max_batch_size: int | None = None,
     own_order: bool = True,
-    evaluate: EvaluationMode = DEFAULT_EVALUATION,
+    evaluate: plugin.EvaluationMode = plugin.DEFAULT_EVALUATION,
 ) -> None:
     """Train like ``mlx_lm.tuner.trainer.train``, together with other nodes. Accepts its arguments and these:
 
@@ -107,24 +86,26 @@ def train(
             "Pass either session=, or mailbox= and the others.",
         )
     if session is None:
-        run = TrainerOptions()
+        run = plugin.TrainerOptions()
         run.set_options(locals())
     else:
-        run = given = SessionOptions(session)
+        run = given = plugin.SessionOptions(session)
         _warn_ignored(
             **given.compare_protection(secret, encrypt=encrypt),
-            min_nodes=min_nodes != DEFAULT_MIN_NODES,
+            min_nodes=min_nodes != plugin.DEFAULT_MIN_NODES,
             syncer=syncer is not None,
             role=role is not None,
-            lease_timeout=lease_timeout != LEASE_TIMEOUT,
-            progress_timeout=progress_timeout != PROGRESS_TIMEOUT,
+            lease_timeout=lease_timeout != plugin.LEASE_TIMEOUT,
+            progress_timeout=progress_timeout != plugin.PROGRESS_TIMEOUT,
             close_timeout=close_timeout is not None,
             callbacks=callbacks is not None,
         )
     options = DataOptions(iterate_batches, tokens, max_batch_size, own_order, evaluate)
-    adapter = MlxModel(model, buffers=buffers or DEFAULT_BUFFERS) if session is None else model_of(session, model)
+    adapter = (
+        MlxModel(model, buffers=buffers or plugin.DEFAULT_BUFFERS) if session is None else model_of(session, model)
+    )
     adapter.track_optimizer(optimizer)
-    training, access, job = Training(run), MlxAccess(adapter, optimizer, args, run), None
+    training, access, job = plugin.Training(run), MlxAccess(adapter, optimizer, args, run), None
     if run.split_work:
         open_batches = partial(
             iterate_batches,
@@ -176,20 +157,22 @@ def _warn_ignored(**is_given: bool) -> None:
     if names := [name for name, given in is_given.items() if given]:
         logger.warning(
             "gradientmail_mlx.train ignores %s, because it got a session. Pass such settings to Session(...).",
-            join_names(names),
+            plugin.join_names(names),
         )
 
 
-class MlxAccess(TrainerAccess):
+class MlxAccess(plugin.TrainerAccess):
     """Describes one call of mlx-lm's ``train`` to its :class:`Training`. Each call counts its iterations from 0."""
 
     restores_later_stages = True
 
     def __init__(
-        self, adapter: MlxModel, optimizer: Optimizer, args: stock.TrainingArgs, options: TrainerOptions
+        self, adapter: MlxModel, optimizer: Optimizer, args: stock.TrainingArgs, options: plugin.TrainerOptions
     ) -> None:
         group = mx.distributed.init()
-        self._processes: NodeProcesses = MlxProcesses(adapter, group) if group.size() > 1 else SingleProcess(adapter)
+        self._processes: plugin.NodeProcesses = (
+            MlxProcesses(adapter, group) if group.size() > 1 else plugin.SingleProcess(adapter)
+        )
         self.module: Module = adapter.module
         self._accumulate, self._steps = args.grad_accumulation_steps, args.iters // args.grad_accumulation_steps
         self.schedules = Schedules(optimizer)  # joining may restore the optimizer
@@ -203,10 +186,10 @@ class MlxAccess(TrainerAccess):
                 )
             self.checkpoint = MlxCheckpoint(self.module, optimizer, position=self.position)
 
-    def open_stage(self) -> NodeProcesses:
+    def open_stage(self) -> plugin.NodeProcesses:
         return self._processes
 
-    def sample_weights(self) -> Samples:
+    def sample_weights(self) -> plugin.Samples:
         return sample_weights(self.module)
 
     def count_steps(self) -> tuple[int, int]:
@@ -217,7 +200,7 @@ class MlxAccess(TrainerAccess):
         self.job.is_restored = self.position.is_restored
         return self.job
 
-    def find_run_step(self, node: NodeSession, stages: TrainerStages) -> int:
+    def find_run_step(self, node: plugin.NodeSession, stages: plugin.TrainerStages) -> int:
         """Return the run's step only if other nodes are in the middle of this training."""
         if self.position.is_restored or stages.is_further:
             return 0

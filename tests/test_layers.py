@@ -95,8 +95,8 @@ def test_plugins_import_only_their_interface_and_public_names(plugin: str) -> No
         if "gradientmail_core" in imported_roots(node)
         for alias in node.names
     }
-    assert "gradientmail_core.plugin.Training" in imported
-    assert [name for name in imported - public if name.rpartition(".")[0] not in INTERFACE] == []
+    assert "gradientmail_core.plugin" in imported
+    assert [name for name in imported - public - {*INTERFACE} if name.rpartition(".")[0] not in INTERFACE] == []
 
 
 @pytest.mark.parametrize("plugin", PLUGINS)

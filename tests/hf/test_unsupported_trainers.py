@@ -2,7 +2,7 @@ import pytest
 from accelerate.utils import DistributedType
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_hf.unsupported_trainers import check_trainer
+from gradientmail_hf.trainer_access import check_trainer
 from tests.hf.nodes import RecordingCallback, make_trainer
 
 

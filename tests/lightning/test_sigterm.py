@@ -17,7 +17,7 @@ from gradientmail_core import DiLoCo
 from gradientmail_core.events import NodePreempted
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.sim.stored_run import read_commit_log
-from gradientmail_lightning.sigterm import interruptible_waits
+from gradientmail_lightning.internals import interruptible_waits
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="no SIGTERM")
 

@@ -10,6 +10,7 @@ from gradientmail_core.adapters.data_loading.shared_queue_dataset import (
     with_shared_samples,
 )
 from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
+from gradientmail_core.adapters.data_loading.torch_batches import count_samples
 from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     BatchSizeFn,
     CommonOrder,
@@ -18,7 +19,6 @@ from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     why_not_resizable,
 )
 from gradientmail_core.adapters.data_loading.torch_loader_copies import with_batches
-from gradientmail_core.adapters.data_loading.torch_sample_counting import count_samples
 from gradientmail_core.adapters.data_loading.torch_sampler_seeding import (
     ShiftedSampler,
     describe_fixed_order,

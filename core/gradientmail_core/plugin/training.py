@@ -2,6 +2,7 @@
 
 from contextlib import AbstractContextManager, nullcontext
 
+from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
 from gradientmail_core.protocol.step_sets import StepSet
@@ -120,6 +121,10 @@ class Training:
     def evaluation(self) -> AbstractContextManager[object]:
         """Within this context no node waits for this one, and the model is the one that ``evaluate`` asks for."""
         return nullcontext() if self.node is None else self.node.evaluation(committed=self._options.evaluates_committed)
+
+    def get_batch_part(self) -> BatchPart | None:
+        """Return which samples of the next global batch are this node's, if the run has one."""
+        return self.node.batch_part if self.node is not None else None
 
     def leave(self) -> None:
         """Wait for the rounds in flight, load the merged model, and leave. Does nothing outside of a run."""

@@ -1,9 +1,9 @@
 """One session for several processes that train replicas of a model."""
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple, NoReturn, Self, SupportsFloat, TypeVar, cast
+from typing import Any, Final, NoReturn, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core import errors
 from gradientmail_core.adapters.data_loading.order_per_node import OwnOrder
@@ -12,7 +12,6 @@ from gradientmail_core.errors import ConfigurationError, GradientMailError, Sess
 from gradientmail_core.session.argument_checks import parse_sample_count
 from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.session import Session
-from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.stages.notebook_reruns import replace_earlier_sessions
 from gradientmail_core.tensors.model import Model
 
@@ -20,24 +19,13 @@ T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
 
-_SHARED_PROPERTIES: Final = (
-    "global_step",
-    "rounds_seen",
-    "versions",
-    "merged_tokens",
-    "batch_size",
-    "rank",
-    "splits_work",
-    "mailbox_url",
-)
+_SHARED_PROPERTIES: Final = ["has_ended", "versions"]
 
 
-class _Failure(NamedTuple):
-    """An error of the leader's session that all processes raise."""
-
-    kind: str
-    cause: str
-    remedy: str
+def _from_leader(name: str) -> Any:
+    """Return a property with the value that the leader's session had after the last collective call."""
+    _SHARED_PROPERTIES.append(name)
+    return property(lambda self: self._shared[name])
 
 
 class DistributedSession(Session):
@@ -69,7 +57,7 @@ class DistributedSession(Session):
         self._saved_state: Mapping[str, object] = {}
         self._shared: dict[str, Any] = {}
         self._was_joined = self._has_warned = False
-        self._steps = 0
+        self._steps, self._process_count = 0, self._processes.size
         self.node = self._run_on_leader(lambda session: session.node)
 
     # -- joining and leaving -------------------------------------------------------------------------------
@@ -156,41 +144,13 @@ class DistributedSession(Session):
 
     # -- shared work ---------------------------------------------------------------------------------------
 
-    def split(
-        self, data: Iterable[T], *, epochs: int | None = None, steps: int | None = None, accumulate: int = 1
-    ) -> SplitData[T]:
-        self._require_session()
-        return SplitData(
-            lambda work: self._run_on_leader(lambda session: work(session._get_job())),
-            data,
-            epochs=epochs,
-            steps=steps,
-            accumulate=accumulate,
-            processes=self._processes.size,
-            use_own_seeds=self._use_own_seeds,
-            url=self.mailbox_url,
-            abort=self.abort,
-        )
-
-    @property
-    def mailbox_url(self) -> str:
-        return str(self._shared["mailbox_url"])
-
-    @property
-    def splits_work(self) -> bool:
-        return bool(self._shared["splits_work"])
-
     def shared_queue(self, *args: object, **options: object) -> NoReturn:
         raise ConfigurationError(
-            "shared_queue() doesn't support nodes with several processes.",
+            "shared_queue() and shared_passes() don't support nodes with several processes.",
             "Use Session(..., ranks=N), and divide the node's part among its processes.",
         )
 
-    def shared_passes(self, *args: object, **options: object) -> NoReturn:
-        raise ConfigurationError(
-            "shared_passes() doesn't support nodes with several processes.",
-            "Use Session(..., ranks=N), and divide the node's part among its processes.",
-        )
+    shared_passes = shared_queue
 
     def barrier(self, name: str, count: int, timeout: float | None = None) -> None:
         self._require_session()
@@ -225,30 +185,17 @@ class DistributedSession(Session):
     def is_waiting(self) -> bool:
         return self._node.session is not None and self._node.session.is_waiting
 
-    @property
-    def global_step(self) -> int:
-        return int(self._shared["global_step"])
-
-    @property
-    def rounds_seen(self) -> int:
-        return int(self._shared["rounds_seen"])
+    mailbox_url = _from_leader("mailbox_url")
+    splits_work = _from_leader("splits_work")
+    global_step = _from_leader("global_step")
+    rounds_seen = _from_leader("rounds_seen")
+    merged_tokens = _from_leader("merged_tokens")
+    batch_size = _from_leader("batch_size")
+    rank = _from_leader("rank")
 
     @property
     def versions(self) -> tuple[int, ...]:
         return tuple(self._shared["versions"])
-
-    @property
-    def merged_tokens(self) -> int:
-        return int(self._shared["merged_tokens"])
-
-    @property
-    def batch_size(self) -> int | None:
-        """The node's share of ``global_batch_size``, for all its processes together."""
-        return cast("int | None", self._shared["batch_size"])
-
-    @property
-    def rank(self) -> int | None:
-        return cast("int | None", self._shared["rank"])
 
     @property
     def token_accounting(self) -> TokenAccounting:
@@ -264,14 +211,14 @@ class DistributedSession(Session):
         """Collective. ``work(session)`` on all processes; an error of the session is raised on all of them."""
         original: list[GradientMailError] = []
 
-        def run(session: Session) -> tuple[T | None, _Failure | None, dict[str, object]]:
+        def run(session: Session) -> tuple[T | None, tuple[str, str, str] | None, dict[str, object]]:
             result, failure = None, None
             try:
                 result = work(session)
             except GradientMailError as error:
                 original.append(error)
-                failure = _Failure(type(error).__name__, error.cause, error.remedy)
-            shared = {name: getattr(session, name) for name in (*_SHARED_PROPERTIES, "has_ended")}
+                failure = type(error).__name__, error.cause, error.remedy
+            shared = {name: getattr(session, name) for name in _SHARED_PROPERTIES}
             return result, failure, shared
 
         result, failure, self._shared = self._node.run_on_leader(run)

@@ -17,7 +17,7 @@ from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.tensors.model import Model
 
 if TYPE_CHECKING:
-    from gradientmail_core.adapters.data_loading.torch_batch_digest import InputDigest
+    from gradientmail_core.adapters.data_loading.torch_batches import InputDigest
 
 logger = logging.getLogger("gradientmail")
 
@@ -42,9 +42,9 @@ class SameBatches:
         self._steps += 1
         if self._steps + 1 == COMPARED_STEPS.start:
             # The core has to work without PyTorch.
-            from gradientmail_core.adapters.data_loading import torch_batch_digest
+            from gradientmail_core.adapters.data_loading import torch_batches
 
-            self._inputs = torch_batch_digest.InputDigest(self._module)
+            self._inputs = torch_batches.InputDigest(self._module)
         elif self._inputs is not None:
             self._digests.append(self._inputs.take())
             if self._steps + 1 == COMPARED_STEPS.stop:

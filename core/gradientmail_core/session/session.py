@@ -26,10 +26,7 @@ from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, SessionClosed
-from gradientmail_core.events import (
-    Callback,
-    Event,
-)
+from gradientmail_core.events import Callback, Event
 from gradientmail_core.job.checks import SplitWorkHint, check_splitting
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
@@ -62,10 +59,7 @@ from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
 from gradientmail_core.session.stages.notebook_reruns import note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.state import SessionState
-from gradientmail_core.session.stopping.leaving import (
-    Exit,
-    choose_close_timeout,
-)
+from gradientmail_core.session.stopping.leaving import Exit, choose_close_timeout
 from gradientmail_core.session.stopping.program_end import call_after_fork, call_at_exit
 from gradientmail_core.session.stopping.sigterm import TERMINATION, read_grace
 from gradientmail_core.session.training_thread import Waiting
@@ -138,6 +132,7 @@ class Session:
 
     _for_several_processes: ClassVar["type[Session]"]
     """The subclass for a node of several processes, which enters itself here."""
+    _process_count = 1
 
     def __new__(cls, model: object, **options: object) -> Self:
         """A session for this process, or one that all processes of the node share."""
@@ -466,17 +461,22 @@ class Session:
         the whole job. Raises :class:`RunMismatch` if the run shares another job, and :class:`RunFinished` if it has
         finished this one.
         """
+        if not self.is_joined:
+            raise SessionClosed("The session is not joined.", "Use this between join() and close().")
         return SplitData(
-            lambda work: work(self._get_job()),
+            lambda work: self._run_on_leader(lambda session: work(session._get_job())),
             data,
             epochs=epochs,
             steps=steps,
             accumulate=accumulate,
-            processes=1,
+            processes=self._process_count,
             use_own_seeds=self._use_own_seeds,
             url=self.mailbox_url,
             abort=self.abort,
         )
+
+    def _run_on_leader(self, work: Callable[["Session"], T]) -> T:
+        return work(self)
 
     def _use_own_seeds(self) -> None:
         if self._own_order:

@@ -19,12 +19,9 @@ from gradientmail_core.gossip.node import GossipNode
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
-from gradientmail_core.sim.node import ToyModel
+from gradientmail_core.sim.node import WAIT_POLL_SECONDS, SimulatedProcess, ToyModel
 from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.model import FlatArray
-from gradientmail_core.tensors.schema import FragmentLayout
-
-WAIT_POLL_SECONDS = 0.05
 
 
 class NoisyQuadratic(ToyModel):
@@ -55,7 +52,7 @@ class NoisyQuadratic(ToyModel):
 
 
 @dataclass(slots=True)
-class SimulatedGossipNode:
+class SimulatedGossipNode(SimulatedProcess):
     """A gossip node in a simulation. ``step_seconds`` and ``paused`` may be changed while it runs."""
 
     name: str
@@ -79,23 +76,11 @@ class SimulatedGossipNode:
     learner: GossipLearner | None = None
     task: asyncio.Task[None] | None = None
 
-    def launch(self) -> "SimulatedGossipNode":
-        """Start the node's process and return this node."""
-        self.task = asyncio.ensure_future(self.run())
-        self.task.add_done_callback(_retrieve_exception)
-        return self
-
-    async def kill(self) -> None:
-        """End the process like SIGKILL: nothing more is written."""
-        if self.task is not None:
-            self.task.cancel()
-            await asyncio.gather(self.task, return_exceptions=True)
-
     async def run(self) -> None:
         """Join the run, train ``steps`` steps and leave, like a session."""
         host = Host(
             node=self.name,
-            incarnation=f"{random.Random(self.seed).getrandbits(64):016x}",
+            incarnation=self.incarnation,
             mailbox=RetryingMailbox(self.mailbox, self.clock, random.Random(self.seed + 1), self._emit),
             clock=self.clock,
             random=random.Random(self.seed),
@@ -148,22 +133,6 @@ class SimulatedGossipNode:
         await engine.leave(self.timeouts.lease)
         learner.load_newest()
 
-    async def _wait_until(self, engine: GossipNode, done: Callable[[], bool], timeout: float | None = None) -> None:
-        assert self.learner is not None
-        started = self.clock.now()
-        self.learner.align()
-        while not done() and (timeout is None or self.clock.now() - started < timeout):
-            if engine.failure is not None:
-                raise engine.failure
-            await self.clock.sleep(WAIT_POLL_SECONDS)
-            self.stall_seconds += WAIT_POLL_SECONDS
-            self.learner.align()
-
-    def _read_fragment(self, layout: FragmentLayout) -> FlatArray:
-        values = np.empty(layout.size, np.float32)
-        self.model.read(layout, values)
-        return values
-
     def _on_applied(self, outer_step: OuterStep) -> None:
         assert self.engine is not None
         self.engine.report_outer_step(outer_step)
@@ -172,9 +141,3 @@ class SimulatedGossipNode:
     def _emit(self, event: Event) -> None:
         self.events.append((self.clock.now(), event))
         self.on_event(event)
-
-
-def _retrieve_exception(task: asyncio.Task[None]) -> None:
-    """Keep asyncio from logging that the exception was never retrieved. Checks read it from the task."""
-    if not task.cancelled():
-        task.exception()

@@ -4,9 +4,11 @@ Each node changes its parameters in a different direction, so every commit depen
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from typing import Any, ClassVar, Self
 
 import numpy as np
 
@@ -16,7 +18,8 @@ from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT, Leaving
+from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT, LearnerInterface, Leaving
+from gradientmail_core.engine.node_base import NodeBase
 from gradientmail_core.engine.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
@@ -112,8 +115,56 @@ class TrainedStep:
     stride: int = 1
 
 
+class SimulatedProcess:
+    """What the simulated nodes of all algorithms do alike."""
+
+    __slots__: ClassVar[tuple[str, ...]]
+    clock: VirtualClock
+    seed: int
+    model: ToyModel
+    stall_seconds: float
+    learner: LearnerInterface | None
+    task: asyncio.Task[None] | None
+
+    async def run(self) -> None:
+        raise NotImplementedError
+
+    @property
+    def incarnation(self) -> str:
+        """The process's random ID, derived from ``seed``."""
+        return f"{random.Random(self.seed).getrandbits(64):016x}"
+
+    def launch(self) -> Self:
+        """Start the node's process and return this node."""
+        self.task = asyncio.ensure_future(self.run())
+        self.task.add_done_callback(_retrieve_exception)
+        return self
+
+    async def kill(self) -> None:
+        """End the process like SIGKILL: nothing more is written."""
+        if self.task is not None:
+            self.task.cancel()
+            await asyncio.gather(self.task, return_exceptions=True)
+
+    async def _wait_until(self, engine: NodeBase[Any], done: Callable[[], bool], timeout: float = math.inf) -> None:
+        assert self.learner is not None
+        self.learner.align()
+        started = self.clock.now()
+        while not done() and self.clock.now() - started < timeout:
+            if engine.failure is not None:
+                raise engine.failure
+            await self.clock.sleep(WAIT_POLL_SECONDS)
+            self.stall_seconds += WAIT_POLL_SECONDS
+            self.learner.align()
+
+    def _read_fragment(self, layout: FragmentLayout) -> FlatArray:
+        values = np.empty(layout.size, np.float32)
+        self.model.read(layout, values)
+        return values
+
+
 @dataclass(slots=True)
-class SimulatedNode:
+class SimulatedNode(SimulatedProcess):
     """A node in a simulation. ``step_seconds`` and ``paused`` may be changed while it runs.
 
     ``ends_at`` is when its machine is taken away, if it knows that. ``handover`` is what it continues from.
@@ -170,11 +221,6 @@ class SimulatedNode:
         return self._finished_step_seconds + min(max(self.clock.now() - started_at, 0.0), seconds)
 
     @property
-    def incarnation(self) -> str:
-        """The process's random ID, derived from ``seed``."""
-        return f"{random.Random(self.seed).getrandbits(64):016x}"
-
-    @property
     def process(self) -> NodeProcess:
         """The node's process."""
         return NodeProcess(self.name, self.incarnation)
@@ -202,18 +248,6 @@ class SimulatedNode:
     def has_crashed(self) -> bool:
         """Whether the process was killed or failed."""
         return self.task is not None and self.task.done() and not self.has_left
-
-    def launch(self) -> "SimulatedNode":
-        """Start the node's process and return this node."""
-        self.task = asyncio.ensure_future(self.run())
-        self.task.add_done_callback(_retrieve_exception)
-        return self
-
-    async def kill(self) -> None:
-        """End the process like SIGKILL: nothing more is written."""
-        if self.task is not None:
-            self.task.cancel()
-            await asyncio.gather(self.task, return_exceptions=True)
 
     async def run(self) -> None:
         """Join the run, train ``steps`` steps and leave, like a session."""
@@ -354,21 +388,6 @@ class SimulatedNode:
             await self.clock.sleep(seconds)
         finally:
             self._finished_step_seconds, self._running_step = self.trained_seconds, (0.0, 0.0)
-
-    async def _wait_until(self, engine: Node, done: Callable[[], bool]) -> None:
-        assert self.learner is not None
-        self.learner.align()
-        while not done():
-            if engine.failure is not None:
-                raise engine.failure
-            await self.clock.sleep(WAIT_POLL_SECONDS)
-            self.stall_seconds += WAIT_POLL_SECONDS
-            self.learner.align()
-
-    def _read_fragment(self, layout: FragmentLayout) -> FlatArray:
-        values = np.empty(layout.size, np.float32)
-        self.model.read(layout, values)
-        return values
 
     def _on_publish(self, snapshot: Snapshot) -> None:
         assert self.engine is not None

@@ -1,7 +1,7 @@
-"""A digest of what a model gets in a training step, which shows whether two nodes read the same batches."""
+"""What a batch contains: its tokens or samples, and a digest that shows whether two nodes read the same."""
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -54,3 +54,33 @@ def _find_tensors(value: object) -> Iterator[Tensor]:
     elif isinstance(value, Mapping | list | tuple):
         for part in value.values() if isinstance(value, Mapping) else value:
             yield from _find_tensors(part)
+
+
+_TOKENS: Final = "input_ids"
+
+
+def count_samples(batch: object) -> int:
+    """Return the number of tokens in ``batch`` if it has ``input_ids``, and otherwise its number of samples.
+
+    That is the length of its first tensor or list; 1 if there is none. Only shapes are read, so this doesn't wait for
+    the GPU.
+    """
+    tokens = batch.get(_TOKENS) if isinstance(batch, Mapping) else getattr(batch, _TOKENS, None)
+    if isinstance(tokens, Tensor):
+        return tokens.numel()
+    size = _first_length(batch)
+    return 1 if size is None else size
+
+
+def _first_length(batch: object) -> int | None:
+    if isinstance(batch, Tensor):
+        return batch.shape[0] if batch.ndim else None
+    if isinstance(batch, str | bytes):
+        return None
+    if isinstance(batch, Mapping):
+        parts: Sequence[object] = list(batch.values())
+    else:
+        parts = batch if isinstance(batch, Sequence) else list(getattr(batch, "__dict__", {}).values())
+    lengths = (_first_length(part) for part in parts)
+    items = len(batch) if isinstance(batch, Sequence) and batch else None
+    return next((length for length in lengths if length is not None), items)
