@@ -11,6 +11,14 @@ from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, STEPS_PER_INTERVAL
 from gradientmail_core.protocol.records import Estimates
 
+ROUND_REQUEST_SECONDS = 0.016
+"""The processor time of a node's requests in one round: eight of 2 ms. For a small model, that is most of a merge."""
+
+
+def estimate_request_seconds(fragments: int, latency: float) -> float:
+    """Return the processor time of a node's requests in a merge of the model. A directory needs next to none."""
+    return fragments * min(latency, ROUND_REQUEST_SECONDS)
+
 
 def find_wanted_interval(job_steps: int, nodes: int) -> int:
     """Return in how many steps of their own the ``nodes`` add a hundredth to the ``job_steps`` so far; at least one."""

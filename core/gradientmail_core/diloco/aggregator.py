@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
+from gradientmail_core.algorithms.job_rhythm import estimate_request_seconds
 from gradientmail_core.algorithms.merge_interval import count_busy_seconds, lone_interval
 from gradientmail_core.diloco.collected_snapshots import CollectedSnapshots
 from gradientmail_core.diloco.collector import SnapshotCollector
@@ -264,8 +265,11 @@ class Aggregator:
         codec = min(codecs, key=lambda name: count_bytes(name, 2**16))
         link_seconds = pace.find_transfer_seconds(codec) * self._host.uploader.busy_share
         is_alone = run_view.nodes.is_alone and not self._state.reported_nodes - {self._host.node}
+        work_seconds = self._state.merges.work_seconds
+        if self._host.trains_on_cpu and self._run.has_job_rhythm:
+            work_seconds += estimate_request_seconds(self._run.fragment_count, self._host.uploader.latency)
         busy_seconds = count_busy_seconds(
-            link_seconds, self._state.merges.work_seconds, spares_processor=is_alone or self._host.trains_on_cpu
+            link_seconds, work_seconds, spares_processor=is_alone or self._host.trains_on_cpu
         )
         if is_alone:
             busy_seconds = max(busy_seconds, lone_interval(self._host.clock.now() - self._state.joined_at))

@@ -28,6 +28,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
 from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.engine.initial_model_transfer import BaseReader, list_held_parts
@@ -339,6 +340,8 @@ class InvariantChecker:
             # The round may have ended a little early, and participants have trained further since they published.
             for step in (latest_step, latest_step + 2 * self._settings.sync_every)
         )
+        if not self._settings.sync_every:  # the interval depends on timings that only the aggregator has
+            first_due, last_due = latest_step + 1, max(latest_step, record.reached_step) + LONGEST_INTERVAL * 9 // 8
         if not first_due <= record.next_step <= last_due:
             self.report_violation(
                 f"round {record.round}, committed at step {latest_step}, schedules the next round at {record.next_step}"

@@ -19,6 +19,7 @@ from itertools import pairwise
 import numpy as np
 
 from gradientmail_core.algorithms.alignment import Carry
+from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD
 from gradientmail_core.diloco.messages import Snapshot
@@ -53,6 +54,13 @@ def draw_scenario(seed: int) -> Scenario:
         outer=SGD(lr=1.0),
         global_batch_size=None,
     )
+    if seed % 2:  # the job chooses its rhythm, which half of the time nothing else restricts
+        settings = replace(settings, sync_every=0)
+    if seed % 4 == 3:
+        default = DiLoCo()
+        settings = replace(
+            settings, in_flight=default.in_flight, overlap_steps=default.overlap_steps, grace_seconds=None
+        )
     return replace(drawn, settings=settings, roles=())
 
 

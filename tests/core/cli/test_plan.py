@@ -48,7 +48,7 @@ def test_plan_advises_against_a_second_machine(options: str, reason: str, capsys
     assert "day" not in output and "Use:" not in output
 
 
-@pytest.mark.parametrize(("steps", "is_worth_it"), [(300, False), (1000, True)])
+@pytest.mark.parametrize(("steps", "is_worth_it"), [(200, False), (1000, True)])
 def test_plan_names_the_default_budget_if_that_makes_merges_rare(steps, is_worth_it, capsys):
     options = ["plan", "--parameters", "1B", "--bandwidth", "1Gbit", "--steps", str(steps)]
     assert run_command(options) == 0
