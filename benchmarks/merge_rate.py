@@ -30,6 +30,7 @@ JOBS = {
     "slow-writes": replace(make_job(10e6, 8, 1000, 0.3, 4000), latency=0.15, write_latency=0.6),
     "1B": make_job(1e9, 8, 1000, 2.0, 800),
     "1B-s3": replace(make_job(1e9, 4, 1000, 2.0, 3000), prices=S3, latency=0.03, write_latency=None),
+    "short": make_job(100e6, 8, 100, 1.0, 400),
     "8B": make_job(8e9, 2, 10_000, 10.0, 240),
 }
 
@@ -44,7 +45,7 @@ def count_possible_merges(job: PlanRequest, timing: JobTiming) -> float:
     settings = DiLoCo().for_size(job.parameters)
     link_seconds = MergeCost(settings, job.parameters, job.nodes, FORMATS[0]).link_bytes / job.bandwidth
     work_seconds = estimate_work_seconds(job.parameters, job.nodes, settings.fragments)
-    return min((timing.seconds - timing.joining_seconds) / max(link_seconds, work_seconds), job.steps / job.nodes)
+    return min((timing.seconds - timing.joining_seconds) / max(link_seconds, work_seconds), timing.most_steps)
 
 
 def main() -> None:

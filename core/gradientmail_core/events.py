@@ -472,6 +472,33 @@ class JobStepsFreed:
 
 
 @dataclass(frozen=True, slots=True)
+class TooManyNodes:
+    """With ``split_work``: a job of so many ``steps``, whose merges take ``delay`` steps, can't use all its ``nodes``.
+
+    The ``spare`` ones rest or wait, unless this node ``prefers_speed``.
+    """
+
+    nodes: int
+    spare: tuple[str, ...]
+    steps: int
+    delay: float
+    prefers_speed: bool = False
+
+    def __str__(self) -> str:
+        paying = self.nodes - len(self.spare)
+        text = (
+            f"only {paying} of the {self.nodes} machines {'pays' if paying == 1 else 'pay'}: the job has "
+            f"{self.steps:,} steps, and a merge takes about {max(self.delay, 1):.0f} of each machine. "
+        )
+        if self.prefers_speed:
+            return text + "Your settings let all of them train, so the model may be worse than on one machine"
+        return text + (
+            f"To keep the model as good as on one machine, the others mostly rest. You can give back "
+            f"{join_names(self.spare, shown=16)}. To train on all at the cost of quality, set GRADIENTMAIL_PREFER=speed"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class JobSummary:
     """With ``split_work``: what the run bought, emitted when the session ends.
 
@@ -843,6 +870,7 @@ Event: TypeAlias = (
     | IdenticalData
     | WorkRepeated
     | JobStepsFreed
+    | TooManyNodes
     | JobSummary
     | TokensAccounted
     | SyncerRoleChanged
@@ -887,6 +915,7 @@ def event_level(event: Event) -> int:
             | SnapshotRefused()
             | MixedUnits()
             | RareMerges()
+            | TooManyNodes()
             | BudgetLimitsMerges()
             | BudgetTooSmall()
             | IdenticalData()

@@ -201,6 +201,13 @@ def write_format_4():
 
 
 def write_format_5():
+    steps = StepSet.between(0, 4)
+    holders = (job_records.Holder("a", "0", steps),)
+    assignment = job_records.Assignment(RUN, "0", job_records.Job(4), steps, steps, holders, 5)
+    commit = replace(ROUND, job_steps=steps, measures=records.JobMeasures(1.0, 1.0, 0.1))
+    for name, record in {"commit": commit, "assignment": assignment}.items():
+        yield from list_fields(name, json.loads(record.encode()))
+        yield f"{name} has format {json.loads(record.encode())['format']}"
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()).join().close()
         yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())

@@ -14,6 +14,7 @@ from mlx.optimizers import Optimizer
 from mlx.utils import tree_flatten, tree_unflatten
 
 from gradientmail_core.adapters.mlx_parameter_selection import Tree, trainer_arrays
+from gradientmail_core.adapters.mlx_step_scaling import without_scaling
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import Array, SavedState
 
@@ -88,7 +89,7 @@ class MlxCheckpoint:
             )
 
     def _state_trees(self) -> Mapping[str, Tree]:
-        state = self._optimizer.state if self._optimizer is not None else {}
+        state = without_scaling(self._optimizer.state) if self._optimizer is not None else {}
         return {
             "module": tree_unflatten(list(trainer_arrays(self._module).items())),
             "optimizer": state,

@@ -27,13 +27,15 @@ class StepArrays(NamedTuple):
 class Shares(NamedTuple):
     """How much of the whitened delta, of the delta itself and of the earlier ones a band's step has.
 
-    The earlier deltas then fade by ``momentum``, and the whitened one is added to them.
+    The earlier deltas then fade by ``momentum``, and the whitened one is added to them. A parameter whose delta is
+    zero stays as it is if its size is at most ``kept_size``.
     """
 
     white: float
     delta: float
     earlier: float
     momentum: float
+    kept_size: float = 0.0
 
 
 def step_bands(
@@ -68,8 +70,8 @@ def _step_slab(band: Band, roots: Stack, slabs: StepArrays, of: Shares) -> None:
     np.multiply(earlier, of.momentum, new_earlier)
     new_earlier += white
     change += np.multiply(white, of.white, white)
-    if np.equal(parameters, 0.0, out=_scratch_like("outer.zeros", delta, np.bool_)).any():
-        change *= (parameters != 0.0) | (delta != 0.0)
+    if np.equal(delta, 0.0, out=_scratch_like("outer.zeros", delta, np.bool_)).any():
+        change *= (np.abs(parameters) > of.kept_size) | (delta != 0.0)
     np.subtract(parameters, change, new_parameters)
 
 

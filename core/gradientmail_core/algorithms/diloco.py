@@ -58,6 +58,7 @@ from gradientmail_core.tensors.schema import Schema
 from gradientmail_core.units import parse_budget
 
 Automatic: TypeAlias = Literal["auto"]
+Preference: TypeAlias = Literal["quality", "speed"]
 AUTOMATIC: Final = "auto"
 MAX_JOINER_RAMP = 100
 """After so many rounds, no node counts as new."""
@@ -94,6 +95,8 @@ class DiLoCo(RemembersArguments):
 
     Which nodes take part in a round:
 
+    * ``prefer``: with ``split_work``, ``"quality"`` lets this node rest or wait if the merges are too rare for so many
+      nodes. With ``"speed"`` or a fixed ``sync_every``, it always trains, and the model may be worse.
     * ``quorum_size``: number of deltas after which a round may end. If fewer nodes are up, all of them are enough.
     * ``grace_seconds``: how long the aggregator then waits for further deltas. None adapts to the speed of the nodes.
     * ``joiner_ramp``: number of rounds in which a new node counts less, because its optimizer starts cold. With 2, its
@@ -181,6 +184,7 @@ class DiLoCo(RemembersArguments):
     merge_memory: int = DEFAULT_MERGE_MEMORY
     global_batch_size: int | None = None
     share: ShareRule = DEFAULT_SHARE
+    prefer: Preference = "quality"
     delta_dtype: InitVar[str | None] = None
     commit_dtype: InitVar[str | None] = None
     mixing: InitVar[float | None] = None
@@ -292,6 +296,7 @@ class DiLoCo(RemembersArguments):
         )
         for name, allowed in (
             ("stale", get_args(StalePolicy)),
+            ("prefer", get_args(Preference)),
             ("share", get_args(ShareRule)),
             ("master_dtype", get_args(Dtype)),
             ("momentum_dtype", (*get_args(MomentumDtype), AUTOMATIC)),

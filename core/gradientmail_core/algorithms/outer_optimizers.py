@@ -113,14 +113,15 @@ class Isotropic(NamedAlgorithm):
     * If the delta continues the earlier ones, the part that does so counts more, again with the lost noise.
       ``momentum`` is the factor by which an earlier delta fades in each round. In rounds of a few steps, that part
       comes mostly from the inner optimizer's own momentum, and counts less.
-    * If new samples make a matrix larger as a whole, as they do a new output layer, it grows further: by up to the
-      length of the step (:mod:`gradientmail_core.algorithms.scale_growth`).
     * If the delta goes back on the earlier ones, the last step was too long. The more it does, the closer this step is
       to plain averaging. The first round averages, too.
     * In the last tenth of a training whose end is known, steps approach averaging, which leaves the least noise.
 
     Earlier deltas only give a direction. The length of a step is always proportional to that of the current delta. So
     steps can't build up, and they follow the schedule of the inner learning rate.
+
+    With ``split_work``, the step instead moves the model as far as the steps of all nodes would on one machine
+    (:mod:`gradientmail_core.algorithms.job_step`). Another ``lr`` than the default lengthens it in proportion.
     """
 
     lr: float = 1.25
@@ -139,11 +140,10 @@ class Isotropic(NamedAlgorithm):
         if merge is None:
             return self
         reduction = min(max(merge.noise_reduction, 1.0), MAX_NOISE_REDUCTION)
-        # If the run continues long after the expected end, that was not the end.
-        left = abs(last_step - run_step) / (COOLDOWN_SHARE * last_step) if last_step else 1.0
+        boost = choose_boost(run_step, last_step)
         lr, continued = self.lr * math.sqrt(reduction), CONTINUED_SHARE * reduction * steps / (steps + INNER_MEMORY)
         return _IsotropicRound(
-            lr, self.momentum, layout=merge.layout, continued=continued, boost=min(left, 1.0), grows=merge.has_new_data
+            lr, self.momentum, layout=merge.layout, continued=continued, boost=boost, grows=merge.has_new_data
         )
 
     def step(
@@ -500,6 +500,12 @@ _CLASSES: tuple[type[OuterOptimizer], ...] = (Isotropic, Nesterov, HeavyBall, SG
 def parse_outer_optimizer(settings: Mapping[str, object]) -> OuterOptimizer:
     """Return the outer optimizer with these settings, or raise :class:`ConfigurationError`."""
     return parse_algorithm(settings, _CLASSES, "outer optimizer")
+
+
+def choose_boost(run_step: int, last_step: int | None) -> float:
+    """Return 1, or less near the end of a training, where the steps of :class:`Isotropic` approach averaging."""
+    # If the run continues long after the expected end, that was not the end.
+    return min(abs(last_step - run_step) / (COOLDOWN_SHARE * last_step), 1.0) if last_step else 1.0
 
 
 def _recover_delta(before: CommittedState, after: CommittedState, mu: float) -> FlatArray:

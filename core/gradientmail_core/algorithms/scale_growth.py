@@ -1,5 +1,7 @@
 """Lets a weight matrix grow faster while the nodes' training makes it larger as a whole.
 
+Only shared jobs of formats 3 and 4 do this, which continue as they began.
+
 A new output layer begins with small weights, and its predictions are vague until they have grown several times. Adam
 moves each weight by about its learning rate, so that takes many steps, and a node of a shared job has few. But the
 scale is a single direction, which all weights of the matrix measure together. A longer step along it adds little noise.

@@ -28,6 +28,7 @@ NODE_SETTINGS = frozenset(
         "error_feedback",
         "compression",
         "merge_memory",
+        "prefer",
     }
 )
 """Settings that may differ between nodes. All others are stored in the manifest and must be the same on every node."""

@@ -1,7 +1,7 @@
 """Estimates what several machines are worth for one job: the loss that they reach, and the time of one alone.
 
-The figures come from the fine-tunes of ``python -m benchmarks.finetune.plan_errors``, which compares the estimates with
-their measured speed-ups.
+The loss is only estimated for runs whose nodes never rest, as with a fixed ``sync_every``. The figures come from short
+fine-tunes on two and four nodes.
 """
 
 import math

@@ -13,14 +13,14 @@ from rich.table import Table
 
 from gradientmail_core.algorithms.max_cost import DEFAULT_BUDGET
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
-from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, LONG_JOB_STEPS
+from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.shared_options import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.events import BudgetLimitsMerges
+from gradientmail_core.events import BudgetLimitsMerges, count_of
 from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.doctor_checks import (
     LATENCY,
@@ -262,12 +262,9 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
         f"Your {request.steps:,} steps take {format_time(forecast.alone_seconds)} on one machine, and about "
         f"{format_time(forecast.seconds)} on {nodes}. That includes {format_time(forecast.joining_seconds)} until all "
         f"have joined, and {format_time(forecast.leaving_seconds)} for the last merge and for leaving.",
-        f"The loss will probably be higher: with {forecast.most_steps:,.0f} steps on each machine and {merges:,} "
-        f"merge{'' if merges == 1 else 's'}, about what one machine reaches in "
-        f"{float(f'{forecast.equivalent_steps:.2g}'):,.0f} steps. So for the same loss, {nodes} machines are worth "
+        f"The model is merged {count_of(merges, 'time')}. {_describe_capacity(forecast)} So {nodes} machines are worth "
         f"about {forecast.speed_up:.1f}{', which is slower than one' if forecast.speed_up < 1 else ''}.",
-        "The time is simulated. The loss is a rough estimate from short fine-tunes of small models on two and four "
-        "machines; it depends on your model and data.",
+        "The time is simulated, for a usual learning rate. At a high one, the run lets fewer machines train.",
         f"Each machine costs ${forecast.store_dollars:,.2f} for the store, besides its own price: "
         f"${forecast.egress_dollars:,.2f} for downloads and ${forecast.request_dollars:,.2f} for requests.",
     ]
@@ -296,6 +293,16 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
     return lines
 
 
+def _describe_capacity(forecast: Forecast) -> str:
+    nodes, paying = forecast.request.nodes, forecast.paying_nodes
+    if paying == nodes:
+        return "That is enough for a model as good as on one machine."
+    text = f"Only {paying} of the {nodes} machines {'pays' if paying == 1 else 'pay'}: "
+    if forecast.rests_others:
+        return text + "the others mostly rest, to keep the model as good as on one machine."
+    return text + "with a fixed sync_every all train, and the model will probably be worse than on one machine."
+
+
 def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
     """What to do: how to start, or to stay with one machine, and what would make more of them worth more."""
     request, lines = forecast.request, [""]
@@ -313,8 +320,6 @@ def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
             f"Expect a higher loss: with this {cause}, the model is merged only every {chosen.interval:,} steps, "
             f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
         )
-    if request.nodes > 2 and forecast.most_steps < LONG_JOB_STEPS / 2:
-        lines.append("Each machine makes few steps, so more than two may add little. Compare with --nodes 2.")
     if forecast.egress_dollars > 1.0 and request.max_cost is None and limit is None:
         lines.append(
             f"The run keeps a budget of ${DEFAULT_BUDGET:g} a day for each machine; max_cost changes that. "
@@ -341,12 +346,11 @@ def _explain_little_worth(forecast: Forecast, chosen: Estimate, limit: BudgetLim
     remedy = "That changes with a longer training, a faster connection, or fewer trained parameters, as with LoRA."
     if forecast.request.mtbf is not None and chosen.useful_share < LEAST_USEFUL_SHARE:
         return f"Crashes cost {1 - chosen.useful_share:.0%} of the machines' time."
-    if forecast.alone_seconds / forecast.seconds < LEAST_SPEED_UP:
+    overhead = forecast.joining_seconds + forecast.leaving_seconds
+    if forecast.alone_seconds < LEAST_SPEED_UP * (forecast.alone_seconds / forecast.request.nodes + overhead):
         return f"Joining and leaving take the time that sharing the steps saves. {remedy}"
     if limit is not None:
         return _describe_limit(limit, chosen)
-    if forecast.merges >= FEW_MERGES and forecast.request.max_cost is None:
-        return f"The higher loss takes most of what sharing the steps saves. {remedy}"
     if forecast.request.max_cost is not None:
         remedy = f"{remedy} So may a larger budget."
     return f"The machines would merge too rarely to learn much from each other. {remedy}"
@@ -376,6 +380,7 @@ def plan_to_json(forecast: Forecast, estimates: Sequence[Estimate]) -> dict[str,
         "leaving_seconds": forecast.leaving_seconds,
         "merges": forecast.merges,
         "equivalent_steps": forecast.equivalent_steps,
+        "paying_nodes": forecast.paying_nodes,
         "worth": forecast.speed_up,
         "is_worth_it": forecast.is_worth_it,
         "store_dollars_per_node": forecast.store_dollars,

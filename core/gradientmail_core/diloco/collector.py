@@ -18,6 +18,7 @@ from gradientmail_core.diloco.commit_builder import (
 from gradientmail_core.diloco.early_uploads import PublishPrompter
 from gradientmail_core.diloco.estimates import median_step_seconds
 from gradientmail_core.diloco.fragment_state import FragmentState
+from gradientmail_core.diloco.keeping_in_step import can_keep_in_step
 from gradientmail_core.diloco.learner import WARMUP_STEPS
 from gradientmail_core.diloco.rejected_updates import (
     UNVERIFIABLE_REASONS,
@@ -62,6 +63,7 @@ class SnapshotCollector:
         is_warmup = state.latest.version < WARMUP_VERSIONS
         self.parameter_norm = math.sqrt(dot(state.parameters, state.parameters)) if is_warmup else math.inf
         self._commit_checks = 0
+        self._first_learners = set(self._run_view.nodes.live_learners())
         self._has_sought_newcomers = False
         self._opened_at = self._commit_checked_at = self._host.clock.now()
 
@@ -142,12 +144,18 @@ class SnapshotCollector:
         own = [self._host.node] if self._round.snapshot_taken or will_report else []
         return compute_merge_time(
             self._round.collected,
-            {*self._run_view.nodes.live_learners(), *own},
+            {*self._find_expected_nodes(), *own},
             self._state.settings,
             self._state.latest.estimates,
             is_first=self._state.latest.version == 0 or self._is_step_time_unknown,
             usual=self._state.find_grace(median_step_seconds(collected, self._state.latest.estimates)),
         )
+
+    def _find_expected_nodes(self) -> set[str]:
+        """Return the nodes to wait for. One that has only begun its step would put those out of step that are in it."""
+        latest, expected = self._state.latest, self._state.find_expected_nodes()
+        is_in_step = can_keep_in_step(latest, latest.estimates.step_seconds)
+        return expected & self._first_learners if is_in_step else expected
 
     @property
     def _is_step_time_unknown(self) -> bool:

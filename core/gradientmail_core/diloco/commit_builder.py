@@ -15,18 +15,26 @@ import numpy as np
 
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms import job_rhythm
+from gradientmail_core.algorithms.band_steps import StepArrays
 from gradientmail_core.algorithms.default_codec import find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.global_batch import update_shares
 from gradientmail_core.algorithms.merge import Contribution, MergeResult, Rda, WeightedMean
 from gradientmail_core.algorithms.merge_interval import avoid_the_end
-from gradientmail_core.algorithms.outer_optimizers import CommittedState, MeasuredMerge, round_trip
+from gradientmail_core.algorithms.outer_optimizers import (
+    CommittedState,
+    Isotropic,
+    MeasuredMerge,
+    choose_boost,
+    round_trip,
+)
 from gradientmail_core.algorithms.reduction import piece_squares
 from gradientmail_core.algorithms.stored_precision import ResidualDtype
 from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot, CollectedSnapshots
 from gradientmail_core.diloco.commit_reader import apply_change, digest_result
 from gradientmail_core.diloco.estimates import measure_speeds
 from gradientmail_core.diloco.job_ledger import read_merged_steps
+from gradientmail_core.diloco.job_measures import find_trend, plan_step, update_measures
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_weights import compute_merge_weights
 from gradientmail_core.diloco.rejected_updates import find_usual_norm
@@ -78,6 +86,7 @@ class AggregationResult:
     ``cosine`` is the mean pairwise cosine of the merged deltas. ``change`` is the difference to the parameters before,
     if it is committed too. ``is_own_training`` is True if the parameters are those that this node has trained to,
     perhaps rounded. ``encoded_state`` is the outer optimizer's state as it is stored, if it was rounded for that.
+    ``trend`` says how much the merge of a shared job continues the earlier ones.
     """
 
     parameters: FlatArray
@@ -86,6 +95,7 @@ class AggregationResult:
     change: InMemoryFragment | None = None
     is_own_training: bool = False
     encoded_state: InMemoryFragment | None = None
+    trend: float | None = None
 
 
 def merge_snapshots(
@@ -134,19 +144,25 @@ def merge_snapshots(
     if outer_state.residual is not None:
         exact = large_arrays.empty(parameters.size)
         add(parameters, outer_state.residual, exact)
-    stepped, encoded_state = merged.delta, None
-    if is_average:
+    stepped, encoded_state, trend = merged.delta, None, None
+    if len(accepted) == 1 or (is_average and not run.scales_steps):
         subtract(exact, merged.delta, stepped)
         state = outer_state.arrays
     else:
         flat_state = large_arrays.empty(layout.size * len(outer_state.arrays))
         state = tuple(flat_state.reshape(-1, layout.size))
-        steps = median_low(snapshot.record.steps for snapshot in accepted)
-        is_new = all(one.record.job_steps and not one.record.job_steps - new_data for one in accepted)
-        measured = replace(_measure_merge(layout, accepted, weights, merged), has_new_data=is_new)
-        outer = settings.outer.for_round(steps, latest.newest_step, last_step, measured)
-        result_state = CommittedState(stepped, state)
-        outer.step(exact, merged.delta, outer_state.arrays, latest.version + 1, len(accepted), out=result_state)
+        if run.scales_steps and isinstance(settings.outer, Isotropic):
+            boost = 0.0 if is_average else choose_boost(latest.newest_step, last_step)
+            step = plan_step(settings.outer, layout, accepted, weights, _find_squares(layout, merged), boost)
+            cosine = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, state[0], stepped))
+            trend = None if cosine is None else find_trend(cosine, accepted, settings.outer.momentum)
+        else:
+            steps = median_low(snapshot.record.steps for snapshot in accepted)
+            is_new = all(one.record.job_steps and not one.record.job_steps - new_data for one in accepted)
+            measured = replace(_measure_merge(layout, accepted, weights, merged), has_new_data=is_new)
+            outer = settings.outer.for_round(steps, latest.newest_step, last_step, measured)
+            result_state = CommittedState(stepped, state)
+            outer.step(exact, merged.delta, outer_state.arrays, latest.version + 1, len(accepted), out=result_state)
         for array in state:
             for span, _ in buffer_means:
                 array[span] = 0.0
@@ -158,9 +174,10 @@ def merge_snapshots(
         stepped[span] = mean
     if change_codec is not None:
         changed = _commit_change(layout, change_codec, parameters, stepped, state, outer_state.remainder)
-        return changed and replace(changed, cosine=merged.cosine)
+        return changed and replace(changed, cosine=merged.cosine, trend=trend)
     result = quantize_result(settings, parameters, stepped, state, merged.cosine, full=has_buffers(layout))
-    return replace(result, encoded_state=encoded_state) if all(map(is_finite, (result.parameters, *state))) else None
+    result = replace(result, encoded_state=encoded_state, trend=trend)
+    return result if all(map(is_finite, (result.parameters, *state))) else None
 
 
 def _commit_change(
@@ -179,6 +196,12 @@ def _commit_change(
     return AggregationResult(stepped, OuterState(outer_arrays, remainder=encoded.remainder), None, encoded.change)
 
 
+def _find_squares(layout: FragmentLayout, merged: MergeResult) -> list[float]:
+    if merged.squares is None:
+        return list(map(float, piece_squares(lambda start, stop, _: merged.delta[start:stop], layout)))
+    return list(map(float, merged.squares))
+
+
 def _measure_merge(
     layout: FragmentLayout, accepted: Sequence[AcceptedSnapshot], weights: Sequence[float], merged: MergeResult
 ) -> MeasuredMerge:
@@ -189,9 +212,7 @@ def _measure_merge(
         for piece, square in zip(layout.pieces, snapshot.squares, strict=True)
         if piece.role != "buffer"
     )
-    squares = merged.squares
-    if squares is None:
-        squares = piece_squares(lambda start, stop, _: merged.delta[start:stop], layout)
+    squares = _find_squares(layout, merged)
     after = math.fsum(square for piece, square in zip(layout.pieces, squares, strict=True) if piece.role != "buffer")
     # More than the number of nodes isn't noise: the nodes pull in opposite directions.
     return MeasuredMerge(layout, min(before / after, len(accepted)) if after > 0 else 1.0)
@@ -313,6 +334,7 @@ def make_round_record(
     least_seconds: float = 0.0,
     busy_seconds: float = 0.0,
     last_step: int | None = None,
+    trend: float | None = None,
 ) -> RoundRecord:
     """Return the record that commits the round after ``latest``.
 
@@ -375,6 +397,9 @@ def make_round_record(
         final=collected.is_final,
         shares=_compute_batch_shares(run, latest, collected, live_learners),
         job_steps=collect_job_steps(latest, collected) if run.splits_work else None,
+        measures=update_measures(latest.measures, collected.accepted, trend)
+        if run.manifest.scales_with_nodes
+        else None,
     )
 
 
@@ -390,7 +415,9 @@ def collect_job_steps(latest: LatestCommit, collected: CollectedSnapshots) -> St
 def _compute_weights(run: Run, latest: LatestCommit, accepted: Sequence[AcceptedSnapshot]) -> tuple[float, ...]:
     """Return the weight of each snapshot in the round after ``latest``."""
     usual_norm = find_usual_norm(accepted, latest.version + 1, latest.estimates)
-    return compute_merge_weights(accepted, run.settings.joiner_ramp, latest.due_step - latest.step, usual_norm)
+    return compute_merge_weights(
+        accepted, run.settings.joiner_ramp, latest.due_step - latest.step, usual_norm, adds_steps=run.scales_steps
+    )
 
 
 def _compute_batch_shares(

@@ -15,6 +15,7 @@ from gradientmail_core.algorithms.quorum import count_needed
 from gradientmail_core.diloco.collected_snapshots import CollectedSnapshots
 from gradientmail_core.diloco.commit_builder import OuterState
 from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
+from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.messages import LoadedCommit
@@ -159,6 +160,12 @@ class FragmentState:
         resting_since = self.run_view.resting_since
         return None if resting_since is None else max(resting_since, self.latest.committed_at)
 
+    def find_expected_nodes(self) -> set[str]:
+        """Return the nodes whose snapshots the open round waits for. Heartbeats show only later that one rests."""
+        merged = read_merged_steps(self.latest)
+        idle = {node for node, steps in self.run_view.resting_nodes.items() if len(steps - merged) <= 1}
+        return {*self.run_view.nodes.live_learners()} - idle
+
     def find_grace(self, step_seconds: float) -> float:
         """Return how many seconds the open round usually waits for more snapshots after its quorum."""
         if self.run.has_job_rhythm and self.settings.grace_seconds is None:
@@ -171,7 +178,7 @@ class FragmentState:
         paid = pay_for_rounds(self.latest.expected_interval)
         if self.waiting_since is None:  # then nothing here waits for them, and the first round may take an hour
             return paid, host.timeouts.heartbeat_interval if self.latest.expected_interval else host.timeouts.lease
-        has_stopped = bool(run_view.leaving) or run_view.resting_since is not None
+        has_stopped = bool(run_view.leaving) or (run_view.resting_since is not None and not run_view.is_spare)
         is_paused = has_stopped or self.run.settings.overlap_steps == 0 or host.clock.now() < self.round.paused_until
         if host.has_free_requests:
             spared = spare_processor(self.latest.expected_interval, host.uploader.latency)

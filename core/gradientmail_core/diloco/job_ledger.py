@@ -7,12 +7,15 @@ neither merged it nor still holds it. The node then trains it again.
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
+from statistics import median
 
+from gradientmail_core.diloco import keeping_in_step
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.job.claims import MayMerge
 from gradientmail_core.protocol.commit_log import find_latest_commit
+from gradientmail_core.protocol.records import JobMeasures
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 
@@ -126,6 +129,17 @@ class CommittedSteps:
         if sets != self._merged[0]:  # each step asks about ten times
             self._merged = sets, intersect(sets)
         return self._merged[1]
+
+    def find_measures(self) -> JobMeasures:
+        known = [one for latest in self._get_commits() if (one := latest.measures) is not None and one.interval]
+        if not known:
+            return JobMeasures()
+        trends = [one.trend for one in known if one.trend is not None]
+        interval, delay = median(one.interval for one in known), median(one.delay for one in known)
+        return JobMeasures(interval, delay, median(trends) if trends else None)
+
+    def count_seconds_until_step(self) -> float:
+        return keeping_in_step.count_seconds_until_step(self._get_commits()[0], self._run_view.host.clock.now())
 
     async def watch_open_rounds(self) -> MayMerge:
         host, count = self._run_view.host, self._run.fragment_count

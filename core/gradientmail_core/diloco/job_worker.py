@@ -14,7 +14,7 @@ class JobWorker:
 
     def __init__(self, node: Node, learner: Learner, call_soon: Callable[[Callable[[], object]], object]) -> None:
         self._node, self._learner, self._call_soon = node, learner, call_soon
-        self.claims = node.open_claims()
+        self.pace = node.open_job()
         self._is_resting = False
 
     def begin(self, wanted: StepSet) -> None:

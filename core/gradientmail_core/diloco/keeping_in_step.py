@@ -15,6 +15,8 @@ ROUND_COMMITS = 3
 ALLOWED_STEPS, ALLOWED_SHARE = 1.0, 0.04
 """In any period, a node waits at most for so many steps, which bring it in step, plus this share of the period, by
 which machines of one type may differ."""
+LONGEST_START = 60.0
+"""The time of a step comes from the store, so a wait that follows from it is limited."""
 SIMILAR_SPEED = 1.1
 """The allowance can't make up for a slower node, even if some of the difference is chance."""
 
@@ -34,6 +36,14 @@ def can_keep_in_step(latest: LatestCommit, step_seconds: float) -> bool:
     is_quick = ROUND_COMMITS * estimates.commit_seconds < step_seconds
     is_similar = estimates.slowest_step_seconds <= SIMILAR_SPEED * step_seconds
     return latest.has_job_rhythm and is_shared and latest.steps_until_due == 1 and is_quick and is_similar
+
+
+def count_seconds_until_step(latest: LatestCommit, now: float) -> float:
+    """Return for how long a node that has rested waits, so that it begins in step with the others."""
+    seconds = latest.estimates.step_seconds
+    if not can_keep_in_step(latest, seconds):
+        return 0.0
+    return min((latest.committed_at - ROUND_COMMITS * latest.estimates.commit_seconds - now) % seconds, LONGEST_START)
 
 
 def start_wait(waits: Waits, now: float, step_seconds: float) -> Waits:

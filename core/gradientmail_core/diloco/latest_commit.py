@@ -6,7 +6,7 @@ from gradientmail_core.clock import smooth
 from gradientmail_core.engine.run import Run
 from gradientmail_core.protocol.commit_log import CommittedRound
 from gradientmail_core.protocol.forged_numbers import Schedule, limit_record
-from gradientmail_core.protocol.records import Estimates, RoundRecord, Section
+from gradientmail_core.protocol.records import Estimates, JobMeasures, RoundRecord, Section
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +71,10 @@ class LatestCommit:
         """Optimizer steps that each node trains from this commit until the fragment's next round is due."""
         reached_step = self.record.reached_step if self.record is not None else 0
         return max(self.due_step - max(reached_step, self.newest_step), 1)
+
+    @property
+    def measures(self) -> JobMeasures | None:
+        return self.record.measures if self.record is not None else None
 
     def section(self, name: str) -> Section | None:
         """Return the payload section of that name, if this version has one."""

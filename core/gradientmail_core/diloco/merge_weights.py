@@ -51,12 +51,17 @@ def compute_merge_weights(
     joiner_ramp: int = 0,
     planned_steps: int = 2**31,
     usual_norm: float = math.inf,
+    *,
+    adds_steps: bool = False,
 ) -> tuple[float, ...]:
     """Return the weight of each snapshot, tokens² / steps, as a share of the sum.
 
     Both count only as far as :func:`limit_training` allows; ``planned_steps`` lie between this round and the one
     before. If nodes count in different units, their steps are the weights. In its first ``joiner_ramp`` rounds a new
     node counts for 1, 2, ... of ``joiner_ramp + 1`` parts of its weight.
+
+    If the merge ``adds_steps``, all snapshots have the same weight. A delta is the sum of its steps, so each step then
+    counts alike, as on one machine.
 
     The larger a delta is beyond ten times the ``usual_norm``, the less it can change the result. A node that has just
     restarted its optimizer takes such steps. It would take them again and again if it were refused for them.
@@ -65,7 +70,7 @@ def compute_merge_weights(
     has_mixed_units = find_mixed_units(records) is not None
     training = limit_training([(record.tokens, record.steps) for record in records], planned_steps)
     weights = [
-        (steps if has_mixed_units else max(tokens, 1) ** 2 / steps)
+        (1 if adds_steps else steps if has_mixed_units else max(tokens, 1) ** 2 / steps)
         * (min(record.commits_since_join, joiner_ramp) + 1)
         / (joiner_ramp + 1)
         * _limit_influence(snapshot, USUAL_FACTOR * usual_norm)

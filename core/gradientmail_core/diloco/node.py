@@ -59,6 +59,7 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.job.checks import check_split_work
 from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.job.pace import JobPace
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.mapped_files import surviving
 from gradientmail_core.polling import PAID, PAUSED
@@ -365,17 +366,19 @@ class Node(NodeBase[Learner]):
 
     # -- a shared job ----------------------------------------------------------------------------------------
 
-    def open_claims(self) -> JobClaims:
-        """Return this node's claims on the run's job."""
+    def open_job(self) -> JobPace:
+        """Return this node's claims on the run's job, with their pace."""
         assert self._run is not None, "join comes first"
-        return JobClaims(
+        merges = CommittedSteps(self._run, self.run_view, lambda: [one.state.latest for one in self.fragments])
+        claims = JobClaims(
             self._run,
             self.run_view,
-            CommittedSteps(self._run, self.run_view, lambda: [fragment.state.latest for fragment in self.fragments]),
+            merges,
             self._heartbeats.list_nodes,
             self._start_task,
             follows_crash=self._heartbeats.follows_crash,
         )
+        return JobPace(self._run, self._host, claims, merges)
 
     def begin_rest(self) -> None:
         """Watch closely for commits and for other nodes, because the job has no step for this one."""
@@ -399,7 +402,7 @@ class Node(NodeBase[Learner]):
         assert learner is not None
         state, versions, changed_at, listed_at = "t", learner.versions, clock.now(), clock.now()
         while True:
-            if versions != learner.versions:
+            if versions != learner.versions and not self.run_view.is_spare:
                 versions, changed_at = learner.versions, clock.now()
             is_merged = not learner.outstanding and not learner.has_unpublished_steps
             if state != (state := "e" if is_merged else "w"):

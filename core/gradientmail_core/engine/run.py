@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.outer_optimizers import Isotropic
 from gradientmail_core.clock import Clock
 from gradientmail_core.engine.reported_loss import TrainingLoss
 from gradientmail_core.events import Callback
@@ -94,6 +95,11 @@ class Run:
     def has_job_rhythm(self) -> bool:
         """True if the run merges as often as it can: see :mod:`gradientmail_core.algorithms.job_rhythm`."""
         return self.manifest.scales_with_nodes and not self.settings.sync_every
+
+    @property
+    def scales_steps(self) -> bool:
+        """True if rates and outer step grow with the nodes: see :mod:`gradientmail_core.algorithms.job_rate`."""
+        return self.manifest.scales_with_nodes and isinstance(self.settings.outer, Isotropic)
 
     @property
     def is_patient(self) -> bool:

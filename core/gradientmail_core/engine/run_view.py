@@ -58,6 +58,8 @@ class RunView:
         """Since when a shared job has had no step for this node."""
         self.job_steps: StepSet | None = None
         """The steps of a shared job that the run has to merge."""
+        self.resting_nodes: dict[str, StepSet] = {}
+        """The nodes that a shared job doesn't need now, with their steps. All but one of these are trained."""
         self.new_data = NO_STEPS
         """The steps of a shared job that are known to repeat no sample."""
         self.get_global_step: Callable[[], int] = lambda: 0
@@ -189,6 +191,11 @@ class RunView:
         self.claims.pop(round, None)
 
     # -- nodes ---------------------------------------------------------------------------------------------
+
+    @property
+    def is_spare(self) -> bool:
+        """Whether this node rests while others train, possibly for hours. Nothing is urgent for it then."""
+        return self.host.node in self.resting_nodes
 
     def leaving_nodes(self) -> set[str]:
         """Return the nodes that are leaving or have left, this one included as soon as it knows."""

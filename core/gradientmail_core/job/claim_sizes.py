@@ -41,6 +41,12 @@ def compute_share(own: Holder, others: Sequence[Holder]) -> float:
     return (1 / own.step_seconds if own.step_seconds > 0 else average) / (average * (len(others) + 1))
 
 
+def count_nodes(holders: Sequence[Holder]) -> float:
+    """Return how many nodes of equal speed these are worth. A very slow one hardly counts."""
+    speeds = [1 / max(one.step_seconds, 1e-9) for one in holders if one.step_seconds > 0] or [1.0]
+    return max(len(holders) * fmean(speeds) ** 2 / fmean(speed**2 for speed in speeds), 1.0)
+
+
 def count_untrained(free: int, others: Sequence[Holder]) -> float:
     """Return how many steps are ``free`` or left to the ``others``, which are on average halfway through a claim."""
     return free + sum(min(one.untrained, len(one.steps)) for one in others) / 2
@@ -96,3 +102,9 @@ def claim(assignment: Assignment, own: Holder, count: int) -> Assignment:
     holder = replace(own, steps=own.steps | steps, untrained=own.untrained + len(steps))
     others = (one for one in assignment.holders if one.process != own.process)
     return replace(assignment, free=assignment.free - steps, holders=(*others, holder))
+
+
+def give_back(assignment: Assignment, own: Holder, steps: StepSet) -> Assignment:
+    """Return the assignment in which these untrained ``steps`` of ``own`` are free."""
+    holder = replace(own, steps=own.steps - steps, untrained=own.untrained - len(steps))
+    return claim(replace(assignment, free=assignment.free | steps), holder, 0)

@@ -19,6 +19,7 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import JobStepsFreed
 from gradientmail_core.job import claim_sizes
+from gradientmail_core.job.capacity import Capacity
 from gradientmail_core.job.checks import check_continues
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.create_once import Created, create_once
@@ -32,6 +33,7 @@ from gradientmail_core.protocol.job_records import (
     parse_assignment,
 )
 from gradientmail_core.protocol.keys import HeartbeatKey
+from gradientmail_core.protocol.records import JOB_FORMAT, SCALED_JOB_FORMAT, JobMeasures
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 LATE_COMMIT_SECONDS = 15.0
@@ -52,6 +54,14 @@ class Merges(Protocol):
 
     def find_merged(self) -> StepSet:
         """Return the steps that are done."""
+        ...
+
+    def find_measures(self) -> JobMeasures:
+        """Return what the last merges have shown."""
+        ...
+
+    def count_seconds_until_step(self) -> float:
+        """Return when the other nodes begin their next step, if they keep in step; otherwise 0."""
         ...
 
     async def watch_open_rounds(self) -> MayMerge:
@@ -78,7 +88,10 @@ class JobClaims:
         self._run, self._run_view, self._host = run, run_view, run_view.host
         self._merges, self._list_nodes, self._start_task = merges, list_nodes, start_task
         self._process: Process = self._host.node, self._host.incarnation
-        self._assignment = Assignment(run.id, "", Job(0), NO_STEPS, NO_STEPS)
+        number = SCALED_JOB_FORMAT if run.manifest.scales_with_nodes else JOB_FORMAT
+        self._assignment = Assignment(run.id, "", Job(0), NO_STEPS, NO_STEPS, format=number)
+        self.may_rest = run.has_job_rhythm and run.settings.prefer == "quality"
+        self._since: int | None = None if self.may_rest else 0
         self._assignments = 0
         self._read_at = self._connected_at = self._host.clock.now()
         self._settled_at = self._read_at + (LATE_COMMIT_SECONDS if follows_crash else 0.0)
@@ -90,7 +103,7 @@ class JobClaims:
         self._reserve = NO_STEPS
         self._taken = self.trained = 0
         self._times_since_read: list[float] = []
-        self._has_run_out = False
+        self._has_run_out = self._is_asking = False
         self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
 
     async def open(self, job: Job, earlier: StepSet = NO_STEPS) -> StepSet:
@@ -123,10 +136,11 @@ class JobClaims:
     async def take(self, lost: StepSet = NO_STEPS) -> int | None:
         """Return the next step to train, or None if there is none for this node now. ``lost`` steps come again."""
         self._reserve |= lost
+        self._is_asking = True
         if not self._keep_own() and (claiming := self._claim_if_useful()) is not None:
             await asyncio.wait([claiming])
         step = next(iter(self._keep_own()), None)
-        self._has_run_out = step is None
+        self._has_run_out, self._is_asking = step is None, False
         if step is not None:
             self._reserve -= StepSet.between(step, step + 1)
             self._taken += 1
@@ -149,9 +163,11 @@ class JobClaims:
     def estimate_rest(self) -> tuple[int, float]:
         """Return how many steps all nodes still have to train, and this node's share of them."""
         assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), ())
-        own, (active, gone) = self._describe_own(assignment), self._split_holders(assignment)
-        share = claim_sizes.compute_share(own, active)
-        others = claim_sizes.count_untrained(len(assignment.free) + sum(len(one.steps) for one in gone), active)
+        own, gone = self._describe_own(assignment), self._split_holders(assignment)[1]
+        active = self._find_others(assignment)
+        training = [one for one in active if not one.is_resting]
+        idle = len(assignment.free) + sum(len(one.steps) for one in gone) + len(active) - len(training)
+        share, others = claim_sizes.compute_share(own, training), claim_sizes.count_untrained(idle, training)
         # The others had less time during steps that were quicker than the usual one, as after a model was compiled.
         usual = own.step_seconds
         own_since = sum(min(seconds / usual, 1.0) if usual else 1.0 for seconds in self._times_since_read)
@@ -160,6 +176,8 @@ class JobClaims:
 
     @property
     def _needs_steps(self) -> bool:
+        if self.is_resting:
+            return self._is_asking and not self._keep_own()
         ahead = claim_sizes.count_steps_ahead(self.step_seconds, self._claim_seconds or 0.0)
         return len(self._keep_own()) <= ahead
 
@@ -170,7 +188,57 @@ class JobClaims:
 
     def _describe_own(self, assignment: Assignment) -> Holder:
         steps = next((one.steps for one in assignment.holders if one.process == self._process), NO_STEPS)
-        return Holder(*self._process, steps, len(self._reserve) + self._taken - self.trained, self.step_seconds)
+        return Holder(
+            *self._process, steps, len(self._reserve) + self._taken - self.trained, self.step_seconds, self._since
+        )
+
+    # -- resting ---------------------------------------------------------------------------------------------
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether this node has no place among those that train. It still holds one step, its trainer's last."""
+        return self._since is None
+
+    def find_capacity(self) -> Capacity:
+        """Return the nodes of the job and their unmerged steps, as far as this one knows."""
+        return self._describe_capacity(claim_sizes.release(self._assignment, self._merges.find_merged(), ()))
+
+    def _describe_capacity(self, assignment: Assignment) -> Capacity:
+        own, others = self._describe_own(assignment), self._find_others(assignment)
+        return Capacity(assignment.job.steps, len(assignment.free), self._merges.find_measures(), own, others)
+
+    def _find_others(self, assignment: Assignment) -> list[Holder]:
+        """Return the other nodes of the job. If the known steps of one are merged, it has claimed free ones since."""
+        others, holding = (
+            self._split_holders(assignment)[0],
+            {self._host.node, *(one.node for one in assignment.holders)},
+        )
+        if assignment.free and self._run.manifest.scales_with_nodes:
+            done = {one.node: one for one in self._assignment.holders if one.node not in holding}.values()
+            others += (replace(one, steps=NO_STEPS) for one in done if not one.is_resting and self._is_active(one))
+        return others
+
+    async def refresh(self, seconds: float) -> None:
+        """Read the newest assignment, unless that was done within so many seconds."""
+        await self._finish_claim()
+        if self._host.clock.now() - self._read_at >= seconds:
+            await self._read()
+
+    async def change_place(self) -> None:
+        """Begin to rest and return the steps in reserve, or begin to train, if the newest assignment calls for it."""
+        await self.refresh(PAID.floor)
+        while (capacity := self.find_capacity()).calls_for_change:
+            assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), ())
+            if self.is_resting:
+                own = replace(capacity.own, since=self._assignments)
+                planned = claim_sizes.claim(assignment, own, self._choose_claim_size(replace(capacity, own=own)))
+            else:
+                planned = claim_sizes.give_back(assignment, replace(capacity.own, since=None), self._keep_own())
+            await self._write_own(planned)
+
+    async def _finish_claim(self) -> None:
+        if self._claiming is not None and not self._claiming.done():
+            await asyncio.wait([self._claiming])
 
     # -- claiming --------------------------------------------------------------------------------------------
 
@@ -187,12 +255,20 @@ class JobClaims:
         await self._read()
         await self._find_last_rounds()
         while self._needs_steps and (planned := self._plan_claim()) is not None:
-            before = self._assignment
-            if await self._write(planned):
-                self._reserve |= self._describe_own(planned).steps - self._describe_own(before).steps
-                self._report_freed(before, planned)
+            if await self._write_own(planned):
                 self._claim_seconds = smooth(self._claim_seconds, self._host.clock.now() - started_at)
                 return
+
+    async def _write_own(self, planned: Assignment) -> bool:
+        """Write an assignment in which this node's steps or place have changed. Return whether it counts."""
+        before = self._assignment
+        if not await self._write(planned):
+            return False
+        own = next(one for one in planned.holders if one.process == self._process)
+        self._reserve = (self._reserve & own.steps) | (own.steps - self._describe_own(before).steps)
+        self._since = own.since
+        self._report_freed(before, planned)
+        return True
 
     def _plan_claim(self) -> Assignment | None:
         """Return the assignment after a claim of this node; None if it shouldn't claim anything."""
@@ -203,18 +279,25 @@ class JobClaims:
             if (may_merge := self._last_rounds.get(self._name_absence(holder))) is not None and not may_merge(own_steps)
         ]
         assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), freed)
-        own = self._describe_own(assignment)
-        count = claim_sizes.choose_claim_size(
-            own,
-            self._split_holders(assignment)[0],
-            free=len(assignment.free),
-            steps=assignment.job.steps,
+        capacity = self._describe_capacity(assignment)
+        if self.is_resting and capacity.has_place:
+            capacity = replace(capacity, own=replace(capacity.own, since=self._assignments))
+        count = self._choose_claim_size(capacity)
+        return claim_sizes.claim(assignment, capacity.own, count) if count else None
+
+    def _choose_claim_size(self, capacity: Capacity) -> int:
+        if capacity.own.is_resting:
+            return 0 if capacity.is_ending or self._has_run_out else 1
+        return claim_sizes.choose_claim_size(
+            capacity.own,
+            capacity.training,
+            free=capacity.free,
+            steps=capacity.steps,
             trained=self.trained,
             claim_seconds=self._claim_seconds or 0.0,
             is_warming_up=claim_sizes.is_warming_up(self._step_times),
             has_run_out=self._has_run_out,
         )
-        return claim_sizes.claim(assignment, own, count) if count else None
 
     async def _read(self) -> None:
         self._assignments, found = await find_newer_assignment(self._host.mailbox, self._run.id, self._assignments)
@@ -246,6 +329,8 @@ class JobClaims:
             )
         now, seen = self._host.clock.now(), self._first_seen
         self._assignment, self._times_since_read = assignment, []
+        resting = (one for one in assignment.holders if one.is_resting and assignment.free)
+        self._run_view.resting_nodes = {one.node: one.steps for one in resting}
         self._first_seen = {one.process: seen.get(one.process, now) for one in assignment.holders}
 
     # -- nodes that are gone ---------------------------------------------------------------------------------

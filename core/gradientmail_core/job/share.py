@@ -1,10 +1,12 @@
 """Decides what a node does next in a shared job. A session and the simulator only carry that out."""
 
+import math
 from collections.abc import Sequence
 from enum import StrEnum, auto
 from typing import NamedTuple, Protocol
 
-from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.job.pace import JobPace
 from gradientmail_core.job.position import Interval, choose_position
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
@@ -16,26 +18,23 @@ class Work(StrEnum):
     TRAIN = auto()
     """Call ``begin_step``, train, call ``count_begun`` and the learner's ``step``, then ``finish_step``."""
     REST = auto()
-    """Call ``rest``, because there is no step for this node now."""
+    """Call ``rest``, because there is no step for this node now, or more nodes would harm the model."""
     FINISH = auto()
     """Leave: the model holds the result of the whole job."""
 
 
 class Step(NamedTuple):
-    """The step with this ``number``, after which a trainer shows ``position``. It reaches other processes as JSON.
-
-    All nodes together train ``stride`` steps during it.
-    """
+    """The step with this ``number``, after which a trainer shows ``position``. It reaches other processes as JSON."""
 
     number: int
     position: int
-    stride: int
+    scaling: Scaling
 
 
 class Worker(Protocol):
     """What the job knows of the node and of its model. Each algorithm that can share a job has one."""
 
-    claims: JobClaims
+    pace: JobPace
 
     def begin(self, wanted: StepSet) -> None:
         """Follow these steps into the merged model from now on."""
@@ -69,10 +68,10 @@ class JobShare:
     """
 
     def __init__(self, worker: Worker) -> None:
-        self._worker, self._claims = worker, worker.claims
+        self._worker, self._pace, self._claims = worker, worker.pace, worker.pace.claims
         self._intervals: Sequence[Interval] = ()
         self._begun = NO_STEPS
-        self._has_result = False
+        self._has_result = self.is_held_back = False
         self._estimate = self.position = 0
         self.job = Job(0)
         self.stride = 1
@@ -98,16 +97,25 @@ class JobShare:
             return Work.FINISH
         if not self.upcoming and not await self.take():
             return Work.REST
+        epoch, was_held_back = self.job.epoch_steps, self.is_held_back
+        epoch_end = (self.position // epoch + 1) * epoch if epoch else math.inf
+        self.is_held_back = not await self._pace.may_train(len(self.upcoming), epoch_end)
+        if was_held_back:
+            self._estimate = self._estimate_position()
+        if self.is_held_back:
+            return Work.REST
+        self._worker.resume()
         self.position = min(self.position, self.job.steps - 1)
         return Work.TRAIN
 
     async def take(self) -> bool:
         """Add a step that only this node will train to the ``upcoming`` ones. Return False if there is none now."""
+        if len(self.upcoming) > 1 and self._pace.is_slowing:
+            return False
         lost = self._worker.take_lost()
         step = None if self.is_complete else await self._claims.take(lost)
         if step is not None:
             self.upcoming += (step,)
-            self._worker.resume()
         return step is not None
 
     async def begin_step(self) -> Step:
@@ -116,7 +124,7 @@ class JobShare:
         self._begun |= StepSet.between(number, number + 1)
         is_last = len(self.upcoming) == 1 and not await self.take()
         self.position = steps if is_last else choose_position(self.position, self._estimate + 1, steps, self._intervals)
-        return Step(number, self.position, self.stride)
+        return Step(number, self.position, self._pace.choose_scaling(self.stride))
 
     def count_begun(self) -> None:
         """Note that the optimizer has made a step. Call it before the learner's ``step``."""
@@ -137,6 +145,11 @@ class JobShare:
         self._worker.rest(skipped)
         self._has_result = self.is_complete
         return not self._has_result
+
+    @property
+    def keeps_quality(self) -> bool:
+        """Whether the node rests or waits rather than harm the model."""
+        return self._claims.may_rest
 
     @property
     def is_open(self) -> bool:

@@ -20,7 +20,14 @@ from gradientmail_core.errors import RunMismatch
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
-from gradientmail_core.protocol.records import JOB_FORMAT, MAX_PARTICIPANTS, MAX_RECORD_BYTES, MAX_SECONDS, digest
+from gradientmail_core.protocol.records import (
+    JOB_FORMAT,
+    MAX_PARTICIPANTS,
+    MAX_RECORD_BYTES,
+    MAX_SECONDS,
+    SCALED_JOB_FORMAT,
+    digest,
+)
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet, parse_steps
 from gradientmail_core.protocol.strict_json import (
     HEX,
@@ -62,6 +69,7 @@ class Holder:
     """A process with the ``steps`` that it has claimed and that weren't merged yet.
 
     At its last claim, ``untrained`` of them were left, and one took ``step_seconds``; 0 if it hadn't measured that.
+    It trains ``since`` the assignment with this number; None while it rests. Format 3 lacks that.
     """
 
     node: str
@@ -69,6 +77,11 @@ class Holder:
     steps: StepSet = NO_STEPS
     untrained: int = 0
     step_seconds: float = 0.0
+    since: int | None = 0
+
+    @property
+    def is_resting(self) -> bool:
+        return self.since is None
 
     @property
     def process(self) -> tuple[str, str]:
@@ -97,7 +110,10 @@ class Assignment:
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
-        return canonical_json(self)
+        if self.format != JOB_FORMAT:
+            return canonical_json(self)
+        holders = [{name: getattr(one, name) for name in one.__slots__ if name != "since"} for one in self.holders]
+        return canonical_json({name: getattr(self, name) for name in self.__slots__} | {"holders": holders})
 
 
 def assignment_key(number: int) -> str:
@@ -110,7 +126,7 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
 
     def parse() -> Assignment:
         fields = parse_object(body, MAX_RECORD_BYTES)
-        if fields.count("format") != JOB_FORMAT or fields.text("run", HEX) != run:
+        if (number := fields.count("format")) not in (JOB_FORMAT, SCALED_JOB_FORMAT) or fields.text("run", HEX) != run:
             raise InvalidField("it belongs to another run")
         job = fields.object("job")
         assignment = Assignment(
@@ -119,7 +135,8 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
             job=Job(job.count("steps"), job.count("epoch_steps"), job.count("samples")),
             earlier=parse_steps(fields, "earlier"),
             free=parse_steps(fields, "free"),
-            holders=tuple(map(_parse_holder, fields.objects("holders", MAX_PARTICIPANTS))),
+            holders=tuple(_parse_holder(one, number) for one in fields.objects("holders", MAX_PARTICIPANTS)),
+            format=number,
         )
         if any(steps - assignment.wanted for steps in (assignment.free, *(one.steps for one in assignment.holders))):
             raise InvalidField("it names steps that the job doesn't have")
@@ -128,13 +145,14 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
     return parse_or_reject(parse)
 
 
-def _parse_holder(fields: Fields) -> Holder:
+def _parse_holder(fields: Fields, format: int) -> Holder:
     return Holder(
         node=fields.text("node", longest=64),
         incarnation=fields.text("incarnation", HEX),
         steps=parse_steps(fields, "steps"),
         untrained=fields.count("untrained"),
         step_seconds=min(max(fields.number("step_seconds"), 0.0), MAX_SECONDS),
+        since=0 if format == JOB_FORMAT else fields.optional_count("since"),
     )
 
 

@@ -225,6 +225,20 @@ class Manifest:
 
 
 @dataclass(frozen=True, slots=True)
+class JobMeasures:
+    """What a fragment's last merges of several nodes have shown; 0 or None until they have.
+
+    * ``interval``: a node's steps from one merge to the next.
+    * ``delay``: the mean of the interval and of the steps until a merge arrives.
+    * ``trend``: how much more the merges continue each other than noise would, from -1 to 1.
+    """
+
+    interval: float = 0.0
+    delay: float = 0.0
+    trend: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class RoundRecord:
     """The commit of a round. Once it exists, the round has this result for every node.
 
@@ -258,6 +272,7 @@ class RoundRecord:
 
     * ``aggregator``: the node that aggregates it.
     * ``estimates``: the fragment's usual timings.
+    * ``measures``: only with a shared job, from format 5 on: what decides the nodes' rates, and how many train.
     * ``shares``: how the live nodes divide the global batch; only in rounds of fragment 0 with ``share="speed"``.
     """
 
@@ -283,6 +298,7 @@ class RoundRecord:
     reached_step: int = 0
     job_steps: StepSet | None = None
     format: int = FORMAT
+    measures: JobMeasures | None = None
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
@@ -388,6 +404,9 @@ def _check_format(fields: Fields) -> None:
 def _encode_with_job_steps(record: RoundRecord | SnapshotRecord) -> bytes:
     """Return the bytes of a record: in format 1 unless it names steps of a job."""
     fields = {name: getattr(record, name) for name in record.__slots__}
+    if fields.get("measures") is not None:
+        return canonical_json(fields | {"format": SCALED_JOB_FORMAT})
+    fields.pop("measures", None)
     if record.job_steps is None:
         del fields["job_steps"]
         return canonical_json(fields)
@@ -395,7 +414,13 @@ def _encode_with_job_steps(record: RoundRecord | SnapshotRecord) -> bytes:
 
 
 def _parse_job_steps(fields: Fields) -> StepSet | None:
-    return parse_steps(fields, "job_steps") if fields.count("format") == JOB_FORMAT else None
+    return parse_steps(fields, "job_steps") if fields.count("format") in (JOB_FORMAT, SCALED_JOB_FORMAT) else None
+
+
+def _parse_measures(fields: Fields) -> JobMeasures:
+    interval, delay = (min(max(fields.number(name), 0.0), MAX_COUNT) for name in ("interval", "delay"))
+    trend = fields.optional_number("trend")
+    return JobMeasures(interval, delay, trend and min(max(trend, -1.0), 1.0))
 
 
 def _check_run(fields: Fields, run: str) -> None:
@@ -586,6 +611,9 @@ def _parse_round(body: bytes, run: str, round: int) -> RoundRecord | Rejected:
             skipped=fields.optional_count("skipped"),
             reached_step=fields.count("reached_step"),
             job_steps=_parse_job_steps(fields),
+            measures=_parse_measures(fields.object("measures"))
+            if fields.count("format") == SCALED_JOB_FORMAT
+            else None,
         )
         if record.round != round:
             raise InvalidField(f"it is the record of round {record.round}")

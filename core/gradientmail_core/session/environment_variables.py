@@ -34,6 +34,7 @@ _ENV_FIELDS: Final = (
     "delta_codec",
     "global_batch_size",
     "max_cost",
+    "prefer",
 )
 _ENV_ARGUMENTS: Final = (
     "mailbox",
@@ -206,7 +207,7 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
 def parse_variable(name: str, given: str) -> object:
     """Return the setting that the text of a variable means."""
     text = clean_text(given)
-    if name.endswith("_CODEC") or (name.endswith("_OVERLAP_STEPS") and text == AUTOMATIC):
+    if name.endswith(("_CODEC", "_PREFER")) or (name.endswith("_OVERLAP_STEPS") and text == AUTOMATIC):
         return text
     if text.lower() in ("null", "none"):
         return None

@@ -108,7 +108,7 @@ class JobTimer:
         others = max(len(self._statistics.other_nodes.keys() - {self._host.node}), 1)
         most_steps = max(share.trained, (finished - share.trained) / others, 1)
         merges = self._statistics.shared_merges / self._fragments
-        equivalent = estimate_equivalent_part(finished, most_steps, merges, done)
+        equivalent = finished if share.keeps_quality else estimate_equivalent_part(finished, most_steps, merges, done)
         return JobSummary(
             steps=share.job.steps,
             finished_steps=finished,

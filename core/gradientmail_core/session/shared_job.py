@@ -5,9 +5,10 @@ import json
 import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import BatchSource, Json, StepBatches
+from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
@@ -21,6 +22,9 @@ from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.training_thread import next_report
 from gradientmail_core.session.wiring import Parts
+
+if TYPE_CHECKING:
+    from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers
 
 T = TypeVar("T")
 
@@ -96,6 +100,10 @@ class SessionJob:
         return self.wait_for(agree_on_order(self._host.mailbox, self._host.clock, name, proposal))
 
     def _report_wait(self, seconds: float) -> None:
+        if self.share.is_held_back:
+            reason = "the merges can't carry more steps at this point of the job without harm to the model"
+            self._host.emit(NodeWaiting(f"this node has rested for {seconds:.0f} s: {reason}"))
+            return
         missing = self.share.job.steps - len(self.share.done)
         self._host.emit(
             NodeWaiting(
@@ -112,12 +120,12 @@ class OnLeader(Protocol):
     def __call__(self, work: Callable[[SessionJob], T], /) -> T: ...
 
 
-def set_stride(stride: int) -> None:
+def set_scaling(scaling: Scaling = UNSCALED) -> None:
     """Tell PyTorch's optimizers for how many of the job's steps this thread's next one stands."""
     if "torch" in sys.modules:  # the core has to work without PyTorch
-        from gradientmail_core.adapters import torch_adam_momentum
+        from gradientmail_core.adapters import torch_step_scaling
 
-        torch_adam_momentum.set_stride(stride)
+        torch_step_scaling.set_scaling(scaling)
 
 
 class SharedJob:
@@ -144,6 +152,7 @@ class SharedJob:
         if job.steps < 1:
             raise ConfigurationError("The job has no steps to share.", "Train on at least one batch.")
         self.job = job
+        self._mlx: ScaledOptimizers | None = None
         self._on_leader, self._source = on_leader, source
         self._upcoming: Sequence[int] = ()
         self._work: Work | None = None
@@ -161,15 +170,25 @@ class SharedJob:
     def begin_step(self) -> StepBatches:
         """Return the batches of the next step, and move ``position`` to its end."""
         step = Step(*self._ask(lambda leader: leader.wait_for(leader.share.begin_step())))
-        set_stride(step.stride)
+        self.scale_steps(Scaling(*step.scaling))  # other processes get a list
         return self._source.read(step.number, self)
 
     def finish_step(self) -> None:
         """Note that the step has ended, and that the session has counted it unless the optimizer skipped it."""
-        set_stride(1)
+        self.scale_steps()
         self._work = None
         self._finished_steps += 1
         self._ask(SessionJob.finish_step)
+
+    def scale_steps(self, scaling: Scaling = UNSCALED) -> None:
+        """Let the optimizers' steps stand for several of the job's, or no longer."""
+        set_scaling(scaling)
+        if self._mlx is None and scaling.is_active and "mlx.optimizers" in sys.modules:
+            from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers
+
+            self._mlx = ScaledOptimizers()
+        if self._mlx is not None:
+            self._mlx.set_scaling(scaling)
 
     def find_done_steps(self) -> StepSet:
         """Return the steps that the merged model contains."""
@@ -178,7 +197,7 @@ class SharedJob:
 
     def close(self) -> None:
         """Release the loader's workers."""
-        set_stride(1)
+        self.scale_steps()
         self._source.close()
 
     # -- for the source of batches -------------------------------------------------------------------------

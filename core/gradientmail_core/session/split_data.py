@@ -14,7 +14,7 @@ from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session.joining import check_steps_left
-from gradientmail_core.session.shared_job import OnLeader, SharedJob, set_stride
+from gradientmail_core.session.shared_job import OnLeader, SharedJob
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules
@@ -99,7 +99,7 @@ class SplitData(Generic[T]):
                 for batch in self._unfinished:
                     yield cast(T, batch)
             finally:  # the loop may be left, and go on with another training
-                set_stride(1)
+                shared.scale_steps()
             self._finish_step()
             if not is_last and self._epoch * shared.job.epoch_steps <= shared.position < self.steps:
                 return

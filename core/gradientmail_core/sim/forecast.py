@@ -1,6 +1,6 @@
-"""Predicts what more machines buy for one training with ``split_work``: its time, its quality and its price.
+"""Predicts what more machines buy for one training with ``split_work``: its time, and its price.
 
-The time comes from the library's own nodes on simulated time. The quality is an estimate from the number of merges.
+The time comes from the library's own nodes on simulated time. How many of them train follows from the job's capacity.
 """
 
 import math
@@ -11,10 +11,12 @@ from gradientmail_core.algorithms import job_rhythm
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
+from gradientmail_core.algorithms.settings_json import change_setting
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
 from gradientmail_core.diloco.merge_cost import MergeCost, estimate_idle_cost
 from gradientmail_core.diloco.merge_warnings import find_budget_limit
 from gradientmail_core.events import BudgetLimitsMerges
+from gradientmail_core.job import capacity
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.computing import estimate_work_seconds
 from gradientmail_core.sim.fleet import Fleet
@@ -40,6 +42,8 @@ STRIDES_PER_MERGE: Final = 20
 """If more steps lie between two merges, several are simulated at once."""
 ROUND_LATENCIES: Final = 3
 """A round has so many writes in a row, and as many reads."""
+PARTS, MOST_TRAINING = 50, 1000
+"""The nodes that train are counted in so many parts of the job, and up to so many, which keeps a plan quick."""
 GROWTH: Final = 0.05
 """The rest of a long job is computed in pieces, each of which adds this part to its steps."""
 MAX_CYCLE_SECONDS: Final = 30.0
@@ -52,7 +56,8 @@ class Forecast:
 
     The last machine trains after ``joining_seconds``, and the last step is ``leaving_seconds`` before the end. The
     machine that trains most makes ``most_steps``. ``merges`` counts those of the whole model with several machines.
-    Dollars are for one machine.
+    Dollars are for one machine. Only ``paying_nodes`` can train without harm to the model; if it ``rests_others``, the
+    run sees to that.
     """
 
     request: PlanRequest
@@ -63,6 +68,8 @@ class Forecast:
     merges: float
     egress_dollars: float
     request_dollars: float
+    paying_nodes: int
+    rests_others: bool
 
     @property
     def alone_seconds(self) -> float:
@@ -70,8 +77,14 @@ class Forecast:
         return self.request.steps * self.request.step_seconds
 
     @property
+    def is_as_good(self) -> bool:
+        return self.rests_others or self.paying_nodes == self.request.nodes
+
+    @property
     def equivalent_steps(self) -> float:
         """The steps in which one machine probably reaches the same loss."""
+        if self.is_as_good:
+            return self.request.steps
         return estimate_equivalent_steps(self.request.steps, self.most_steps, self.merges)
 
     @property
@@ -124,10 +137,17 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
     simulated = replace(request, nodes=nodes)
     strides, stride = _choose_length(simulated, settings, request.steps / request.nodes)
     speed = max(BYTES_MERGED * request.parameters / request.bandwidth / MAX_CYCLE_SECONDS, 1.0)
-    timing = time_job(replace(make_job_fleet(simulated, settings, speed), stride=stride), strides, request.initial_bits)
+    fleet = make_job_fleet(simulated, change_setting(settings, "prefer", "speed"), speed)  # its job is a shorter one
+    timing = time_job(replace(fleet, stride=stride), strides, request.initial_bits)
     simulated_steps, traffic = strides * stride / nodes, timing.traffic
-    later_steps = max(request.steps / request.nodes - simulated_steps, 0.0)
-    later_merges, later_bytes = _count_later_merges(simulated, settings, simulated_steps, later_steps, timing.interval)
+    pace, rests = _Pace(request, settings, nodes, timing.interval), not settings.sync_every
+    own_steps = pace.count_own_steps() if rests else request.steps / request.nodes
+    training = min(pace.count_training(), nodes) if rests else nodes
+    later_steps, interval = max(own_steps - simulated_steps, 0.0), pace.find_interval(training)
+    later_merges, later_bytes = _count_later_merges(
+        replace(request, nodes=training), settings, simulated_steps, later_steps, interval
+    )
+    later_merges += max(timing.merges - 2, 0.0) * (pace.find_interval(nodes) / interval - 1)  # not the first and last
     # The simulation of the start and the end has no crashes.
     exposed_steps = later_steps + (simulated_steps if request.mtbf is not None else 0.0)
     useful_share = min(max(steady.useful_share, 0.01), 1.0)
@@ -151,11 +171,58 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
         # The first merges come before the run knows its pace. Nothing is gained from them if no others follow.
         merges=min(
             timing.merges + later_merges,
-            1 + 2 * request.steps / request.nodes / _count_affordable_steps(simulated, settings, FORMATS[0]),
+            1 + 2 * own_steps / _count_affordable_steps(simulated, settings, FORMATS[0]),
         ),
         egress_dollars=prices.cost(0, 0, traffic.bytes_down * speed / nodes + later_bytes),
         request_dollars=simulated_dollars + later_merges * merge_dollars + idle_dollars * (seconds - timing.seconds),
+        paying_nodes=pace.count_paying(),
+        rests_others=rests,
     )
+
+
+@dataclass(frozen=True, slots=True)
+class _Pace:
+    """Applies the capacity to merges that were ``measured`` so many steps apart on ``simulated`` nodes, if not 0."""
+
+    request: PlanRequest
+    settings: DiLoCo
+    simulated: int
+    measured: float
+
+    def find_interval(self, nodes: int) -> float:
+        """Return the steps between the merges of so many nodes."""
+        wanted, known = (max(self._guess(count)) for count in (nodes, self.simulated))
+        return max(wanted * (self.measured / known or 1.0), 1.0)
+
+    def count_training(self, progress: float = 1.0) -> int:
+        """Return how many nodes train when this share of the job is done."""
+        nodes = min(self.request.nodes, capacity.MIN_TRAINING)
+        while nodes < min(self.request.nodes, MOST_TRAINING) and nodes + 1 <= self._count_carried(nodes, progress):
+            nodes += 1
+        return nodes
+
+    def count_paying(self) -> int:
+        nodes = self.count_training()
+        return nodes if capacity.count_paying_nodes(self._count_carried(nodes, 1.0)) > 1 else 1
+
+    def count_own_steps(self) -> float:
+        """Return the steps of a node that never rests."""
+        steps, fleets = self.request.steps, (self.count_training((part + 0.5) / PARTS) for part in range(PARTS))
+        busy = (capacity.count_busy_nodes(steps, nodes, 2 * self._find_delay(nodes)) for nodes in fleets)
+        return sum(steps / PARTS / nodes for nodes in busy)
+
+    def _count_carried(self, nodes: int, progress: float) -> float:
+        return capacity.count_carried_nodes(self.request.steps, self._find_delay(nodes), progress)
+
+    def _find_delay(self, nodes: int) -> float:
+        (shortest, allowed), interval = self._guess(nodes), self.find_interval(nodes)
+        return interval if allowed <= shortest else (max(interval, allowed) + shortest) / 2
+
+    def _guess(self, nodes: int) -> tuple[float, float]:
+        """Return the intervals that link and processors need, and that budget and settings allow."""
+        request, settings = replace(self.request, nodes=nodes), self.settings
+        allowed = max(_count_affordable_steps(request, settings, FORMATS[0]), settings.sync_every)
+        return _guess_shortest_interval(request, settings), allowed
 
 
 def _choose_length(request: PlanRequest, settings: DiLoCo, own_steps: float) -> tuple[int, int]:

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Self
 import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
 from gradientmail_core.diloco.aligner import AlignmentPolicy
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
@@ -112,7 +113,7 @@ class TrainedStep:
     step: int
     local_step: int
     position: int
-    stride: int = 1
+    scaling: Scaling = UNSCALED
 
 
 class SimulatedProcess:
@@ -352,7 +353,7 @@ class SimulatedNode(SimulatedProcess):
                 step, started_at = await share.begin_step(), self.clock.now()
                 await self._spend_stride(learner)
                 seconds = self.clock.now() - started_at
-                self.on_job_step(TrainedStep(step.number, learner.state.local_step, step.position, step.stride))
+                self.on_job_step(TrainedStep(step.number, learner.state.local_step, step.position, step.scaling))
                 self.model.train_step_of_job(step.number, noise)
                 share.count_begun()
                 await self._count_step(engine, learner)

@@ -28,6 +28,7 @@ from gradientmail_core.events import (
     SettingsAdopted,
     SnapshotRefused,
     SyncerRoleChanged,
+    TooManyNodes,
     WorkRepeated,
     event_level,
     join_names,
@@ -83,6 +84,8 @@ class Reporter(Sink):
         topic = re.sub(r"\d+", "", text) if isinstance(event, NodeWaiting) else type(event).__name__
         if isinstance(event, NodeAppeared | NodeGone):
             topic += event.node
+        elif isinstance(event, TooManyNodes):
+            topic += str(len(event.spare))
         now = time.monotonic()
         is_due = now - self._reported_at.get(topic, -REPEAT_SECONDS) >= REPEAT_SECONDS
         if is_due:

@@ -532,7 +532,7 @@ typedef struct {
     float *delta, *earlier, *parameters, *new_earlier, *new_parameters;
 } arrays;
 typedef struct {
-    float white, delta, earlier, momentum;
+    float white, delta, earlier, momentum, kept_size;
 } shares;
 typedef struct {
     floats product, squares; /* of the parameters with the delta, and with themselves */
@@ -554,7 +554,7 @@ INLINE void step_values(arrays all, count start, count size, const float *white,
         floats delta = load(all.delta + at, left), earlier = load(all.earlier + at, left);
         floats old = load(all.parameters + at, left), even = load(white + column, left);
         floats change = multiply_add(even, of.white, multiply_add(earlier, of.earlier, delta * of.delta));
-        words may_change = (words)(old != 0.0f) | (words)(delta != 0.0f);
+        words may_change = (words)(old > of.kept_size) | (words)(old < -of.kept_size) | (words)(delta != 0.0f);
         sums->product += old * delta, sums->squares += old * old;
         floats momentum = multiply_add(earlier, of.momentum, even);
         floats stepped = old - (floats)((words)change & may_change);

@@ -239,7 +239,7 @@ def step_bands(
     count, is_writeable = len(places.table), arrays[3].flags.writeable and arrays[4].flags.writeable
     if not (LIBRARY and is_writeable and all(_has_places(array, places) for array in arrays)):
         return False
-    has_inputs = _is_in(roots, 4 * places.root_elements) and _is_in(shares, 16 * count)
+    has_inputs = _is_in(roots, 4 * places.root_elements) and _is_in(shares, 20 * count)
     if not (has_inputs and _is_out(totals, 16 * count) and _are_aligned(roots, shares, totals)):
         return False
     addresses = (ctypes.c_void_p * 5)(*map(_find, arrays))

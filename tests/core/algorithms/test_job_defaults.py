@@ -77,7 +77,7 @@ def test_slow_processors_count_only_the_fragments_that_they_aggregate():
 
 @pytest.mark.parametrize("parameters", [5 * 10**6, 5 * 10**8])
 def test_healthy_nodes_miss_no_round_and_repeat_no_step(parameters):
-    settings, step_seconds = DiLoCo().for_size(parameters), 0.64
+    settings, step_seconds = DiLoCo(prefer="speed").for_size(parameters), 0.64
     bandwidth = parameters / (0.1 * step_seconds) / 8
     fleet = make_fleet(
         settings, nodes=4, parameters=parameters, bandwidth=bandwidth, latency=0.04, step_seconds=step_seconds,

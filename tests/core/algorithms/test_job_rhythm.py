@@ -34,7 +34,7 @@ def test_work_and_budget_stretch_the_interval(busy, affordable, interval):
 
 
 def test_eight_nodes_merge_adapters_at_every_step_and_share_the_first_round():
-    timing, records = simulate(replace(JOBS["lora"], steps=128))
+    timing, records = simulate(replace(JOBS["lora"], steps=128), prefer="speed")
     assert timing.interval < 1.05 and timing.merges >= 15
     assert len({record.node for record in records if record.round // 4 == 1}) == 4
 

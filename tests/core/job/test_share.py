@@ -9,7 +9,7 @@ from tests.core.diloco.jobs import Cluster
 
 @pytest.mark.parametrize("step_seconds", [(1.0, 1.0), (1.0, 2.0, 10.0), (1.0,) * 8])
 async def test_time_is_that_of_all_speeds_together(loop, step_seconds):
-    cluster = Cluster(loop, 400)
+    cluster = Cluster(loop, 400, DiLoCo(overlap_steps=None, prefer="speed"))
     await wait_until_done([cluster.start(f"n{number}", seconds) for number, seconds in enumerate(step_seconds)])
 
     assert cluster.steps == list(range(400))

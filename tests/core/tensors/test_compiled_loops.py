@@ -276,7 +276,7 @@ def test_bands_that_end_behind_an_array_are_left_to_numpy(both, short):
         sums, totals = np.zeros(4 - (short == "sums")), np.zeros(2 - (short == "sums"))
         return [
             compiled_loops.measure_bands(values, values, places, ((2.0,), 0.05, 0.0), roots, sums),
-            compiled_loops.step_bands((values,) * 5, places, roots, np.zeros(4, np.float32), totals),
+            compiled_loops.step_bands((values,) * 5, places, roots, np.zeros(5, np.float32), totals),
         ]
 
     assert both(call) == [[short is None] * 2, [False] * 2]

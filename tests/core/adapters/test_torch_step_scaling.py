@@ -6,23 +6,24 @@ import pytest
 import schedulefree
 import torch
 
-from gradientmail_core.adapters.torch_adam_momentum import set_stride
+from gradientmail_core.adapters.torch_step_scaling import set_scaling
+from gradientmail_core.algorithms.job_rate import Scaling
 
 
 @pytest.fixture(autouse=True)
 def reset_stride():
     yield
-    set_stride(1)
+    set_scaling()
 
 
-def train(make, stride, compiles=False, **settings):
+def train(make, stride, compiles=False, nodes=1, lr=0.1, **settings):
     """Return the weights after some steps, and their optimizer."""
     torch.manual_seed(0)
     weights = torch.nn.Parameter(torch.randn(5))
-    optimizer = make([weights], lr=0.1, **settings)
+    optimizer = make([weights], lr=lr, **settings)
     getattr(optimizer, "train", bool)()
     step = torch.compile(optimizer.step, backend="eager") if compiles else optimizer.step
-    set_stride(stride)
+    set_scaling(Scaling(stride, nodes))
     for _ in range(4):
         weights.grad = torch.randn(5)
         step()
@@ -31,7 +32,7 @@ def train(make, stride, compiles=False, **settings):
 
 @pytest.mark.parametrize("make", [torch.optim.Adam, torch.optim.AdamW])
 @pytest.mark.parametrize("settings", [{}, {"fused": True}, {"foreach": True}], ids=str)
-@pytest.mark.parametrize(("stride", "beta"), [(2, 0.9**2), (3, 0.9**3), (100, 0.9**4)])
+@pytest.mark.parametrize(("stride", "beta"), [(2, 0.9**2), (3, 0.9**3), (100, 0.9**8)])
 def test_momentum_fades_with_the_steps_of_the_job(make, settings, stride, beta):
     weights, optimizer = train(make, stride, **settings)
     assert weights == train(make, 1, betas=(beta, 0.999), **settings)[0] != train(make, 1, **settings)[0]
@@ -39,8 +40,8 @@ def test_momentum_fades_with_the_steps_of_the_job(make, settings, stride, beta):
 
 
 def test_compiled_step_does_the_same():
-    expected = train(torch.optim.AdamW, 2)[0]
-    weights, optimizer = train(torch.optim.AdamW, 2, compiles=True)
+    expected = train(torch.optim.AdamW, 2, nodes=2)[0]
+    weights, optimizer = train(torch.optim.AdamW, 2, compiles=True, nodes=2)
     assert weights == pytest.approx(expected, abs=1e-5)
     assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
 
@@ -76,13 +77,42 @@ def test_training_does_not_stop_for_imports_before_there_is_an_optimizer():
     program = """
 import sys, torch
 import gradientmail_core.adapters.torch
-from gradientmail_core.adapters.torch_adam_momentum import set_stride
+from gradientmail_core.adapters.torch_step_scaling import set_scaling
+from gradientmail_core.algorithms.job_rate import Scaling
 
-set_stride(2)
+set_scaling(Scaling(2))
 print({"torch._dynamo", "torch.distributed.tensor"} & set(sys.modules))
 optimizer = torch.optim.Adam([torch.nn.Parameter(torch.ones(1))])
-set_stride(2)
-optimizer.step(lambda: print(optimizer.param_groups[0]["betas"]))
+set_scaling(Scaling(2))
+optimizer.register_step_pre_hook(lambda *_: print(optimizer.param_groups[0]["betas"]))
+optimizer.step()
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.splitlines() == ["set()", str((0.9**2, 0.999))]
+
+
+@pytest.mark.parametrize("make", [torch.optim.AdamW, torch.optim.SGD, torch.optim.RMSprop])
+@pytest.mark.parametrize("kind", [float, torch.tensor])
+def test_rate_grows_with_the_root_of_the_nodes(make, kind):
+    weights, optimizer = train(make, 1, nodes=4, lr=kind(0.125))
+    assert weights == train(make, 1, lr=kind(0.25))[0]
+    assert optimizer.param_groups[0]["lr"] == 0.125
+
+
+def test_optimizer_that_keeps_its_rate_in_a_state_is_not_scaled():
+    assert train(schedulefree.AdamWScheduleFree, 4, nodes=4)[0] == train(schedulefree.AdamWScheduleFree, 1)[0]
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+def test_closure_sees_and_sets_the_rate_of_the_script(by_name):
+    weight, seen = torch.nn.Parameter(torch.zeros(())), []
+    optimizer = torch.optim.SGD([weight], lr=1.0)
+
+    def closure():
+        seen.append(optimizer.param_groups[0]["lr"])
+        optimizer.param_groups[0]["lr"], weight.grad = 3.0, torch.ones(())
+        return 7
+
+    set_scaling(Scaling(4, 4))
+    assert (optimizer.step(closure=closure) if by_name else optimizer.step(closure)) == 7
+    assert (seen, weight.item(), optimizer.param_groups[0]["lr"]) == ([1.0], -6.0, 3.0)

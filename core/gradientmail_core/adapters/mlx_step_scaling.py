@@ -1,0 +1,75 @@
+"""Lets a step of MLX's optimizers stand for several of a shared job: with a higher rate and shorter memories.
+
+A compiled step would keep the numbers of its first call. So the factors are an array in the optimizer's state, which is
+an input of such a step. They are there only during the step, and the script's own values stay where they are.
+"""
+
+from typing import Any, Final
+from weakref import WeakSet
+
+import mlx.core as mx
+from mlx.optimizers import Adam, MultiOptimizer, Optimizer
+
+from gradientmail_core.adapters.instances import find_instances
+from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+
+KEY: Final = "gradientmail_scaling"
+
+
+class ScaledOptimizers:
+    """The optimizers of this process. A plain loop doesn't name its own, so they are looked for."""
+
+    def __init__(self) -> None:
+        self._optimizers = WeakSet(one for one in find_instances(Optimizer) if not isinstance(one, MultiOptimizer))
+
+    def set_scaling(self, scaling: Scaling = UNSCALED) -> None:
+        """Scale each optimizer step from now on."""
+        for optimizer in self._optimizers:
+            if optimizer.state.pop(KEY, None) is not None:
+                vars(optimizer).pop("apply_single", None)
+            if scaling.nodes > 1 and "learning_rate" in optimizer.state:
+                _scale(optimizer, scaling)
+
+
+def without_scaling(state: Any) -> Any:
+    """Return an optimizer's state as it is between two steps."""
+    if isinstance(state, dict):
+        return {name: without_scaling(value) for name, value in state.items() if name != KEY}
+    return list(map(without_scaling, state)) if isinstance(state, list) else state
+
+
+def _choose_factors(optimizer: Any, scaling: Scaling) -> list[float]:
+    """Return the factor of the rate, and Adam's betas."""
+    if not isinstance(optimizer, Adam):
+        momentum = getattr(optimizer, "betas", [getattr(optimizer, "momentum", 0.0)])[0]
+        return [scaling.choose_rate_factor(momentum)]
+    first, second = scaling.fade_momentum(optimizer.betas[0]), optimizer.betas[1]
+    factor = scaling.choose_rate_factor(first)
+    # MLX's Adam takes longer steps until its second moment has filled, which must take as many of the job's as alone.
+    faded = second**scaling.stride
+    if not optimizer.bias_correction:
+        return [factor, first, faded]
+    if not getattr(optimizer, "_schedulers", None):  # its counter has only this node's steps, and corrects for them
+        return [factor, first, second]
+    step = int(optimizer.step.item()) + 1
+    return [factor * ((1 - second**step) / (1 - faded**step)) ** 0.5, first, faded]
+
+
+def _scale(optimizer: Any, scaling: Scaling) -> None:
+    optimizer.state[KEY], stock = mx.array(_choose_factors(optimizer, scaling)), optimizer.apply_single
+
+    def apply_single(gradient: mx.array, parameter: mx.array, state: dict[str, Any]) -> mx.array:
+        rate, betas = optimizer.state["learning_rate"], getattr(optimizer, "betas", None)
+        factor, *faded = optimizer.state[KEY]
+        dtypes = {name: value.dtype for name, value in state.items() if faded}
+        optimizer.state["learning_rate"] = rate * factor
+        vars(optimizer).update({"betas": faded} if faded else {})
+        try:
+            stepped: mx.array = stock(gradient, parameter, state)
+        finally:
+            optimizer.state["learning_rate"] = rate
+            vars(optimizer).update({"betas": betas} if faded else {})
+        state.update({name: state[name].astype(dtype) for name, dtype in dtypes.items()})  # the betas are fp32
+        return stepped.astype(parameter.dtype)
+
+    optimizer.apply_single = apply_single

@@ -1,0 +1,70 @@
+"""By how much the nodes of a shared job raise their learning rate.
+
+The schedule counts the steps of all ``n`` nodes, but their mean moves only as far as one of them. Half of that factor,
+``sqrt(n)``, goes into each node's own rate, as it does for a larger batch with Adam (Pollux, arXiv 2008.12260). The
+other half goes into the merge: see :mod:`gradientmail_core.algorithms.job_step`.
+
+The *trend* corrects the exponent. It is the cosine of a merge with the earlier ones, minus what pure noise would give.
+It is positive while the merges lead on in one direction, and negative if they undo each other, as at a high rate.
+"""
+
+import math
+from typing import Final, NamedTuple
+
+TREND_WEIGHT: Final = 2.0
+"""The trend was 0.1 to 0.3 at recipes' rates, and -0.07 at the best ones. Eight nodes need 4 to 8 there, and 2."""
+FACTORS_PER_DOUBLING: Final = 8
+"""Factors are rounded, because a compiled optimizer may be compiled again for each new one."""
+MAX_STRIDE: Final = 8
+"""A ``beta1`` of 0.9 then becomes 0.43. Without any momentum, the loss was much higher."""
+USUAL_MOMENTUM: Final = 0.9
+"""The aggregator doesn't know the optimizer. Nearly all recipes use Adam with this ``beta1``."""
+MERGE_MEMORY: Final = 0.85
+"""The default factor by which earlier merges fade."""
+
+
+class Scaling(NamedTuple):
+    """How a node's optimizer step stands for several of the job's. The default changes nothing.
+
+    All nodes train ``stride`` steps during it, and are together worth so many ``nodes`` of equal speed. Their
+    merges are ``interval`` steps apart, and have this ``trend``; None until it is measured.
+    """
+
+    stride: int = 1
+    nodes: float = 1.0
+    trend: float | None = None
+    interval: float = 1.0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether anything changes. A node alone trains exactly as it does without the run."""
+        return self.stride > 1 or self.nodes > 1
+
+    def fade_momentum(self, momentum: float) -> float:
+        """Return the ``beta1`` with which Adam remembers as many steps of the job as alone (arXiv 2205.10287)."""
+        return momentum ** min(self.stride, MAX_STRIDE)
+
+    def choose_rate_factor(self, momentum: float | None = None) -> float:
+        """Return the factor of the learning rate, for an optimizer with this ``momentum`` if it isn't the usual one."""
+        trend = self.trend or 0.0
+        if momentum is not None and self.trend is not None:
+            usual = self.fade_momentum(USUAL_MOMENTUM)
+            trend += compute_noise_cosine(usual, self.interval) - compute_noise_cosine(momentum, self.interval)
+        exponent = min(max(0.5 + TREND_WEIGHT * trend, 0.0), 1.0)
+        return math.exp2(round(exponent * math.log2(self.nodes) * FACTORS_PER_DOUBLING) / FACTORS_PER_DOUBLING)
+
+
+UNSCALED: Final = Scaling()
+
+
+def compute_noise_cosine(momentum: float, steps: float, memory: float = MERGE_MEMORY, rounding: float = 0.0) -> float:
+    """Return the cosine of a delta of so many ``steps`` with the earlier ones, if all gradients are pure noise.
+
+    The optimizer's ``momentum`` carries each gradient into later deltas. Error feedback does the opposite: it takes
+    back the share of the squared length that ``rounding`` has added. Earlier deltas fade by the factor ``memory``.
+    """
+    momentum = min(max(momentum, 0.0), 0.999)
+    left = math.pow(momentum, steps)
+    with_last = momentum * (1 - left) ** 2 / (steps * (1 - momentum**2) - 2 * momentum * (1 - left))
+    product = (with_last / (1 - memory * left) - rounding) / (1 + 2 * rounding)
+    return product * math.sqrt((1 - memory**2) / (1 + 2 * memory * product))

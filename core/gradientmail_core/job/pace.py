@@ -1,0 +1,77 @@
+"""Sets the pace of one node in a job: whether it trains now, and how its steps are scaled."""
+
+import math
+from typing import Final
+
+from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.events import TooManyNodes
+from gradientmail_core.job.capacity import Capacity, count_busy_nodes
+from gradientmail_core.job.claim_sizes import count_nodes
+from gradientmail_core.job.claims import JobClaims, Merges
+from gradientmail_core.polling import PAID
+
+OLD_MAX_STRIDE: Final = 4
+"""Runs that don't scale their steps, such as those of formats 3 and 4, shorten the momentum only so far."""
+READS_PER_JOB: Final = 500
+"""A resting node reads the assignment at most so often. So it begins to train, and ends, at most 0.2 % too late."""
+
+
+class JobPace:
+    """Applies the job's :class:`Capacity` to the node with these ``claims``. All methods run on its event loop."""
+
+    def __init__(self, run: Run, host: Host, claims: JobClaims, merges: Merges) -> None:
+        self._run, self._host, self.claims, self._merges = run, host, claims, merges
+        self._reported_spare = 0
+
+    @property
+    def is_slowing(self) -> bool:
+        """Whether the node rests, or will once its loader has no further steps in advance."""
+        return self.claims.may_rest and not self.claims.find_capacity().has_place
+
+    async def may_train(self, upcoming: int, epoch_end: float = math.inf) -> bool:
+        """Return whether the node trains the first of its ``upcoming`` steps now.
+
+        Even a resting node makes one when the job has passed ``epoch_end``, because scripts expect one in each epoch.
+        """
+        claims = self.claims
+        if not self._run.manifest.scales_with_nodes:
+            return True
+        if claims.is_resting:
+            await claims.refresh(self._choose_read_interval(claims.find_capacity()))
+        self._report_spare(capacity := claims.find_capacity())
+        if not claims.may_rest:
+            return True
+        if upcoming == 1 and capacity.calls_for_change:
+            await claims.change_place()
+            if capacity.own.is_resting and not claims.is_resting:
+                await self._host.clock.sleep(self._merges.count_seconds_until_step())
+            capacity = claims.find_capacity()
+        if capacity.is_ending:
+            return True
+        is_needed = not claims.is_resting or upcoming > 1 or capacity.needs_trial(claims.trained)
+        return (is_needed or capacity.steps - claims.estimate_rest()[0] >= epoch_end) and not capacity.must_wait
+
+    def choose_scaling(self, stride: int) -> Scaling:
+        """Return how to scale a step during which all nodes train ``stride`` steps."""
+        if not self._run.scales_steps:
+            return Scaling(min(stride, OLD_MAX_STRIDE))
+        capacity = self.claims.find_capacity()
+        measures = capacity.measures
+        nodes = count_nodes([*capacity.training, *(() if self.claims.is_resting else (capacity.own,))])
+        if self.claims.may_rest:  # nodes that wait for a part of the time count for less
+            unmerged = max(2 * measures.delay, len(capacity.own.steps) - capacity.own.untrained)
+            nodes = min(nodes, count_busy_nodes(capacity.steps, len(capacity.training) + 1, unmerged))
+        return Scaling(stride, nodes, capacity.trusted_trend, max(measures.interval, 1.0))
+
+    def _choose_read_interval(self, capacity: Capacity) -> float:
+        speed = sum(1 / one.step_seconds for one in capacity.training if one.step_seconds > 0)
+        seconds = max(capacity.steps / READS_PER_JOB, 1) / speed if speed else 0.0
+        return min(max(seconds, PAID.floor), self._host.timeouts.heartbeat_interval)
+
+    def _report_spare(self, capacity: Capacity) -> None:
+        """Say which nodes aren't needed, as soon as the delay is measured, and again if they become more."""
+        spare = capacity.find_spare_nodes() if capacity.measures.delay and not capacity.is_ending else ()
+        if len(spare) > self._reported_spare:
+            self._reported_spare, nodes = len(spare), len(capacity.others) + 1
+            self._host.emit(TooManyNodes(nodes, spare, capacity.steps, capacity.delay, not self.claims.may_rest))

@@ -1,0 +1,30 @@
+import numpy as np
+import pytest
+
+from gradientmail_core.algorithms.job_rate import MERGE_MEMORY, Scaling, compute_noise_cosine
+
+
+@pytest.mark.parametrize(("trend", "factor"), [(None, 4), (0.0, 4), (0.125, 8), (1.0, 16), (-0.125, 2), (-1.0, 1)])
+def test_factor_follows_the_trend_from_one_to_the_nodes(trend, factor):
+    assert Scaling(16, 16, trend).choose_rate_factor() == factor
+    assert Scaling(1, 1, trend).choose_rate_factor() == 1
+
+
+def test_optimizer_without_momentum_is_not_taken_for_overshooting():
+    assert Scaling(4, 4, -compute_noise_cosine(0.9**4, 1)).choose_rate_factor(0.0) == 2
+
+
+@pytest.mark.parametrize(("momentum", "steps", "rounding"), [(0, 1, 0), (0.81, 1, 0), (0.43, 1, 0.12), (0.66, 5, 0.12)])
+def test_noise_has_the_predicted_cosine(momentum, steps, rounding):
+    draw, size, cosines = np.random.default_rng(0).standard_normal, 4000, []
+    average, earlier, error = np.zeros((3, size))
+    for _ in range(60):
+        delta = np.zeros(size)
+        for _ in range(steps):
+            average = momentum * average + draw(size)
+            delta += average
+        before, error = error, delta.std() * rounding**0.5 * draw(size)
+        delta += error - before
+        cosines.append(delta @ earlier / (np.linalg.norm(delta) * np.linalg.norm(earlier) or 1))
+        earlier = MERGE_MEMORY * earlier + delta
+    assert np.mean(cosines[30:]) == pytest.approx(compute_noise_cosine(momentum, steps, rounding=rounding), abs=0.01)

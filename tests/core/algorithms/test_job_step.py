@@ -1,0 +1,42 @@
+import numpy as np
+import pytest
+
+from gradientmail_core.algorithms.band_steps import StepArrays
+from gradientmail_core.algorithms.job_step import JobStep
+from gradientmail_core.algorithms.outer_optimizers import Isotropic
+from gradientmail_core.tensors import compiled_loops
+from gradientmail_core.tensors.schema import FragmentLayout, Piece
+
+DELTA, OTHER, WEIGHTS = np.random.default_rng(0).standard_normal((3, 16 * 512), np.float32)
+
+
+def step(gain, earlier, delta=DELTA, role="matrix", boost=1.0):
+    """Return the change by a merge of 16 nodes."""
+    piece, after = Piece("w", (16, 512), 0, role=role), np.empty((2, delta.size), np.float32)
+    JobStep(Isotropic(), FragmentLayout(0, (piece,)), {piece: gain}, 16, 16, boost).apply(
+        StepArrays(delta, earlier, WEIGHTS, *after)
+    )
+    return WEIGHTS - after[1]
+
+
+@pytest.mark.parametrize(
+    ("gain", "earlier", "options", "length"),
+    [
+        pytest.param(16, 0 * DELTA, {}, 4, id="independent deltas are added from the first round on"),
+        pytest.param(1, OTHER, {}, 1, id="a common correction is averaged"),
+        pytest.param(1, 5 * DELTA, {}, 4, id="a common direction that continues is added"),
+        pytest.param(1, 5 * DELTA, {"role": "head"}, 1, id="but not for the rows of tokens"),
+        pytest.param(16, -DELTA, {}, 1, id="a reversal is averaged"),
+        pytest.param(16, DELTA, {"boost": 0.0}, 1, id="and so is the end"),
+    ],
+)
+def test_length_along_the_mean(gain, earlier, options, length):
+    assert step(gain, earlier, **options) @ DELTA / (DELTA @ DELTA) == pytest.approx(length, rel=0.05)
+
+
+@pytest.mark.parametrize("is_compiled", [True, False])
+def test_values_that_no_node_trains_stay_exact(is_compiled, monkeypatch):
+    if not is_compiled:
+        monkeypatch.setattr(compiled_loops, "LIBRARY", None)
+    change = step(4, DELTA, DELTA * (OTHER > 0))
+    assert not change[OTHER <= 0].any() and change[OTHER > 0].all()

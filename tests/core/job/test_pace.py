@@ -1,0 +1,105 @@
+import asyncio
+
+import pytest
+
+from gradientmail_core import DiLoCo
+from gradientmail_core.events import TooManyNodes
+from gradientmail_core.job.capacity import count_carried_nodes
+from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.sim.node import wait_until_done
+from gradientmail_core.sim.store import NetworkConditions
+from tests.core.diloco.jobs import Cluster
+
+
+def start(cluster, step_seconds, latency=1.0):
+    """Start nodes whose merges take about six times the latency."""
+    nodes = {
+        name: cluster.start(name, seconds, min_nodes=len(step_seconds), rest_seconds=0.5)
+        for name, seconds in zip("abcdefgh", step_seconds, strict=False)
+    }
+    for store in cluster.stores.values():
+        store.network = NetworkConditions(latency=latency)
+    return nodes
+
+
+def find_verdict(node):
+    return next((at, event) for at, event in node.events if isinstance(event, TooManyNodes))
+
+
+async def test_nodes_that_the_job_cannot_carry_rest_and_are_named_early(loop):
+    cluster = Cluster(loop, 200)
+    nodes = start(cluster, [1.0] * 4)
+    await wait_until_done(nodes.values())
+
+    assert cluster.steps == list(range(200))
+    resting = tuple(name for name in nodes if cluster.count(name) <= 4)
+    assert len(resting) == 2
+    for node in nodes.values():
+        at, verdict = find_verdict(node)
+        assert verdict.spare == resting and at - node.started_at < 45
+        assert f"give back {' and '.join(resting)}" in str(verdict)
+    assert max(step.scaling.nodes for _, step in cluster.trained) == pytest.approx(2)
+    assert {step.position for step in dict(cluster.trained).values()} == {200}
+
+
+async def test_all_train_if_speed_is_preferred(loop):
+    cluster = Cluster(loop, 200, DiLoCo(prefer="speed"))
+    nodes = start(cluster, [1.0] * 4)
+    await wait_until_done(nodes.values())
+
+    assert min(map(cluster.count, nodes)) > 20
+    assert "may be worse" in str(find_verdict(nodes["a"])[1])
+
+
+async def test_resting_node_trains_when_the_others_have_crashed(loop):
+    cluster = Cluster(loop, 120)
+    nodes = start(cluster, [1.0] * 3)
+    while len(cluster.trained) < 15:
+        await asyncio.sleep(1)
+    resting, *others = sorted(nodes, key=cluster.count)
+    assert cluster.count(resting) == 0
+    for name in others:
+        await nodes[name].kill()
+    await nodes[resting].task
+
+    assert set(cluster.steps) == set(range(120))
+
+
+async def test_faster_node_takes_the_place_of_a_slower_one(loop):
+    cluster = Cluster(loop, 50)
+    slow = start(cluster, [4.0, 4.0], latency=0.03)
+    await asyncio.sleep(10)
+    await wait_until_done([*slow.values(), cluster.start("fast", 1.0)])
+
+    assert cluster.steps == list(range(50)) and cluster.count("fast") > 20
+
+
+async def test_resting_node_makes_a_step_in_each_epoch(loop):
+    cluster = Cluster(loop, 200)
+    cluster.job = Job(200, 40, 40)
+    nodes = start(cluster, [1.0] * 3)
+    await wait_until_done(nodes.values())
+
+    resting = min(nodes, key=cluster.count)
+    assert cluster.count(resting) < 10
+    assert {step.position for name, step in cluster.trained if name == resting} >= {40, 80, 120, 160, 200}
+
+
+async def test_node_alone_is_never_scaled(loop):
+    cluster = Cluster(loop, 30)
+    await cluster.start("a").task
+
+    assert not any(step.scaling.is_active for _, step in cluster.trained)
+
+
+async def test_nodes_count_each_other_between_their_claims(loop):
+    cluster = Cluster(loop, 100)
+    await wait_until_done(start(cluster, [4.0, 4.0], latency=0.03).values())
+
+    assert {(step.scaling.stride, round(step.scaling.nodes, 3)) for _, step in cluster.trained[6:-6]} == {(2, 2.0)}
+
+
+def test_fewer_nodes_are_carried_early_with_slow_merges_and_at_a_high_rate():
+    assert count_carried_nodes(300, 1) >= 8 and count_carried_nodes(2000, 7) >= 8
+    assert count_carried_nodes(300, 1, progress=0) <= 4 and count_carried_nodes(300, 1, trend=-0.07) < 5
+    assert count_carried_nodes(2000, 40) < 3
