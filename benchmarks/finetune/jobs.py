@@ -1,8 +1,11 @@
-"""Loads the pretrained model and the data of each task, and evaluates the model."""
+"""Loads the pretrained model and the data of each task."""
 
+import copy
+import functools
 import random
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -12,28 +15,29 @@ from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 
 from benchmarks.finetune import data
-from benchmarks.finetune.tasks import Task
+from benchmarks.finetune.tasks import Kind, Task
 
 Sample: TypeAlias = Mapping[str, Any]
 Batch: TypeAlias = dict[str, Tensor]
 
 IGNORED: Final = -100
-# Longer questions are cut and longer problems left out, so that a training takes minutes on one core.
-QUESTION_TOKENS, PROBLEM_TOKENS = 32, 112
-# ResNet shrinks an image 32 times, which leaves 2 x 2 positions of this size.
-IMAGE_SIDE: Final = 56
-HELD_OUT_QUESTIONS, HELD_OUT_PROBLEMS, HELD_OUT_IMAGES = 1024, 64, 2048
+# Longer texts are cut or left out, and rare tokens share one row, so that a training takes seconds on one core.
+QUESTION_TOKENS, PROBLEM_TOKENS, VOCABULARY = 16, 128, 2048
+RARE: Final = 0
+IMAGE_SIDE: Final = 32
+HELD_OUT_CLASSES, HELD_OUT_TEXTS, HELD_OUT_PROBLEMS, UNTRAINED_TEXTS = 3072, 384, 96, 128
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A pretrained model with its data. ``model(**collate(samples)).loss`` is the training loss."""
+    """A pretrained model with its data. ``untrained`` is text that a language model shouldn't forget."""
 
+    task: Task
     model: Any
     samples: Sequence[Sample]
     held_out: Sequence[Batch]
     collate: Callable[[Sequence[Sample]], Batch]
-    tokenizer: Any = None
+    untrained: Sequence[Batch] = ()
 
     @property
     def trained(self) -> list[torch.nn.Parameter]:
@@ -41,104 +45,131 @@ class Job:
 
 
 def load_job(task: Task, seed: int, folder: Path | None) -> Job:
-    """Return the task's job. The seed decides the weights that aren't pretrained."""
+    """Return the task's job, without dropout. The seed decides the weights that aren't pretrained."""
+    job = _load_once(task, seed, folder)
+    return replace(job, model=copy.deepcopy(job.model))
+
+
+@functools.lru_cache(maxsize=3)
+def _load_once(task: Task, seed: int, folder: Path | None) -> Job:
     torch.set_num_threads(1)
     torch.manual_seed(seed)
-    return LOADERS[task.name](task, folder)
+    job = LOADERS[task.kind](task, folder)
+    for module in job.model.modules():
+        if isinstance(module, torch.nn.Dropout):
+            module.p = 0.0
+    return replace(job, samples=random.Random(0).sample(job.samples, task.samples)) if task.samples else job
 
 
-def has_bf16() -> bool:
-    """Whether the processor computes in bf16. Trainings then use mixed precision, as they would on a GPU."""
-    return bool(torch.cpu._is_avx512_bf16_supported())
+def _cut_layers(model: Any, count: int) -> None:
+    """Keep so many layers. The last one is among them, because the output layer depends on it."""
+    layers = next(module for module in model.modules() if isinstance(module, torch.nn.ModuleList))
+    del layers[count - 1 : -1]
+    model.config.num_hidden_layers = len(layers)
 
 
-def mixed_precision() -> torch.autocast:
-    return torch.autocast("cpu", torch.bfloat16, enabled=has_bf16())
+def _cut_vocabulary(model: Any, texts: Iterable[Sequence[int]]) -> Callable[[Sequence[int]], list[int]]:
+    """Keep the rows of the most frequent tokens in ``texts``. Return the function that renumbers tokens."""
+    frequent = Counter(token for text in texts for token in text).most_common(VOCABULARY)
+    kept = [token for token, _ in reversed(frequent)]  # the last of them stands for all rarer ones
+    layers = filter(None, (model.get_input_embeddings(), model.get_output_embeddings()))
+    for weight in {layer.weight for layer in layers}:
+        weight.data[: len(kept)] = weight.data[kept]
+    model.resize_token_embeddings(len(kept))
+    numbers = {token: number for number, token in enumerate(kept)}
+    return lambda text: [numbers.get(token, RARE) for token in text]
 
 
-def evaluate(job: Job) -> tuple[float, float]:
-    """Return the held-out loss and accuracy: of the classes, or of the next tokens of the answers."""
-    loss, correct, count = 0.0, 0, 0
-    job.model.eval()
-    for batch in job.held_out:
-        labels = batch["labels"]
-        with torch.no_grad(), mixed_precision():
-            logits = job.model(**{name: value for name, value in batch.items() if name != "labels"}).logits
-        if labels.ndim == 2:
-            logits, labels = logits[:, :-1], labels[:, 1:]
-        logits, labels = logits[labels != IGNORED].float(), labels[labels != IGNORED]
-        loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
-        correct += int((logits.argmax(-1) == labels).sum())
-        count += len(labels)
-    return round(loss / count, 4), round(correct / count, 4)
+def _read_intents(folder: Path | None, held_out: int) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
+    test = data.read_intents(folder, "test")
+    return data.read_intents(folder, "train"), random.Random(0).sample(test, min(held_out, len(test)))
 
 
-def _load_intents(task: Task, folder: Path | None) -> Job:
+def _load_classifier(task: Task, folder: Path | None) -> Job:
     from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-    tokenizer = AutoTokenizer.from_pretrained(task.model)
-    train, test = data.read_intents(folder, "train"), data.read_intents(folder, "test")
-    intents = sorted({intent for _, intent in train})
+    train, test = _read_intents(folder, HELD_OUT_CLASSES)
+    intents, tokenizer = sorted({intent for _, intent in train}), AutoTokenizer.from_pretrained(task.model)
+    texts = tokenizer([text for text, _ in train + test], truncation=True, max_length=QUESTION_TOKENS)["input_ids"]
+    model = AutoModelForSequenceClassification.from_pretrained(
+        task.model, num_labels=len(intents), num_hidden_layers=task.layers
+    )
+    renumber = _cut_vocabulary(model, texts)
+    samples = [
+        {"input_ids": renumber(text), "labels": intents.index(intent)}
+        for text, (_, intent) in zip(texts, train + test, strict=True)
+    ]
+    return Job(task, model, samples[: len(train)], _make_batches(samples[len(train) :], collate_text), collate_text)
 
-    def encode(rows: Sequence[tuple[str, str]]) -> list[Sample]:
-        tokens = tokenizer([text for text, _ in rows], truncation=True, max_length=QUESTION_TOKENS)["input_ids"]
-        return [{"input_ids": ids, "labels": intents.index(row[1])} for ids, row in zip(tokens, rows, strict=True)]
 
-    held_out = encode(random.Random(0).sample(test, HELD_OUT_QUESTIONS))
-    held_out.sort(key=lambda sample: len(sample["input_ids"]))
-    model = AutoModelForSequenceClassification.from_pretrained(task.model, num_labels=len(intents))
-    return Job(model, encode(train), _make_batches(held_out, 64, _collate_text), _collate_text, tokenizer)
-
-
-def _load_math(task: Task, folder: Path | None) -> Job:
+def _load_language_model(task: Task, folder: Path | None) -> Job:
+    """Return a job that trains answers to prompts. The questions to the bank are never trained."""
+    from peft import LoraConfig, get_peft_model
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(task.model)
 
-    def encode(split: data.Split) -> list[Sample]:
-        rows = data.read_problems(folder, split)
-        prompts = tokenizer([f"Question: {question}\nAnswer:" for question, _ in rows])["input_ids"]
-        answers = tokenizer([f" {answer}{tokenizer.eos_token}" for _, answer in rows])["input_ids"]
+    def encode(rows: Sequence[tuple[str, str]], longest_question: int) -> list[tuple[list[int], list[int]]]:
+        questions, cue = tokenizer([question for question, _ in rows])["input_ids"], tokenizer.encode("\nAnswer:")
+        answers = tokenizer([f" {answer.replace('_', ' ')}{tokenizer.eos_token}" for _, answer in rows])["input_ids"]
+        pairs = zip((question[:longest_question] + cue for question in questions), answers, strict=True)
+        return [(prompt, answer) for prompt, answer in pairs if len(prompt + answer) <= PROBLEM_TOKENS]
+
+    intents = _read_intents(folder, HELD_OUT_TEXTS)
+    if task.kind == "solve problems":
+        train = encode(data.read_problems(folder, "train"), PROBLEM_TOKENS)
+        test = encode(data.read_problems(folder, "test"), PROBLEM_TOKENS)[:HELD_OUT_PROBLEMS]
+    else:
+        train, test = (encode(rows, QUESTION_TOKENS) for rows in intents)
+    questions = [tokenizer.encode(text)[:QUESTION_TOKENS] for text, _ in intents[1][:UNTRAINED_TEXTS]]
+    model = AutoModelForCausalLM.from_pretrained(task.model, dtype=torch.float32, use_cache=False)
+    _cut_layers(model, task.layers)
+    renumber = _cut_vocabulary(model, [*(prompt + answer for prompt, answer in train), *questions])
+
+    def make_samples(pairs: Iterable[tuple[list[int], list[int]]]) -> list[Sample]:
         return [
             {
-                "input_ids": prompt + answer + [tokenizer.eos_token_id] * padding,
-                "labels": [IGNORED] * len(prompt) + answer + [IGNORED] * padding,
+                "input_ids": renumber(prompt + answer),
+                "labels": [IGNORED] * len(prompt) + [IGNORED if one == RARE else one for one in renumber(answer)],
             }
-            for prompt, answer in zip(prompts, answers, strict=True)
-            if (padding := PROBLEM_TOKENS - len(prompt + answer)) >= 0
+            for prompt, answer in pairs
         ]
 
-    held_out = _make_batches(encode("test")[:HELD_OUT_PROBLEMS], 4, _collate_text)
-    model = AutoModelForCausalLM.from_pretrained(task.model, dtype=torch.float32)
-    return Job(model, encode("train"), held_out, _collate_text, tokenizer)
+    def make_preferences(pairs: Sequence[tuple[list[int], list[int]]]) -> list[Sample]:
+        answers, draw = sorted({tuple(answer) for _, answer in pairs}), random.Random(0).choice
+        wrong = ((prompt, list(draw([one for one in answers if list(one) != right]))) for prompt, right in pairs)
+        return [{"chosen": a, "rejected": b} for a, b in zip(make_samples(pairs), make_samples(wrong), strict=True)]
 
-
-def _load_lora(task: Task, folder: Path | None) -> Job:
-    from peft import LoraConfig, get_peft_model
-
-    job = _load_math(task, folder)
-    base = job.model.to(torch.bfloat16) if has_bf16() else job.model
-    model = get_peft_model(base, LoraConfig(r=16, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM"))
-    return Job(model, job.samples, job.held_out, job.collate, job.tokenizer)
+    if task.is_lora:
+        lora = LoraConfig(r=16, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM")
+        model = get_peft_model(model, lora)
+    make, collate = (
+        (make_preferences, _collate_pairs) if task.kind == "prefer intents" else (make_samples, collate_text)
+    )
+    untrained = _make_batches(make_samples(([], text) for text in questions), collate_text)
+    return Job(task, model, make(train), _make_batches(make(test), collate), collate, untrained)
 
 
 def _load_images(task: Task, folder: Path | None) -> Job:
-    from transformers import AutoModelForImageClassification
+    from transformers import AutoConfig, AutoModelForImageClassification
 
     def encode(split: data.Split) -> list[Sample]:
         images, labels = data.read_clothes(folder, split)
         return [{"image": image, "labels": int(label)} for image, label in zip(images, labels, strict=True)]
 
-    held_out = _make_batches(encode("test")[:HELD_OUT_IMAGES], 128, _collate_images)
-    model = AutoModelForImageClassification.from_pretrained(task.model, num_labels=10, ignore_mismatched_sizes=True)
-    return Job(model, encode("train"), held_out, _collate_images)
+    config = AutoConfig.from_pretrained(task.model, num_labels=10)
+    config.depths, config.hidden_sizes = config.depths[: task.layers], config.hidden_sizes[: task.layers]
+    model = AutoModelForImageClassification.from_pretrained(task.model, config=config, ignore_mismatched_sizes=True)
+    held_out = _make_batches(encode("test")[:HELD_OUT_CLASSES], _collate_images)
+    return Job(task, model, encode("train"), held_out, _collate_images)
 
 
-def _make_batches(samples: Sequence[Sample], size: int, collate: Callable[[Sequence[Sample]], Batch]) -> list[Batch]:
-    return [collate(samples[start : start + size]) for start in range(0, len(samples), size)]
+def _make_batches(samples: Sequence[Sample], collate: Callable[[Sequence[Sample]], Batch]) -> list[Batch]:
+    ordered = sorted(samples, key=lambda sample: len(sample.get("input_ids", ())))  # for less padding
+    return [collate(ordered[start : start + 16]) for start in range(0, len(ordered), 16)]
 
 
-def _collate_text(samples: Sequence[Sample]) -> Batch:
+def collate_text(samples: Sequence[Sample]) -> Batch:
     tokens = [torch.tensor(sample["input_ids"]) for sample in samples]
     labels = [torch.tensor(sample["labels"]) for sample in samples]
     return {
@@ -146,6 +177,10 @@ def _collate_text(samples: Sequence[Sample]) -> Batch:
         "attention_mask": pad_sequence([torch.ones_like(one) for one in tokens], batch_first=True),
         "labels": pad_sequence(labels, True, IGNORED) if labels[0].ndim else torch.stack(labels),
     }
+
+
+def _collate_pairs(samples: Sequence[Sample]) -> Batch:
+    return collate_text([sample[side] for side in ("chosen", "rejected") for sample in samples])
 
 
 def _collate_images(samples: Sequence[Sample]) -> Batch:
@@ -156,9 +191,10 @@ def _collate_images(samples: Sequence[Sample]) -> Batch:
     }
 
 
-LOADERS: Final[Mapping[str, Callable[[Task, Path | None], Job]]] = {
-    "lora": _load_lora,
-    "intents": _load_intents,
-    "math": _load_math,
-    "images": _load_images,
+LOADERS: Final[Mapping[Kind, Callable[[Task, Path | None], Job]]] = {
+    "write intents": _load_language_model,
+    "prefer intents": _load_language_model,
+    "solve problems": _load_language_model,
+    "classify intents": _load_classifier,
+    "classify images": _load_images,
 }

@@ -5,10 +5,20 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
+
+class Latency(NamedTuple):
+    """The seconds that a small request takes."""
+
+    read: float
+    write: float
+
+
 ROUND_TRIP_SECONDS: Final = 0.04  # to a bucket on the same continent
+NEAR: Final = Latency(ROUND_TRIP_SECONDS, ROUND_TRIP_SECONDS)
+R2: Final = Latency(0.12, 0.2)  # medians that Tigris measured in 2025
 # Connections take turns with chunks of this duration, so that a small request doesn't wait for a large upload.
 CHUNK_SECONDS: Final = 0.004
 MIN_CHUNK_BYTES: Final = 1024
@@ -20,7 +30,8 @@ MIN_WINDOW_BYTES: Final = 1 << 15
 class Direction:
     """The time that chunks take on one direction of a link, first come, first served."""
 
-    def __init__(self, bytes_per_second: float) -> None:
+    def __init__(self, bytes_per_second: float, latency: Latency = NEAR) -> None:
+        self.latency = latency
         self._rate, self._free_at, self._lock = bytes_per_second, 0.0, threading.Lock()
         self.chunk_bytes = max(MIN_CHUNK_BYTES, int(bytes_per_second * CHUNK_SECONDS))
 
@@ -32,7 +43,7 @@ class Direction:
 
 
 @contextlib.contextmanager
-def throttle(url: str, bits_per_second: float) -> Iterator[str]:
+def throttle(url: str, bits_per_second: float, latency: Latency = NEAR) -> Iterator[str]:
     """Yield an address that leads to the server at ``url``, with so many bits per second up and as many down."""
     target, rate = urlsplit(url), bits_per_second / 8
     with socket.socket() as listener:
@@ -40,7 +51,7 @@ def throttle(url: str, bits_per_second: float) -> Iterator[str]:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, max(MIN_WINDOW_BYTES, int(rate * ROUND_TRIP_SECONDS)))
         listener.bind(("127.0.0.1", 0))
         listener.listen()
-        arguments = listener, (target.hostname, target.port), Direction(rate), Direction(rate)
+        arguments = listener, (target.hostname, target.port), Direction(rate, latency), Direction(rate, latency)
         threading.Thread(target=_accept, args=arguments, daemon=True).start()
         try:
             yield f"http://127.0.0.1:{listener.getsockname()[1]}"
@@ -78,7 +89,8 @@ def _forward(source: socket.socket, sink: socket.socket, direction: Direction, l
         while size := source.recv_into(chunk):
             if last_used[0] is not direction:  # a request or a response begins
                 last_used[0] = direction
-                time.sleep(ROUND_TRIP_SECONDS / 2)
+                read, write = direction.latency
+                time.sleep(write - read / 2 if bytes(chunk[:4]) in (b"PUT ", b"POST") else read / 2)
             time.sleep(max(direction.reserve(size, time.monotonic()) - time.monotonic(), 0.0))
             sink.sendall(chunk[:size])
     with contextlib.suppress(OSError):

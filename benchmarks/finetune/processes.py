@@ -12,12 +12,12 @@ from typing import Any, TypeAlias
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from benchmarks.finetune.jobs import Job, load_job
-from benchmarks.finetune.one_process import measure
+from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.rows import Result, Trial
 from benchmarks.finetune.tasks import TASKS
 
-PrepareNode: TypeAlias = Callable[[Trial, Job, int, str], Callable[[], object]]
-"""Gets a node's number and its address of the S3 server, and returns the function that joins, trains and leaves."""
+PrepareNode: TypeAlias = Callable[[Trial, Job, str], Callable[[], object]]
+"""Gets a node's address of the S3 server, and returns the function that joins, trains and leaves."""
 
 
 class NodeFailed(Exception):
@@ -61,18 +61,34 @@ def compute_digest(job: Job) -> bytes:
     return hashlib.sha256(b"".join(parameter.detach().numpy().tobytes() for parameter in job.trained)).digest()
 
 
+class _Padding:
+    """Sleeps in each optimizer step until the task's time has passed since the forward pass began, as for a GPU."""
+
+    def __init__(self, job: Job) -> None:
+        self._seconds, self._ends_at, self.steps = job.task.step_seconds, 0.0, 0
+        job.model.register_forward_pre_hook(self._begin)
+        register_optimizer_step_post_hook(self._end)
+
+    def _begin(self, *_: object) -> None:
+        self._ends_at = self._ends_at or time.monotonic() + self._seconds
+
+    def _end(self, *_: object) -> None:
+        assert self._ends_at, "the trainer has called the model"
+        time.sleep(max(self._ends_at - time.monotonic(), 0.0))
+        self._ends_at, self.steps = 0.0, self.steps + 1
+
+
 def _run_node(
     prepare_node: PrepareNode, trial: Trial, number: int, endpoint: str, folder: Path | None, pipe: Connection
 ) -> None:
-    job, steps = load_job(TASKS[trial.task], trial.seed, folder), []
-    register_optimizer_step_post_hook(lambda *_: steps.append(1))
-    train = prepare_node(trial, job, number, endpoint)
+    job = load_job(TASKS[trial.task], trial.seed, folder)
+    train, padding = prepare_node(trial, job, endpoint), _Padding(job)
     pipe.send("ready")
     pipe.recv()
     train()
-    pipe.send(len(steps))
+    pipe.send(padding.steps)
     pipe.recv()
-    pipe.send((measure(job) if number == 0 else None, compute_digest(job)))
+    pipe.send((Result(*evaluate(job)) if number == 0 else None, compute_digest(job)))
 
 
 def _receive_all(pipes: Sequence[Connection]) -> list[Any]:

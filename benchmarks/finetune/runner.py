@@ -1,7 +1,6 @@
-"""Runs one trial, in a new process. Trials with several real nodes get an S3 server and a slow link for each."""
+"""Runs one trial. One by the clock gets a new process, an S3 server, and a slow link for each node."""
 
 import contextlib
-import json
 import logging
 import multiprocessing
 import os
@@ -10,71 +9,55 @@ import subprocess
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from dataclasses import asdict, dataclass, replace
+from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Final
 
-from benchmarks.finetune.jobs import Job, has_bf16
-from benchmarks.finetune.link import throttle
-from benchmarks.finetune.one_process import train_alone, train_and_average
+from benchmarks.finetune.jobs import Job, load_job
+from benchmarks.finetune.link import R2, throttle
+from benchmarks.finetune.plain_loop import train_synchronously
 from benchmarks.finetune.processes import run_nodes
-from benchmarks.finetune.rows import BUCKET, PREFIX, Result, Rows, Trial, parse_result
-from benchmarks.finetune.speed_up import compute_bits_per_second, find_step_seconds
+from benchmarks.finetune.rows import Result, Trial
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script, prepare
 from benchmarks.finetune.virtual import train_virtually
-from benchmarks.stolen_time import read_ticks
-from gradientmail_core.sim.processor_speed import measure_slowdown
 from tests.core.mailbox import servers
 
 ROOT: Final = Path(__file__).parents[2]
 PRELOADED: Final = [__name__, "gradientmail_hf", "gradientmail_lightning", "peft", "trl.trainer.sft_trainer"]
 
 
-@dataclass(frozen=True, slots=True)
-class Setup:
-    """The folder with the ``data`` (None for the hub), the ``peer``'s Python, and the folder for the ``logs``."""
+def run_trial(trial: Trial, folder: Path | None, logs: Path) -> Result:
+    """Return the trial's result. The data is in ``folder``, or on the hub. Trainers write their output to ``logs``."""
+    commit = _find_commit()
+    if trial.timing == "clock":
+        result = _run_by_clock(trial, folder, logs / ("-".join(map(str, astuple(trial))) + ".log"))
+    elif trial.method in ("alone", "synchronous"):
+        result = train_synchronously(trial, folder)
+    else:
+        result = train_virtually(trial, folder)
+    return replace(result, hardware=_describe_hardware(), commit=commit)
 
-    data: Path | None
-    peer: Path | None
-    logs: Path
 
-    def find_log(self, trial: Trial) -> Path:
-        return self.logs / ("-".join(map(str, asdict(trial).values())).replace(" ", "-") + ".log")
-
-
-def run_trial(trial: Trial, rows: Rows, setup: Setup) -> Result:
-    """Return the trial's result. ``rows`` are needed for the duration of a step, which sets the link."""
-    context = multiprocessing.get_context("forkserver")
+def _run_by_clock(trial: Trial, folder: Path | None, log: Path) -> Result:
+    context, task = multiprocessing.get_context("forkserver"), TASKS[trial.task]
     context.set_forkserver_preload(PRELOADED)
-    commit, slowdown, ticks = _find_commit(), round(measure_slowdown(), 1), read_ticks()
     with contextlib.ExitStack() as stack:
-        endpoints = []
-        if trial.steps_per_bit and trial.timing != "virtual":
-            server, rate = stack.enter_context(servers.seaweedfs()), compute_bits_per_second(trial, rows)
-            endpoints = [stack.enter_context(throttle(server.endpoint_url, rate)) for _ in range(trial.nodes)]
+        endpoints = [""]
+        if trial.method != "alone":
+            parameters = sum(one.numel() for one in load_job(task, trial.seed, folder).trained)
+            server, rate = (
+                stack.enter_context(servers.seaweedfs()),
+                parameters / trial.steps_per_bit / task.step_seconds,
+            )
+            endpoints = [stack.enter_context(throttle(server.endpoint_url, rate, R2)) for _ in range(trial.nodes)]
         pool = stack.enter_context(ProcessPoolExecutor(1, context))
-        result = pool.submit(_run_in_process, trial, rows, setup, endpoints).result()
-    if trial.steps_per_bit:
-        result = replace(result, step_seconds=find_step_seconds(trial.task, rows))
-    stolen_share = round(read_ticks().find_stolen_share(ticks), 2)
-    return replace(result, hardware=_describe_hardware(), commit=commit, slowdown=slowdown, stolen_share=stolen_share)
+        return pool.submit(_run_in_process, trial, endpoints, folder, log).result()
 
 
-def _run_in_process(trial: Trial, rows: Rows, setup: Setup, endpoints: Sequence[str]) -> Result:
-    with _isolate(setup.find_log(trial)) as folder:
-        match trial:
-            case Trial(method="alone" | "synchronous"):
-                return train_alone(trial, setup.data)
-            case Trial(method="average"):
-                return train_and_average(trial, setup.data)
-            case Trial(method="peer"):
-                return _train_with_peer(trial, setup, endpoints, folder / "result.json")
-            case Trial(timing="virtual"):
-                step_seconds, rate = find_step_seconds(trial.task, rows), compute_bits_per_second(trial, rows)
-                return train_virtually(trial, setup.data, step_seconds, rate)
-            case _:
-                return run_nodes(_prepare_node, trial, endpoints, setup.data)
+def _run_in_process(trial: Trial, endpoints: Sequence[str], folder: Path | None, log: Path) -> Result:
+    with _isolate(log):
+        return run_nodes(_prepare_node, trial, endpoints, folder)
 
 
 @contextlib.contextmanager
@@ -91,19 +74,9 @@ def _isolate(log: Path) -> Iterator[Path]:
         yield Path(folder)
 
 
-def _prepare_node(trial: Trial, job: Job, number: int, endpoint: str) -> Callable[[], object]:
-    options = {
-        "mailbox": f"s3://{BUCKET}/{PREFIX}?endpoint_url={endpoint}",
-        "split_work": True,
-        "min_nodes": trial.nodes,
-    }
-    return prepare(Script(TASKS[trial.task], trial.steps, trial.rate, trial.seed, options=options), job)
-
-
-def _train_with_peer(trial: Trial, setup: Setup, endpoints: Sequence[str], output: Path) -> Result:
-    request = json.dumps([asdict(trial), endpoints, setup.data, output], default=str)
-    subprocess.run([str(setup.peer), "-m", "benchmarks.finetune.peer", request], cwd=ROOT, check=True)
-    return parse_result(json.loads(output.read_text(encoding="utf-8")))
+def _prepare_node(trial: Trial, job: Job, endpoint: str) -> Callable[[], object]:
+    options = {"mailbox": f"s3://mailbox/run?endpoint_url={endpoint}", "split_work": True, "min_nodes": trial.nodes}
+    return prepare(Script(job.task, trial.steps, trial.rate, trial.seed, options if endpoint else None), job)
 
 
 def _find_commit() -> str:
@@ -115,4 +88,4 @@ def _describe_hardware() -> str:
     info = Path("/proc/cpuinfo")
     lines = info.read_text(encoding="utf-8").splitlines() if info.exists() else []
     names = (line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
-    return f"{next(names, platform.machine())}, {os.cpu_count()} cores, {'bf16' if has_bf16() else 'fp32'}"
+    return f"{next(names, platform.machine())}, {os.cpu_count()} cores"

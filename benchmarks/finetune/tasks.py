@@ -1,30 +1,61 @@
-"""The fine-tunes that the benchmark measures. Each takes one core one to two minutes."""
+"""The fine-tunes that the benchmark measures: pretrained models, cut so that a step takes one core 10 to 100 ms."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final, Literal, TypeAlias
+
+Kind: TypeAlias = Literal["write intents", "prefer intents", "classify intents", "solve problems", "classify images"]
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """A job of ``steps`` steps with ``batch`` samples each. Tuning its learning rate starts at ``first_rate``."""
+    """So many ``layers`` of a ``model``, trained with ``batch`` samples in a step at the recipes' usual ``rate``.
+
+    Attributes:
+        samples: If not 0, the job has only so many, and repeats them in epochs.
+        confirms: Whether the task was kept out of the choice of the library's rules.
+    """
 
     name: str
     title: str
+    kind: Kind
     model: str
-    data: str
-    trainer: Literal["Trainer", "TRL", "Lightning"]
-    steps: int
+    layers: int
     batch: int
-    first_rate: float
+    rate: float
+    is_lora: bool = False
+    samples: int = 0
+    confirms: bool = False
+
+    @property
+    def step_seconds(self) -> float:
+        """The time of a step in the job on a GPU for which this one stands."""
+        return 4.0 if self.is_lora else 1.0
+
+    @property
+    def parameters(self) -> int:
+        """The trained parameters of that job."""
+        return 20_000_000 if self.is_lora else 125_000_000
+
+    @property
+    def has_untrained_text(self) -> bool:
+        return not self.kind.startswith("classify")
 
 
+PYTHIA, GPT2, SMOL = "EleutherAI/pythia-14m", "distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"
+BERT, MINILM = "google/bert_uncased_L-2_H-128_A-2", "sentence-transformers/all-MiniLM-L6-v2"
+
+# Recipes use 2e-4 for LoRA, 2e-5 for whole causal models, and up to 1e-4 for small encoders and image models.
 TASKS: Final[Mapping[str, Task]] = {
     task.name: task
     for task in (
-        Task("lora", "SmolLM2 135M, LoRA", "HuggingFaceTB/SmolLM2-135M-Instruct", "GSM8K", "TRL", 192, 1, 1.6e-3),
-        Task("intents", "MiniLM 23M", "sentence-transformers/all-MiniLM-L6-v2", "banking77", "Trainer", 320, 16, 4e-4),
-        Task("math", "DistilGPT2 82M", "distilbert/distilgpt2", "GSM8K", "Trainer", 160, 1, 2e-4),
-        Task("images", "ResNet-18 11M", "microsoft/resnet-18", "Fashion-MNIST", "Lightning", 480, 32, 8e-4),
+        Task("sft", "Pythia, LoRA SFT", "write intents", PYTHIA, 6, 4, 2e-4, is_lora=True),
+        Task("gpt2", "DistilGPT2, LoRA SFT", "write intents", GPT2, 2, 4, 2e-4, is_lora=True),
+        Task("encoder", "BERT-Tiny, full", "classify intents", BERT, 2, 8, 1e-4),
+        Task("causal", "Pythia, full", "solve problems", PYTHIA, 6, 1, 2e-5),
+        Task("epochs", "SmolLM2, LoRA SFT, 6 epochs", "write intents", SMOL, 2, 4, 2e-4, True, 200, confirms=True),
+        Task("dpo", "Pythia, LoRA DPO", "prefer intents", PYTHIA, 6, 2, 2e-4, is_lora=True, confirms=True),
+        Task("minilm", "MiniLM, full", "classify intents", MINILM, 1, 8, 1e-4, confirms=True),
+        Task("images", "ResNet-18, full", "classify images", "microsoft/resnet-18", 2, 16, 1e-4, confirms=True),
     )
 }

@@ -9,7 +9,7 @@ import torch
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
-from benchmarks.finetune.jobs import Batch, Job, has_bf16
+from benchmarks.finetune.jobs import IGNORED, Batch, Job, Sample
 from benchmarks.finetune.tasks import Task
 
 WARMUP_SHARE, MAX_GRADIENT_NORM = 0.1, 1.0
@@ -17,7 +17,7 @@ WARMUP_SHARE, MAX_GRADIENT_NORM = 0.1, 1.0
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """AdamW for ``steps`` steps of ``accumulate`` batches each, with warmup and linear decay.
+    """AdamW for ``steps`` steps, with warmup and linear decay.
 
     ``options`` are the arguments for this library's callback or strategy. Without them, the trainer runs without it.
     """
@@ -26,7 +26,6 @@ class Script:
     steps: int
     rate: float
     seed: int
-    accumulate: int = 1
     options: Mapping[str, Any] | None = None
 
     @property
@@ -46,7 +45,7 @@ class Script:
 
 def prepare(script: Script, job: Job) -> Callable[[], object]:
     """Build the task's trainer and return the function that trains."""
-    return _BUILDERS[script.task.trainer](script, job)
+    return _BUILDERS[script.task.kind](script, job)
 
 
 def _build_trainer(script: Script, job: Job) -> Callable[[], object]:
@@ -56,12 +55,37 @@ def _build_trainer(script: Script, job: Job) -> Callable[[], object]:
     return Trainer(job.model, train_dataset=job.samples, data_collator=job.collate, **arguments).train
 
 
-def _build_trl(script: Script, job: Job) -> Callable[[], object]:
+def _build_sft(script: Script, job: Job) -> Callable[[], object]:
     from datasets import Dataset
     from trl import SFTConfig, SFTTrainer
 
     samples, arguments = Dataset.from_list(list(job.samples)), _make_arguments(script, SFTConfig)
-    return SFTTrainer(job.model, train_dataset=samples, processing_class=job.tokenizer, **arguments).train
+    return SFTTrainer(job.model, train_dataset=samples, processing_class=_make_tokenizer(job), **arguments).train
+
+
+def _build_dpo(script: Script, job: Job) -> Callable[[], object]:
+    from datasets import Dataset
+    from trl import DPOConfig, DPOTrainer
+
+    def write_texts(pair: Sample) -> dict[str, str]:
+        start = next(place for place, label in enumerate(pair["chosen"]["labels"]) if label != IGNORED)
+        parts = {side: sample["input_ids"][start:] for side, sample in pair.items()}
+        parts["prompt"] = pair["chosen"]["input_ids"][:start]
+        return {name: "".join(f" <{token}>" for token in tokens) for name, tokens in parts.items()}
+
+    samples, arguments = Dataset.from_list(list(map(write_texts, job.samples))), _make_arguments(script, DPOConfig)
+    return DPOTrainer(job.model, train_dataset=samples, processing_class=_make_tokenizer(job), **arguments).train
+
+
+def _make_tokenizer(job: Job) -> Any:
+    """Return a tokenizer for the cut vocabulary, whose words are the tokens' numbers, such as ``<17>``."""
+    from tokenizers import Tokenizer, models, pre_tokenizers
+    from transformers import PreTrainedTokenizerFast
+
+    words = Tokenizer(models.WordLevel({f"<{token}>": token for token in range(job.model.config.vocab_size)}, "<0>"))
+    words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    end = job.samples[0].get("chosen", job.samples[0])["input_ids"][-1]
+    return PreTrainedTokenizerFast(tokenizer_object=words, eos_token=f"<{end}>", pad_token="<0>")
 
 
 def _make_arguments(script: Script, make: Callable[..., object]) -> dict[str, Any]:
@@ -71,12 +95,11 @@ def _make_arguments(script: Script, make: Callable[..., object]) -> dict[str, An
         tempfile.mkdtemp(),
         max_steps=script.steps,
         per_device_train_batch_size=script.task.batch,
-        gradient_accumulation_steps=script.accumulate,
         learning_rate=script.rate,
         warmup_steps=script.warmup_steps,
         max_grad_norm=MAX_GRADIENT_NORM,
         seed=script.seed,
-        bf16=has_bf16(),
+        bf16=False,
         use_cpu=True,
         activation_checkpointing=False,
         save_strategy="no",
@@ -104,16 +127,11 @@ def _build_lightning(script: Script, job: Job) -> Callable[[], object]:
             optimizer, schedule = script.make_optimizer(job)
             return {"optimizer": optimizer, "lr_scheduler": {"scheduler": schedule, "interval": "step"}}
 
-        def configure_gradient_clipping(self, *arguments: object, **options: object) -> None:
-            # Lightning's own clipping refuses fused optimizers in mixed precision.
-            torch.nn.utils.clip_grad_norm_(job.trained, MAX_GRADIENT_NORM)
-
     L.seed_everything(script.seed, verbose=False)
     trainer = L.Trainer(
         max_steps=script.steps,
-        accumulate_grad_batches=script.accumulate,
+        gradient_clip_val=MAX_GRADIENT_NORM,
         strategy=GradientMailStrategy(**script.options) if script.options else "auto",
-        precision="bf16-mixed" if has_bf16() else "32-true",
         accelerator="cpu",
         devices=1,
         logger=False,
@@ -127,7 +145,9 @@ def _build_lightning(script: Script, job: Job) -> Callable[[], object]:
 
 
 _BUILDERS: Final[Mapping[str, Callable[[Script, Job], Callable[[], object]]]] = {
-    "Trainer": _build_trainer,
-    "TRL": _build_trl,
-    "Lightning": _build_lightning,
+    "write intents": _build_sft,
+    "solve problems": _build_sft,
+    "prefer intents": _build_dpo,
+    "classify intents": _build_trainer,
+    "classify images": _build_lightning,
 }

@@ -1,41 +1,58 @@
-"""Many nodes in one process: real training and the library's engine, on virtual time."""
+"""Many nodes in one process: real training and the library's engine, on virtual time.
 
+Steps, transfers and merges take as long as in the job on a GPU for which the task stands.
+"""
+
+import asyncio
+import math
 import random
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
+from typing import Final
 
 import numpy as np
 
 from benchmarks.finetune.jobs import Job, load_job
-from benchmarks.finetune.link import ROUND_TRIP_SECONDS
-from benchmarks.finetune.one_process import measure
+from benchmarks.finetune.link import R2
+from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.plain_loop import PlainLoop
 from benchmarks.finetune.processes import compute_digest
 from benchmarks.finetune.rows import Result, Trial
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script
+from gradientmail_core import DiLoCo, FactoredGossip
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_adam_momentum import set_stride
-from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.adapters.torch_step_scaling import set_scaling
+from gradientmail_core.algorithms.outer_optimizers import Nesterov
+from gradientmail_core.mailbox import prices
+from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.memory import MemoryMailbox
+from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
 from gradientmail_core.protocol.job_records import Job as SharedSteps
+from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.computing import ComputingClock
+from gradientmail_core.sim.gossip_node import SimulatedGossipNode
 from gradientmail_core.sim.node import SimulatedNode, ToyModel, TrainedStep, wait_until_done
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
-from gradientmail_core.sim.virtual_time import VirtualLoop, run_virtually
+from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
 
+SPEED_SPREAD: Final = 0.01  # machines of one type differ by about so much
+PUBLISHED_ROUNDS: Final = 10
+"""The papers' intervals of 100 to 500 steps are longer than a node's share of these jobs, so they get this many."""
+JOINS_AT, LEAVES_AT, CRASHES_AT = 0.08, 0.14, 0.18
+"""A changing fleet begins with two nodes. The others join, one leaves and one crashes at these shares of one's time."""
+
 
 class TrainedModel(ToyModel):
-    """A job's model in a simulated node. ``steps`` counts those that it has made."""
+    """A job's model in the simulated node with this ``number``. ``steps`` counts those that it has made."""
 
-    def __init__(self, script: Script, job: Job) -> None:
-        self._loop, self._adapter = PlainLoop(script, job), TorchModel(job.model)
-        self._order = random.Random(script.seed).sample(range(len(job.samples)), script.steps * script.task.batch)
-        self._batch, self._position, self._stride = script.task.batch, 0, 1
-        self.schema, self.frozen_fingerprint, self.steps = self._adapter.schema, None, 0
+    def __init__(self, trial: Trial, job: Job, number: int) -> None:
+        self.job, self.steps, self._number, self._nodes = job, 0, number, trial.nodes
+        self._loop = PlainLoop(Script(job.task, trial.steps, trial.rate, trial.seed), job)
+        self._adapter, self._step = TorchModel(job.model), TrainedStep(0, 0, 0)
+        self.schema, self.frozen_fingerprint = self._adapter.schema, None
 
     def read(self, layout: FragmentLayout, out: FlatArray) -> None:
         self._adapter.read(layout, out)
@@ -47,43 +64,98 @@ class TrainedModel(ToyModel):
         self._loop.optimizer.state.clear()
 
     def follow_job(self, step: TrainedStep) -> None:
-        """Note how far the job is, which decides the next step's learning rate, and how fast it moves."""
-        self._position, self._stride = step.position, step.stride
+        """Note how far the job is, which decides the next step's learning rate, and how that step is scaled."""
+        self._step = step
 
     def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
-        set_stride(self._stride)
-        self._loop.step(self._order[step * self._batch : (step + 1) * self._batch], self._position - 1)
-        set_stride(1)
+        set_scaling(self._step.scaling)
+        self._loop.step([step], self._step.position - 1)
+        set_scaling()
+        self.steps += 1
+
+    def train(self, noise: np.random.Generator) -> None:
+        """Train the next step of an equal share that was made by hand."""
+        step = self.steps * self._nodes + self._number
+        self._loop.step([step], step)
         self.steps += 1
 
 
-def train_virtually(trial: Trial, folder: Path | None, step_seconds: float, bits_per_second: float) -> Result:
-    """Return the result of nodes whose steps take ``step_seconds``, each with a link of this bandwidth."""
-    task = TASKS[trial.task]
-    jobs = [load_job(task, trial.seed, folder) for _ in range(trial.nodes)]
-    models = [TrainedModel(Script(task, trial.steps, trial.rate, trial.seed), job) for job in jobs]
-    network = NetworkConditions(ROUND_TRIP_SECONDS, bits_per_second / 8, ordered=True)
-    seconds = run_virtually(lambda loop: _simulate(loop, trial, models, step_seconds, network))
-    return replace(
-        measure(jobs[0]),
+def train_virtually(trial: Trial, folder: Path | None) -> Result:
+    """Return the result of the trial's nodes, each behind a link of its own to a store like Cloudflare R2."""
+    models = [TrainedModel(trial, load_job(TASKS[trial.task], trial.seed, folder), one) for one in range(trial.nodes)]
+    simulate = _simulate_gossip if trial.method == "gossip" else _simulate
+    seconds = run_virtually(lambda loop: simulate(loop, trial, models))
+    stayed = models[2:] if trial.method == "changing" else models
+    return Result(
+        *evaluate(stayed[0].job),
         seconds=round(seconds, 1),
         node_steps=tuple(model.steps for model in models),
-        is_one_model=len(set(map(compute_digest, jobs))) == 1,
+        is_one_model=len({compute_digest(model.job) for model in stayed}) == 1,
     )
 
 
-async def _simulate(
-    loop: VirtualLoop, trial: Trial, models: Sequence[TrainedModel], step_seconds: float, network: NetworkConditions
-) -> float:
-    store, started, nodes = MemoryMailbox("run"), loop.time(), []
-    for number, model in enumerate(models):
-        fragment_size = model.schema.elements / DiLoCo().for_model(model.schema).fragments
-        clock, seed = ComputingClock(loop, fragment_size), 100 * trial.seed + 10 * number
-        node = SimulatedNode(
-            f"node-{number}", SimulatedStore(store, clock, seed, network), DiLoCo(), clock, seed, trial.steps,
-            step_seconds=step_seconds, tokens=TASKS[trial.task].batch, min_nodes=trial.nodes, model=model,
-            job=SharedSteps(trial.steps), on_job_step=model.follow_job, has_free_requests=True,
-        )  # fmt: skip
-        nodes.append(node.launch())
+def _describe_link(trial: Trial, parameters: int) -> NetworkConditions:
+    bits_per_second = parameters / trial.steps_per_bit / TASKS[trial.task].step_seconds
+    return NetworkConditions(R2.read, bits_per_second / 8, ordered=True, write_latency=R2.write)
+
+
+def _choose_settings(trial: Trial) -> DiLoCo:
+    """Return what a model of the real size would get. zstd takes real time, so it is off."""
+    if trial.method == "diloco":
+        outer = Nesterov(warmup=0, inner_memory=0)
+        return DiLoCo.standard(sync_every=_choose_published_interval(trial), outer=outer, compression=None)
+    settings = DiLoCo(prefer="speed" if trial.method == "speed" else "quality", compression=None)
+    return settings.for_size(TASKS[trial.task].parameters)
+
+
+def _choose_published_interval(trial: Trial) -> int:
+    return max(trial.steps // trial.nodes // PUBLISHED_ROUNDS, 1)
+
+
+async def _simulate(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedModel]) -> float:
+    task, store, settings = TASKS[trial.task], MemoryMailbox("run"), _choose_settings(trial)
+    scale, link = task.parameters / models[0].schema.elements, _describe_link(trial, task.parameters)
+    samples, first = len(models[0].job.samples), 2 if trial.method == "changing" else trial.nodes
+    job = None if trial.method == "diloco" else SharedSteps(trial.steps, math.ceil(samples / task.batch), samples)
+
+    def count_bytes(key: str, body: Body) -> int:
+        header = 8 + int.from_bytes(body[:8], "little")  # of a payload; the text of a record gives a huge number
+        return header + round(scale * (len(body) - header)) if header < len(body) else len(body)
+
+    def launch(number: int) -> SimulatedNode:
+        clock, seed = ComputingClock(loop, task.parameters / settings.fragments), 100 * trial.seed + 10 * number
+        return SimulatedNode(
+            f"node-{number}", SimulatedStore(store, clock, seed, link, count_bytes), settings, clock, seed,
+            trial.steps // trial.nodes, task.step_seconds * random.Random(seed).uniform(1, 1 + SPEED_SPREAD),
+            task.batch, prices=prices.R2, scale=scale, min_nodes=first, model=models[number], job=job,
+            on_job_step=models[number].follow_job, policy=RetryPolicy(deadline=math.inf), records_events=False,
+            uploader=PayloadUploader(simulated_size=count_bytes), expects_preemption=False,
+            rest_seconds=task.step_seconds / 4,
+        ).launch()  # fmt: skip
+
+    nodes = list(map(launch, range(first)))
+    if trial.method == "changing":
+        alone_seconds = trial.steps * task.step_seconds
+        await asyncio.sleep(JOINS_AT * alone_seconds)
+        nodes += map(launch, range(first, trial.nodes))
+        await asyncio.sleep((LEAVES_AT - JOINS_AT) * alone_seconds)
+        nodes[1].notice_preemption(30.0)
+        await asyncio.sleep((CRASHES_AT - LEAVES_AT) * alone_seconds)
+        await nodes.pop(0).kill()
     await wait_until_done(nodes)
-    return loop.time() - started
+    return loop.time()
+
+
+async def _simulate_gossip(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedModel]) -> float:
+    store, link = MemoryMailbox("run"), _describe_link(trial, models[0].schema.elements)
+    settings, clock = FactoredGossip(sync_every=_choose_published_interval(trial)), VirtualClock(loop)
+    nodes = [
+        SimulatedGossipNode(
+            f"node-{number}", SimulatedStore(store, clock, number, link), settings, clock,
+            100 * trial.seed + 10 * number, trial.steps // trial.nodes, TASKS[trial.task].step_seconds,
+            min_nodes=trial.nodes, model=model,
+        )
+        for number, model in enumerate(models)
+    ]  # fmt: skip
+    await asyncio.gather(*(node.run() for node in nodes))
+    return loop.time()

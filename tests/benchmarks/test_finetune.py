@@ -1,6 +1,5 @@
 """The benchmark of real fine-tunes: its plan, its arithmetic, its link, and its trainings with a tiny model."""
 
-import json
 import math
 import socket
 from dataclasses import replace
@@ -9,82 +8,73 @@ import pytest
 
 from benchmarks.finetune import jobs, tasks
 from benchmarks.finetune.__main__ import main
+from benchmarks.finetune.grid import find_best_rate
 from benchmarks.finetune.link import Direction, throttle
-from benchmarks.finetune.one_process import measure, train_alone, train_and_average
+from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.picture import draw
+from benchmarks.finetune.plain_loop import train_synchronously
 from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
-from benchmarks.finetune.speed_up import Estimate, compute_bits_per_second, compute_duration, find_steps_for_loss
-from benchmarks.finetune.study import find_best_rate, list_trials
-from benchmarks.finetune.tables import format_results, format_summary
+from benchmarks.finetune.tables import format_grid, format_summary
+from benchmarks.finetune.verdict import judge
 from benchmarks.finetune.virtual import train_virtually
 from tests.tiny_pretrained import save_tiny_model
 
-LORA = tasks.TASKS["lora"]
-ALONE = Trial("lora", "alone", LORA.steps, LORA.first_rate)
-TWO = replace(ALONE, method="split_work", nodes=2, steps_per_bit=0.1, timing="clock")
-RESULT = Result(1.0, 0.5, 5_000_000, step_seconds=0.5)
+ALONE = Trial("sft", "alone", 300, 2e-4)
+TWO = replace(ALONE, method="split_work", nodes=2, steps_per_bit=0.05)
 ROWS = {
-    ALONE: RESULT,
-    replace(ALONE, rate=ALONE.rate * 2): replace(RESULT, loss=math.nan),
-    replace(ALONE, rate=ALONE.rate / 2): replace(RESULT, loss=1.1),
-    replace(ALONE, steps=LORA.steps // 4): replace(RESULT, loss=1.4),
-    TWO: replace(RESULT, loss=1.2, seconds=LORA.steps / 8, node_steps=(3, 4)),
+    ALONE: Result(1.0, 0.5, 5.0, 100),
+    replace(ALONE, seed=1): Result(1.02, 0.54, 5.1, 100),
+    replace(ALONE, steps=270): Result(1.1, 0.49, 4.9, 90),
+    replace(ALONE, steps=600): Result(0.5, 0.7, 6.0, 200),
+    TWO: Result(0.75, 0.6, 5.5, 80),
 }
 
 
-@pytest.mark.parametrize("factor", [1 / 8, 1, 4])
+@pytest.mark.parametrize("factor", [1, 8, 32])
 def test_tuning_ends_between_two_worse_rates(factor):
-    best, rows = LORA.first_rate * factor, {}
-    while len(trials := list_trials(LORA, rows)) == 1:
-        rows[trials[0]] = replace(RESULT, loss=abs(math.log(trials[0].rate / best)))
-    assert find_best_rate(LORA, rows) == best and {trial.rate for trial in trials} == {best}
-    assert {best / 2, best * 2} <= {trial.rate for trial in rows}
+    best, rows = ALONE.rate * factor, {}
+    while isinstance(found := find_best_rate("sft", 300, rows), Trial):
+        rows[found] = Result(abs(math.log(found.rate / best)), 0.5)
+    assert found == best and {best / 2, best * 2} <= {trial.rate for trial in rows}
 
 
 @pytest.mark.parametrize(
-    ("loss", "expected"),
-    [(2.5, Estimate(20)), (2.0, Estimate(40)), (1.0, Estimate(160)), (0.9, Estimate(160, "≥")),
-     (3.1, Estimate(10, "<")), (math.nan, Estimate(10, "<"))],
-)  # fmt: skip
-def test_steps_for_a_loss_are_never_extrapolated(loss, expected):
-    assert find_steps_for_loss({10: 3.0, 40: 2.0, 80: 2.2, 160: 1.0, 320: 1.1}, loss) == expected
-
-
-def test_one_machine_trains_longer_if_several_beat_it():
-    longer = replace(ALONE, steps=2 * LORA.steps)
-    assert longer not in list_trials(LORA, {**ROWS, replace(TWO, seed=1): replace(RESULT, loss=0.9)})
-    assert longer in list_trials(LORA, {**ROWS, TWO: replace(RESULT, loss=0.9)})
-
-
-def test_link_follows_the_clocked_step():
-    assert compute_bits_per_second(TWO, ROWS) == pytest.approx(100e6)
-    clocked = {**ROWS, replace(ALONE, seed=1, timing="clock"): replace(RESULT, step_seconds=0.25)}
-    assert compute_bits_per_second(TWO, clocked) == pytest.approx(200e6)
-
-
-@pytest.mark.parametrize(
-    ("method", "link", "steps"), [("synchronous", 0.0, 50), ("synchronous", 1.0, 800), ("average", 1.0, 82)]
+    ("loss", "accuracy", "expected"), [(1.09, 0.47, True), (1.11, 0.6, False), (0.5, 0.45, False), (math.nan, 1, False)]
 )
-def test_computed_times_include_the_link(method, link, steps):
-    assert compute_duration(replace(TWO, method=method, steps=100, steps_per_bit=link), [RESULT]) == steps
+def test_margin_is_the_larger_of_fewer_steps_and_other_seeds(loss, accuracy, expected):
+    assert judge(TWO, ROWS | {TWO: Result(loss, accuracy, 5.0, 80)}).is_as_good == expected
 
 
-def test_tables_and_picture_show_what_is_missing(tmp_path):
-    assert "| 96 → 24 | 1.000 → 1.200 | 2.00 at 100 Mbit/s | missing | missing |" in format_summary(ROWS)
-    assert "| `split_work` | 2 | 0.1 | 24 | 1.200 | 50.0 % | 2.00 | 1 | clock |" in format_results(ROWS)
-    assert "| gradientmail 0.0.2 | 2 | 1 | missing |" in format_results(ROWS)
-    draw(ROWS, tmp_path / "picture.svg")
+def test_lower_loss_earns_no_speed_up():
+    assert judge(TWO, ROWS).time_ratio == 1.25
+    assert "| **1.25**: 0.750, 60.0% |" in format_grid(ROWS)
+    assert "| worse (1.25): 1.200" in format_grid(ROWS | {TWO: replace(ROWS[TWO], loss=1.2)})
+
+
+@pytest.mark.parametrize(("loss", "most"), [(1.0, 5.1), (0.75, 5.6), (0.1, 6.1)])
+def test_forgetting_is_compared_at_the_same_loss(loss, most):
+    verdict = judge(TWO, ROWS | {TWO: replace(ROWS[TWO], loss=loss)})
+    assert verdict.most_untrained_loss == pytest.approx(most) and verdict.forgets_more == (most < 5.5)
+
+
+def test_headline_has_only_times_by_the_clock(tmp_path):
+    assert "Pythia" not in format_summary(ROWS)
+    rows = ROWS | {replace(trial, timing="clock"): replace(ROWS[trial], seconds=7) for trial in (ALONE, TWO)}
+    assert "| 7 s, loss 1.00 | 7 s, loss 0.75 |" in format_summary(rows)
+    draw(rows, tmp_path / "picture.svg")
     picture = (tmp_path / "picture.svg").read_text(encoding="utf-8")
-    assert "2 machines, 0.1 steps per bit" in picture and "4 machines" not in picture
+    assert "2 machines" in picture and "4 machines" not in picture
 
 
 def test_finished_rows_are_skipped(tmp_path, capsys):
     path = tmp_path / "rows.jsonl"
     for row in ROWS.items():
         append_row(*row, path)
-    assert read_rows(path)[TWO] == ROWS[TWO]
-    assert main([f"--rows={path}", "--list", "--task=lora", "--timing=clock", "--steps-per-bit=0.1"]) == 0
-    assert [line.split(", ")[4] for line in capsys.readouterr().out.splitlines()] == ["seed 1", "seed 2"]
+    assert read_rows(path) == ROWS
+    assert (
+        main([f"--rows={path}", "--list", "--task=sft", "--timing=virtual", "--method=split_work", "--steps=300"]) == 0
+    )
+    assert [line.split(", ")[5] for line in capsys.readouterr().out.splitlines()] == ["nodes 4", "nodes 8"]
 
 
 def test_connections_share_the_bandwidth():
@@ -106,27 +96,17 @@ def test_link_forwards_both_directions():
             assert receiver.recv(len(message), socket.MSG_WAITALL) == message
 
 
-@pytest.fixture
-def tiny_math(tmp_path, monkeypatch):
-    """The folder with the data of a task "math" that takes a moment."""
-    (tmp_path / "gsm8k").mkdir()
-    problems = [json.dumps({"question": f"{number} + 1?", "answer": f"It is {number + 1}."}) for number in range(40)]
+def test_every_method_lowers_the_loss(tmp_path, monkeypatch):
+    (tmp_path / "banking77").mkdir()
     for split in ("train", "test"):
-        (tmp_path / "gsm8k" / f"{split}.jsonl").write_text("\n".join(problems))
-    monkeypatch.setitem(tasks.TASKS, "math", replace(tasks.TASKS["math"], model=save_tiny_model(tmp_path / "model")))
-    return tmp_path
-
-
-def test_every_method_lowers_the_loss(tiny_math):
-    trial = Trial("math", "alone", 24, 2e-2)
-    before = measure(jobs.load_job(tasks.TASKS["math"], 0, tiny_math)).loss
-    virtual = train_virtually(replace(trial, method="split_work", nodes=3), tiny_math, 1.0, 1e6)
-    results = [
-        train_alone(trial, tiny_math),
-        train_alone(replace(trial, method="synchronous", nodes=2), tiny_math),
-        train_and_average(replace(trial, method="average", nodes=2), tiny_math),
-        virtual,
-    ]
-    assert all(result.loss < before - 0.5 for result in results), (before, results)
-    assert sum(virtual.node_steps) == trial.steps and virtual.is_one_model
-    assert trial.steps / 3 <= virtual.seconds < trial.steps
+        lines = ["text,category", *(f"Is {number} odd?,{'it_is' if number % 2 else 'no'}" for number in range(40))]
+        (tmp_path / "banking77" / f"{split}.csv").write_text("\n".join(lines))
+    task = replace(tasks.TASKS["sft"], model=save_tiny_model(tmp_path / "model"), is_lora=False)
+    monkeypatch.setitem(tasks.TASKS, "sft", task)
+    trial, before = replace(TWO, steps=24, rate=1e-2), evaluate(jobs.load_job(task, 0, tmp_path))[0]
+    ours, *others = (
+        train_virtually(replace(trial, method=one), tmp_path) for one in ("split_work", "diloco", "gossip")
+    )
+    assert all(one.loss < before - 0.5 for one in (ours, *others, train_synchronously(trial, tmp_path)))
+    assert sum(ours.node_steps) == trial.steps and ours.is_one_model
+    assert trial.steps / 2 <= ours.seconds < trial.steps

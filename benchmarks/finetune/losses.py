@@ -1,0 +1,62 @@
+"""The training loss of a job, and the quality of its model."""
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from benchmarks.finetune.jobs import IGNORED, Batch, Job
+
+DPO_BETA: Final = 0.1  # TRL's default
+
+
+def compute_loss(job: Job, batch: Batch) -> Tensor:
+    """Return the loss that the task's trainer computes."""
+    if job.task.kind == "prefer intents":
+        return -functional.logsigmoid(_compute_margins(job.model, batch)).mean()
+    loss: Tensor = job.model(**batch).loss
+    return loss
+
+
+@torch.no_grad()
+def evaluate(job: Job) -> tuple[float, float, float | None]:
+    """Return the held-out loss, the accuracy (of classes, tokens or preferences), and the untrained text's loss."""
+    job.model.eval()
+    if job.task.kind == "prefer intents":
+        margins = torch.cat([_compute_margins(job.model, batch) for batch in job.held_out])
+        loss, accuracy = float(-functional.logsigmoid(margins).mean()), float((margins > 0).float().mean())
+    else:
+        loss, accuracy = _score(job.model, job.held_out)
+    return round(loss, 4), round(accuracy, 4), round(_score(job.model, job.untrained)[0], 4) if job.untrained else None
+
+
+def _predict(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
+    logits, labels = model(**{name: value for name, value in batch.items() if name != "labels"}).logits, batch["labels"]
+    return (logits[:, :-1], labels[:, 1:]) if labels.ndim == 2 else (logits, labels)
+
+
+def _score(model: Any, batches: Sequence[Batch]) -> tuple[float, float]:
+    loss, correct, count = 0.0, 0, 0
+    for batch in batches:
+        logits, labels = _predict(model, batch)
+        logits, labels = logits[labels != IGNORED], labels[labels != IGNORED]
+        loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
+        correct += int((logits.argmax(-1) == labels).sum())
+        count += len(labels)
+    return loss / count, correct / count
+
+
+def _compute_margins(model: Any, batch: Batch) -> Tensor:
+    """Return by how much more than the pretrained model this one prefers each chosen answer."""
+
+    def compare() -> Tensor:
+        logits, labels = _predict(model, batch)
+        losses = functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="none")
+        chosen, rejected = losses.view_as(labels).sum(1).chunk(2)
+        return rejected - chosen
+
+    with torch.no_grad(), model.disable_adapter():
+        reference = compare()
+    return DPO_BETA * (compare() - reference)
