@@ -28,6 +28,9 @@ os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# Imports and simulations make millions of objects. By default, the collector would search them after every 700.
+gc.set_threshold(50_000)
+
 # Keys are derived from secrets slowly, and all nodes of a run derive the same.
 hashlib.scrypt = functools.cache(hashlib.scrypt)  # type: ignore[assignment]  # it takes the same arguments
 

@@ -24,6 +24,7 @@ from uuid import uuid4
 # Other systems have no safe way to fork a process with these libraries, so there each program imports them itself.
 START_METHOD = "forkserver" if sys.platform == "linux" else "spawn"
 PRELOADED = ["torch.distributed.run", "torch.distributed.fsdp", "gradientmail_lightning", "gradientmail_hf"]
+PRELOADED += ["adlfs", "s3fs"]  # a Lightning trainer imports them, which takes longer than its training
 
 
 class ForkedPython:

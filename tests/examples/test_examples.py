@@ -21,6 +21,7 @@ OTHERS = sorted(
     {path.name for path in EXAMPLES.glob("*.py")} - {*SEVERAL_PROCESSES, *(f"{name}.py" for name in TUTORIALS)}
 )
 SLOW = {"hf_grpo.py", "hf_sft_lora", "hf_text", "lightning_gan.py", "lightning_lora.py", "mlx_text"}
+SLOW |= {"plain_loop", "accelerate_loop.py", "fabric_loop.py"}  # torchrun_loop.py stands for these loops
 ENVIRONMENT = {
     **os.environ,
     "ACCELERATE_USE_CPU": "true",  # as `accelerate launch --cpu` sets it
@@ -67,7 +68,7 @@ def test_example_trains_and_commits(name: str, tmp_path: Path) -> None:
     assert read_commits(tmp_path)
 
 
-@pytest.mark.parametrize("name", SEVERAL_PROCESSES)
+@pytest.mark.parametrize("name", mark_slow(SEVERAL_PROCESSES))
 def test_processes_of_a_loop_are_one_node(name: str, tmp_path: Path) -> None:
     command = [str(Path(__file__).with_name("compare_replicas.py")), str(EXAMPLES / name)]
     printed = run(command, tmp_path, ranks=2)

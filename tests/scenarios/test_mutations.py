@@ -192,7 +192,13 @@ MUTATIONS: Mapping[Mutation, int] = {
 }
 
 
-SLOW = {delete_payloads_by_round, repeat_every_request, wait_instead_of_void_round}
+SLOW = {
+    delete_payloads_by_round,
+    repeat_every_request,
+    wait_instead_of_void_round,
+    take_unlisted_nodes_as_left,
+    recognize_own_record_by_name,
+}
 
 
 def search(mutation: Mutation, first: int, most: int) -> Iterator[RunResult]:

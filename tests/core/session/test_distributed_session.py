@@ -147,7 +147,7 @@ def test_last_steps_are_merged_when_the_processes_end(found):
 
 def test_every_public_member_is_overridden():
     """Methods of :class:`Session` would use attributes that exist only on the first process."""
-    inherited = {"run", "split", "attach"}  # use only public members
+    inherited = {"run", "split", "attach"}  # use only members that it overrides
     public = {name for name in vars(Session) if not name.startswith("_")}
     assert public - vars(DistributedSession).keys() == inherited
 

@@ -30,8 +30,11 @@ def test_slow_processor_takes_more_of_the_training():
 @pytest.mark.parametrize(
     "job",
     [
-        PlanRequest(10**9, 2, bandwidth=125e6, step_seconds=2.0, steps=3000, trains_on_cpu=True, slowdown=3.0),
-        replace(ADAPTERS, parameters=250_000_000, steps=5000),
+        pytest.param(
+            PlanRequest(10**9, 2, bandwidth=125e6, step_seconds=2.0, steps=3000, trains_on_cpu=True, slowdown=3.0),
+            marks=pytest.mark.soak,
+        ),
+        pytest.param(replace(ADAPTERS, parameters=250_000_000, steps=5000), marks=pytest.mark.soak),
         make_job(1e6, 2, 100, 3.0, 1000),
     ],
     ids=["processor", "link and budget", "growing interval"],

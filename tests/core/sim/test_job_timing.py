@@ -18,9 +18,13 @@ def time_steps(bandwidth, parameters=20_000_000, **settings):
     return time_job(make_fleet(DiLoCo(**settings), parameters=parameters, bandwidth=bandwidth, **options), 200)
 
 
-def test_fast_connection_halves_the_time():
-    timing = time_steps(1e10)
-    assert 100 < timing.seconds < 106 and timing.most_steps == pytest.approx(100, abs=2) and timing.merges >= 3
+@pytest.fixture(scope="module")
+def usual():
+    return time_steps(1e10)
+
+
+def test_fast_connection_halves_the_time(usual):
+    assert 100 < usual.seconds < 106 and usual.most_steps == pytest.approx(100, abs=2) and usual.merges >= 3
 
 
 def test_slow_connection_adds_joining_and_leaving():
@@ -36,8 +40,7 @@ def test_machines_that_stay_upload_no_optimizer_state():
     assert timing.traffic.bytes_up < (4.5 + timing.merges) * 20e6
 
 
-def test_slow_merges_are_fewer(monkeypatch):
-    usual = time_steps(1e10)
+def test_slow_merges_are_fewer(usual, monkeypatch):
     monkeypatch.setitem(computing._SECONDS_BY_RESULT, AggregationResult, 200e-9)
     assert time_steps(1e10).merges < usual.merges
 
