@@ -122,7 +122,7 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
     else:
         train, test = (encode(rows, QUESTION_TOKENS) for rows in intents)
     questions = [tokenizer.encode(text)[:QUESTION_TOKENS] for text, _ in intents[1][:UNTRAINED_TEXTS]]
-    model = AutoModelForCausalLM.from_pretrained(task.model, dtype=torch.float32, use_cache=False)
+    model: Any = AutoModelForCausalLM.from_pretrained(task.model, dtype=torch.float32, use_cache=False)
     _cut_layers(model, task.layers)
     renumber = _cut_vocabulary(model, [*(prompt + answer for prompt, answer in train), *questions])
 

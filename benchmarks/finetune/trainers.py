@@ -85,7 +85,8 @@ def _make_tokenizer(job: Job) -> Any:
     words = Tokenizer(models.WordLevel({f"<{token}>": token for token in range(job.model.config.vocab_size)}, "<0>"))
     words.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     end = job.samples[0].get("chosen", job.samples[0])["input_ids"][-1]
-    return PreTrainedTokenizerFast(tokenizer_object=words, eos_token=f"<{end}>", pad_token="<0>")
+    wrap: Callable[..., object] = PreTrainedTokenizerFast
+    return wrap(tokenizer_object=words, eos_token=f"<{end}>", pad_token="<0>")
 
 
 def _make_arguments(script: Script, make: Callable[..., object]) -> dict[str, Any]:
