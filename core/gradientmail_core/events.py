@@ -534,6 +534,8 @@ class JobSummary:
                 advice = f"Part of the time may be a wait for {join_names(self.lost_nodes)}, which stopped responding"
             if self.seconds >= self.alone_seconds:
                 text += f", so the other machines saved no time. {advice}"
+            elif not self.is_worth_it and self.equivalent_steps >= self.finished_steps:
+                text += f", so the other machines saved little time. {advice}"
             elif not self.is_worth_it:
                 text += (
                     f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone, so the "
