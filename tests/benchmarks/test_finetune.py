@@ -14,7 +14,7 @@ from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.picture import draw
 from benchmarks.finetune.plain_loop import train_synchronously
 from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
-from benchmarks.finetune.tables import format_grid, format_summary
+from benchmarks.finetune.tables import HEADLINE, format_grid, format_summary
 from benchmarks.finetune.verdict import judge
 from benchmarks.finetune.virtual import train_virtually
 from tests.tiny_pretrained import save_tiny_model
@@ -59,7 +59,10 @@ def test_forgetting_is_compared_at_the_same_loss(loss, most):
 
 def test_headline_has_only_times_by_the_clock(tmp_path):
     assert "Pythia" not in format_summary(ROWS)
-    rows = ROWS | {replace(trial, timing="clock"): replace(ROWS[trial], seconds=7) for trial in (ALONE, TWO)}
+    rows = ROWS | {
+        replace(trial, timing="clock", steps_per_bit=link): replace(ROWS[trial], seconds=7)
+        for trial, link in ((ALONE, 0), (TWO, HEADLINE[0].steps_per_bit))
+    }
     assert "| 7 s, loss 1.00 | 7 s, loss 0.75 |" in format_summary(rows)
     draw(rows, tmp_path / "picture.svg")
     picture = (tmp_path / "picture.svg").read_text(encoding="utf-8")

@@ -16,6 +16,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.tensors.schema import Schema, TensorSpec
 
 NODE_VALUES: dict[str, Any] = {
+    "prefer": "speed",
     "in_flight": 1,
     "overlap_steps": 3,
     "follow": False,

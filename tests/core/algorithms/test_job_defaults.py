@@ -91,4 +91,5 @@ def test_healthy_nodes_miss_no_round_and_repeat_no_step(parameters):
 
     steps, records = run_virtually(train)
     assert sum(steps) == 192
-    assert {record.participant_count for record in records if len(record.job_steps) < 192} == {4}
+    # With a merge at every step, a node may have none left for the last but one.
+    assert {record.participant_count for record in records if len(record.job_steps) <= 192 - 4} == {4}

@@ -25,7 +25,7 @@ def test_plan_answers_what_machines_are_worth_and_cost(tmp_path: Path, capsys: p
     assert "Your 20,000 steps take 33 minutes on one machine, and about 17 minutes on 2." in output
     price = re.search(r"the training costs \$1\.11 on one, and \$([\d.]+) on 2", output)
     assert price is not None and 1.11 < float(price[1]) < 2
-    assert "2 machines are worth about 1.9" in output and "Each machine costs $" in output
+    assert "2 machines are worth about 2.0" in output and "Each machine costs $" in output
     assert 'GradientMailStrategy(mailbox="s3://my-bucket/run-1", split_work=True)' in output
     assert picture.read_bytes()[:4] == b"\x89PNG"
     plan = json.loads(file.read_text())

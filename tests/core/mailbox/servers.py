@@ -51,7 +51,7 @@ FLAGS = (
     "-s3.port.lance=0",
     "-master.telemetry=false",
     "-master.electionTimeout=1s",
-    "-volume.max=0",
+    "-volume.max=16",  # without a volume for its own log, the server stops answering after a quarter of an hour
 )
 
 
