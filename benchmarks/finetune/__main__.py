@@ -73,7 +73,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(*map(_describe, list_missing(options, read_rows(options.rows))), sep="\n")
         return 0
     failures = measure_missing(options)
-    print(*(table(read_rows(options.rows), options.seed) for table in (format_grid, format_methods)), sep="\n\n")
+    print(*(table(read_rows(options.rows), options.seed) for table in (format_grid, format_methods)), sep="\n")
     return 1 if failures else 0
 
 

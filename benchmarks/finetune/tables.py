@@ -76,7 +76,7 @@ def _format_verdict(verdict: Verdict) -> str:
 
 
 def _format_table(head: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
-    return "\n".join(f"| {' | '.join(line)} |" for line in (head, ["---"] * len(head), *lines))
+    return "".join(f"| {' | '.join(line)} |\n" for line in (head, ["---"] * len(head), *lines))
 
 
 TABLES: Final[Mapping[str, Callable[[Rows], str]]] = {

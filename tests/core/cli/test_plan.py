@@ -121,14 +121,14 @@ def test_invalid_arguments(tmp_path: Path) -> None:
 
 
 def test_plan_says_when_two_machines_are_slower_than_one(capsys: pytest.CaptureFixture[str]) -> None:
-    options = "plan --parameters 5M --bandwidth 0.8Mbit --step-seconds 0.6 --steps 40 --store own"
+    options = "plan --parameters 5M --bandwidth 0.8Mbit --step-seconds 0.6 --steps 200 --store own"
     assert run_command(options.split()) == 0
     output = capsys.readouterr().out
     assert "which is slower than one" in output and "With --dtype BF16 or --lora, it is less" in output
 
 
 def test_plan_promises_little_of_four_machines_in_a_short_job(capsys: pytest.CaptureFixture[str]) -> None:
-    options = "plan --parameters 5M --lora --dtype BF16 --nodes 4 --step-seconds 0.6 --steps 200 --store own"
+    options = "plan --parameters 5M --lora --dtype BF16 --nodes 4 --step-seconds 0.6 --steps 40 --store own"
     assert run_command(options.split()) == 0
     output = capsys.readouterr().out
     worth = re.search(r"4 machines are worth about (\d\.\d)", output)

@@ -51,8 +51,10 @@ def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
         job_ledger, "add_commit", lambda *both, **_: add_commit(*both, keeps_published=True, keeps_rest=True)
     )
     monkeypatch.setattr(job_ledger, "drop_unmerged", lambda ledger: ledger)
-    # Training is dropped if a model diverges.
-    seeds = [seed for seed in range(500) if any(isinstance(one, PoisonModel) for one in draw_scenario(seed).faults)]
+    # Training is dropped if a model diverges. Few seeds show that, so the search begins with one that does.
+    seeds = [
+        seed for seed in range(126, 500) if any(isinstance(one, PoisonModel) for one in draw_scenario(seed).faults)
+    ]
     assert any("lacks the steps" in text for seed in seeds for text in run_seed(seed, "split_work").violations)
 
 
