@@ -488,12 +488,12 @@ class TooManyNodes:
         paying = self.nodes - len(self.spare)
         text = (
             f"only {paying} of the {self.nodes} machines {'pays' if paying == 1 else 'pay'}: the job has "
-            f"{self.steps:,} steps, and a merge takes about {max(self.delay, 1):.0f} of each machine. "
+            f"{self.steps:,} steps, and each machine makes about {max(self.delay, 1):.0f} during a merge. "
         )
         if self.prefers_speed:
             return text + "Your settings let all of them train, so the model may be worse than on one machine"
         return text + (
-            f"To keep the model as good as on one machine, the others mostly rest. You can give back "
+            f"The others mostly rest, because they would make the model worse. You can give back "
             f"{join_names(self.spare, shown=16)}. To train on all at the cost of quality, set GRADIENTMAIL_PREFER=speed"
         )
 

@@ -1,7 +1,7 @@
 """When a shared job merges: as often as connections, processors and budget allow, down to every step.
 
-What harms its model is the number of the job's steps that are trained without knowing of each other. Five steps on each
-of eight nodes are 40 of the job.
+A node trains without the other nodes' unmerged steps, which harms the model. So the interval counts the steps of all
+nodes: five on each of eight are 40 of the job.
 """
 
 import math

@@ -28,7 +28,7 @@ from gradientmail_core.tensors.kernels import for_each
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 CONTINUED_GAIN: Final = 1.5
-"""The earlier merges are noisy, so a projection on them finds only a part of what continues."""
+"""The earlier merges are noisy, so a projection on them underestimates the lasting part of a delta."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -296,10 +296,10 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
 def _describe_capacity(forecast: Forecast) -> str:
     nodes, paying = forecast.request.nodes, forecast.paying_nodes
     if paying == nodes:
-        return "That is enough for a model as good as on one machine."
+        return "All machines can train at that pace."
     text = f"Only {paying} of the {nodes} machines {'pays' if paying == 1 else 'pay'}: "
     if forecast.rests_others:
-        return text + "the others mostly rest, to keep the model as good as on one machine."
+        return text + "the others mostly rest, because more would make the model worse."
     return text + "with a fixed sync_every all train, and the model will probably be worse than on one machine."
 
 

@@ -34,7 +34,7 @@ class MergeQueue:
 
     @property
     def work_seconds(self) -> float:
-        """How long this node computes for a merge of all fragments, whoever aggregates them; 0 until that is known."""
+        """How long this node computes for a merge of all fragments, as aggregator or not; 0 until that is known."""
         return min((after - before for before, after in pairwise(self._busy_after_cycles)), default=0.0)
 
     def record_commit(self, node: str, now: float, busy_seconds: float = 0.0) -> None:

@@ -1,1 +1,1 @@
-"""A job that the nodes share (``split_work``): who does what next. It knows no node class and no framework."""
+"""Decides each node's next work in a shared job (``split_work``). It knows no node class and no framework."""

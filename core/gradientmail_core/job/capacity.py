@@ -1,6 +1,6 @@
 """How many nodes a job can carry without harm to its model, and which ones train if there are more.
 
-A node trains each step without knowing the last ones of the others: ``delay`` steps of each. The model stays as good as
+A node trains each step without knowing the last ones of the others: ``delay`` steps of each. The model stays close to
 one machine's while these unknown steps are a small share of the job. So further nodes *rest*, and a node *waits* if its
 merges take far longer than that share allows.
 """
@@ -14,11 +14,11 @@ from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.records import JobMeasures
 
 UNKNOWN_SHARE: Final = 0.035
-"""Fine-tunes were as good as on one machine with up to 4 % of their steps unknown, and clearly worse with 9 %."""
+"""Most fine-tunes are as good as on one machine with this share of their steps unknown. A whole causal model isn't."""
 FIRST_SHARE, RAMP_SHARE = 0.01, 0.18
 """The model changes fastest at first, and all nodes learn the same. So the share grows during this part of the job."""
 ROOT_SHARE: Final = 0.5
-"""Even without a delay, a larger batch stops to help. 32 nodes were too many for 1,000 and 2,000 steps, and eight were
+"""Even without a delay, a larger batch stops helping. 32 nodes were too many for 1,000 and 2,000 steps, and eight were
 fine for 300. So the other nodes are at most this share of the root of the steps."""
 FULL_TREND, TREND_WEIGHT, MIN_TREND_FACTOR = 0.08, 5.0, 0.4
 """Below this trend, the nodes' rates stay too low to keep up with the schedule. So they become fewer: at a job's best
