@@ -208,12 +208,23 @@ def write_format_5():
     for name, record in {"commit": commit, "assignment": assignment}.items():
         yield from list_fields(name, json.loads(record.encode()))
         yield f"{name} has format {json.loads(record.encode())['format']}"
+    yield from _list_content(keys.MANIFEST, replace(MANIFEST, format=5).encode())
+
+
+def write_format_6():
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()).join().close()
         yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
 
 
-WRITERS = {1: write_format_1, 2: write_format_2, 3: write_format_3, 4: write_format_4, 5: write_format_5}
+WRITERS = {
+    1: write_format_1,
+    2: write_format_2,
+    3: write_format_3,
+    4: write_format_4,
+    5: write_format_5,
+    6: write_format_6,
+}
 
 
 def list_stored_fields(number):

@@ -42,7 +42,9 @@ LEAN_FORMAT = 4
 """The format in the manifest of a new DiLoCo run: its formats may vary by round, and all parameters are uploaded in the
 background. Its other records have the fields of format 1, or of format 3 if its nodes share a job."""
 SCALED_JOB_FORMAT = 5
-"""The format in the manifest of a new run whose nodes share a job. See :attr:`Manifest.scales_with_nodes`."""
+"""The first format of a shared job whose commits have measures. See :attr:`Manifest.scales_with_nodes`."""
+UNITED_JOB_FORMAT = 6
+"""The format in the manifest of a new run whose nodes share a job. See :attr:`Manifest.acts_as_one`."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
 MAX_RECORD_BYTES = 2**20
@@ -215,6 +217,11 @@ class Manifest:
     def scales_with_nodes(self) -> bool:
         """Whether the run is a shared job whose rules take the number of nodes into account, as from format 5 on."""
         return self.splits_work and self.format >= SCALED_JOB_FORMAT
+
+    @property
+    def acts_as_one(self) -> bool:
+        """Whether the run is a shared job whose nodes decide together and stand in for each other (from format 6)."""
+        return self.splits_work and self.format >= UNITED_JOB_FORMAT
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""

@@ -40,7 +40,7 @@ def test_eight_nodes_merge_adapters_at_every_step_and_share_the_first_round():
 
 
 def test_job_of_an_older_format_keeps_its_interval(monkeypatch):
-    monkeypatch.setattr(run_creation, "SCALED_JOB_FORMAT", LEAN_FORMAT)
+    monkeypatch.setattr(run_creation, "UNITED_JOB_FORMAT", LEAN_FORMAT)
     assert simulate(replace(JOBS["lora"], nodes=2, steps=60))[0].interval == pytest.approx(5, abs=1)
 
 
