@@ -39,6 +39,8 @@ class JobLedger:
     wanted: StepSet
     fragments: tuple[FragmentSteps, ...]
     trained: StepSet = NO_STEPS
+    counts_once: bool = False
+    """Whether no fragment may merge a step twice."""
 
     @property
     def merged(self) -> StepSet:
@@ -52,6 +54,12 @@ class JobLedger:
     def is_complete(self, fragment: int) -> bool:
         """Return whether the fragment has merged the whole job. Then no node publishes it, so its commit is final."""
         return not self.wanted - self.fragments[fragment].merged
+
+    def repeats(self, latest: LatestCommit, *, merged: bool) -> bool:
+        """Return whether another node was first with a step that the model would keep after this commit."""
+        steps = self.fragments[latest.fragment]
+        kept = steps.unpublished if merged or not steps.has_published else steps.unpublished | steps.published
+        return self.counts_once and bool(kept & read_merged_steps(latest))
 
 
 def intersect(sets: Iterable[StepSet]) -> StepSet:
