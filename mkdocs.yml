@@ -76,59 +76,62 @@ nav:
   - Home: index.md
   - Get started:
       - get-started.md
-      - is-it-for-me.md
       - concepts.md
-  - Tutorials:
-      - tutorials/index.md
-      - tutorials/plain_loop.md
-      - tutorials/lightning_text.md
-      - tutorials/hf_text.md
-      - tutorials/hf_sft_lora.md
-      - tutorials/mlx_text.md
-  - How to:
-      - split-work.md
-      - stores.md
-      - devices.md
-      - how-to/launch.md
-      - how-to/spot-machines.md
-      - how-to/batch-size.md
-      - how-to/data.md
-      - how-to/same-model.md
-      - how-to/monitoring.md
-      - how-to/export.md
-      - how-to/cost.md
-      - how-to/clean-up.md
-      - security.md
+      - Tutorials:
+          - tutorials/index.md
+          - tutorials/plain_loop.md
+          - tutorials/lightning_text.md
+          - tutorials/hf_text.md
+          - tutorials/hf_sft_lora.md
+          - tutorials/mlx_text.md
   - Trainers:
-      - lightning.md
       - huggingface.md
+      - lightning.md
       - mlx.md
       - loops.md
-      - plugins.md
-  - Troubleshooting:
-      - troubleshooting.md
-      - reference/messages.md
+      - devices.md
+  - Guides:
+      - Before a run:
+          - how-to/cost.md
+          - stores.md
+          - security.md
+          - how-to/launch.md
+      - The job:
+          - split-work.md
+          - how-to/data.md
+      - During and after it:
+          - how-to/monitoring.md
+          - how-to/spot-machines.md
+          - how-to/export.md
+          - troubleshooting.md
+      - Other modes:
+          - other-modes/separate-steps.md
+          - other-modes/presets.md
+          - performance/gossip.md
   - Reference:
-      - reference/api.md
+      - reference/arguments.md
+      - reference/environment.md
       - reference/command-line.md
+      - reference/api.md
+      - events.md
+      - reference/messages.md
+      - reference/same-model.md
+      - reference/special-cases.md
+      - reference/limits.md
       - reference/public.md
       - reference/deprecated.md
-      - environment.md
-      - events.md
       - glossary.md
   - Evidence:
       - time-to-finish.md
-      - performance.md
+      - compatibility.md
       - performance/defaults.md
       - performance/speed.md
       - performance/memory.md
-      - performance/gossip.md
-      - features.md
-      - compatibility.md
   - Project:
       - architecture.md
-      - protocol.md
-      - job-protocol.md
+      - Protocol:
+          - protocol.md
+          - job-protocol.md
       - simulator.md
       - contributing.md
       - changelog.md

@@ -1,8 +1,9 @@
 """Simulates long runs without any settings, for several models and connections.
 
-    python benchmarks/defaults.py --json docs/results/defaults.json
+    python benchmarks/defaults.py
 
-``docs/performance/defaults.md`` explains the columns.
+The nodes share no job, and are at step 50,000 or later. The dollars are each node's downloads from Amazon S3 in a day.
+The traffic is relative to the cheapest fixed settings that are 95 % useful, and merge every 500 steps or as the run.
 """
 
 import argparse

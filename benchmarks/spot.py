@@ -1,6 +1,6 @@
 """Simulates nodes on spot machines, and measures how much of their training reaches the model.
 
-    python benchmarks/spot.py --json docs/results/spot.json
+    python benchmarks/spot.py
 
 16 nodes each lose their machine every 30 minutes and return 2 minutes later, with 30 seconds of warning or without any.
 """

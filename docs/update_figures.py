@@ -26,8 +26,6 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "docs" / "results"
 PLACEHOLDER = re.compile(r"(?P<open><!-- figures: (?P<name>[a-z_-]+) -->\n).*?(?P<close><!-- end -->)", re.DOTALL)
 NOT_MEASURED = "*Not measured yet.*\n"
-USUAL_LOAD_OF_ROUNDS = 3.0
-"""The load of two nodes and a server."""
 
 
 def markdown_table(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
@@ -69,72 +67,10 @@ def render_demo(figures: Figures) -> str:
     )
 
 
-def render_kernels(figures: Figures) -> str:
-    """A table of the throughput of each operation, compared with copying memory."""
-    rows = [
-        [f"`{row['name']}`", format_number(row, "gb_per_s", 2), format_number(row, "copy_ratio", 2)]
-        for row in get_objects(figures, "rows")
-    ]
-    return markdown_table(["operation", "GB/s", "time, in copies"], rows)
-
-
-def render_spot(figures: Figures) -> str:
-    """A table of how much training reaches the model if machines are taken away, with and without a warning."""
-    head = ("parameters", "warning", "machines lost", "tokens that reach the model", "steps that a replacement repeats")
-    rows = [
-        [
-            format_count(float(str(run["parameters"]))),
-            f"{format_number(run, 'warning', 0)} s" if run["warning"] else "none",
-            str(run["machines_lost"]),
-            format_percent(run, "merged_share", 2),
-            "–" if run["repeated_steps"] is None else str(run["repeated_steps"]),
-        ]
-        for run in get_objects(figures, "runs")
-    ]
-    return f"{markdown_table(head, rows)}\n"
-
-
 def format_percent(figures: Figures, name: str, digits: int = 1) -> str:
     """The share called ``name`` in per cent."""
     value = figures.get(name)
     return f"{100 * value:.{digits}f} %" if isinstance(value, int | float) else "–"
-
-
-def render_peers(figures: Figures) -> str:
-    """A table of merge times and memory, compared with the package gradientmail 0.0.2."""
-    named = {
-        "peer": "gradientmail 0.0.2",
-        "ours": "this library",
-        "ours_in_memory": "this library, all snapshots in memory",
-        "ours_judged": "this library, from the last arrival",
-    }
-    rows = []
-    for name, title in named.items():
-        measured, ratios = get_object(figures, name), get_object(figures, f"{name}_ratios")
-        times = [
-            format_number(measured, column, 2) + (f" ({ratios[column]:.1f}×)" if ratios else "")
-            for column in ("first_seconds", "seconds")
-        ]
-        rows.append([title, *times, *(format_gib(measured, column) for column in ("peak_bytes", "extra_bytes"))])
-    head = ["", "first round, s (speedup)", "later rounds, s (speedup)", "peak memory, GiB", "without snapshots, GiB"]
-    setup = f"{format_number(figures, 'mi', 0)} Mi parameters, two cores, load {format_number(figures, 'load', 1)}.\n"
-    return f"{markdown_table(head, rows)}\n{setup}"
-
-
-def render_rounds(figures: Figures) -> str:
-    """A table of the latency of merges and what they take from the training loop, compared with gradientmail 0.0.2."""
-    rows = []
-    for name, title in {"peer": "gradientmail 0.0.2", "ours": "this library"}.items():
-        measured = get_object(figures, name)
-        values = [measured[column] for column in ("latency", "worst_latency", "cpu_seconds", "worst_cpu_seconds")]
-        median, worst, cpu, worst_cpu = (float(str(value)) for value in values)
-        rows.append([title, f"{median:.1f}", f"{worst:.1f}", f"{1000 * cpu:.0f}", f"{1000 * worst_cpu:.0f}"])
-    head = ["", "latency, s", "worst", "training thread, ms", "worst"]
-    size, load = format_number(figures, "mi", 0), float(str(figures["load"]))
-    setup = f"{size} Mi fp32 parameters, two cores, load {load:.1f}."
-    if load > USUAL_LOAD_OF_ROUNDS:
-        setup += "\nOther programs kept the cores busy. On an idle machine, the latencies are several times shorter."
-    return f"{markdown_table(head, rows)}\n{setup}\n"
 
 
 def render_memory(figures: Figures) -> str:
@@ -147,47 +83,6 @@ def render_memory(figures: Figures) -> str:
         for row in rows
     ]
     return markdown_table(["parameters", "joining", "training", "leaving", "files in memory"], shown)
-
-
-def render_big_model(figures: Figures) -> str:
-    """How the training of a large model on two nodes ended."""
-    nodes, samples = get_objects(figures, "nodes"), get_objects(figures, "samples")
-    rows = [
-        [name, f"{node['parameters']:,}", str(node["shared_merges"]), f"`{node['fingerprint']!s:.16}`"]
-        for name, node in zip("AB", nodes, strict=True)
-    ]
-    table = markdown_table(["node", "parameters", "merges with both nodes", "hash of the final parameters"], rows)
-    least = min(float(str(sample["available_gib"])) for sample in samples)
-    return f"{table}\nAt least {least:.1f} GiB of the machine's memory stayed available.\n"
-
-
-def render_merge_overhead(figures: Figures) -> str:
-    """A table of what a merge takes from the training loop, compared with copying the parameters."""
-    named = {"float32": "fp32", "bfloat16": "bf16"}
-    rows = [
-        [title, *(format_number(get_object(figures, name), column, 2) for column in ("median_ratio", "worst_ratio"))]
-        for name, title in named.items()
-    ]
-    setup = f"A fragment of {format_number(figures, 'millions', 0)} million parameters on one core.\n"
-    return f"{markdown_table(['time, in copies', 'median', 'worst'], rows)}\n{setup}"
-
-
-def render_object_stores(figures: Figures) -> str:
-    """A table of the upload and download speed of each client library, compared with boto3, and its CPU time."""
-    columns = ("mb_per_s", 0), ("of_boto3", 2), ("cpu_s_per_gb", 2)
-    rows = [
-        [
-            name,
-            *(
-                format_number(get_object(figures, name), f"{way}_{what}", digits)
-                for way in ("up", "down")
-                for what, digits in columns
-            ),
-        ]
-        for name in figures
-    ]
-    head = [f"{what}, {way}" for way in ("up", "down") for what in ("MB/s", "of boto3", "CPU s/GB")]
-    return markdown_table(["client", *head], rows)
 
 
 def render_utilization(figures: Figures) -> str:
@@ -211,12 +106,6 @@ def utilization_cells(row: Figures) -> tuple[str, str]:
     return f"{format_number(row, 'utilization', 0)} %", mixed
 
 
-def format_gib(figures: Figures, name: str) -> str:
-    """A number of bytes in GiB."""
-    value = figures.get(name)
-    return f"{value / 2**30:.2f}" if isinstance(value, int | float) else "–"
-
-
 def render_prices(figures: Figures) -> str:
     """A table of what each machine pays for the store, for some models."""
     rows = [
@@ -237,27 +126,6 @@ def render_prices(figures: Figures) -> str:
     return f"{markdown_table(head, rows)}\n{setup}"
 
 
-def render_defaults(figures: Figures) -> str:
-    """Intervals and prices of long runs with default settings, and their lowest share of useful time."""
-    rows = get_objects(figures, "rows")
-    shown = [
-        [
-            format_count(float(str(row["parameters"]))),
-            str(row["megabits"]),
-            f"{format_number(row, 'interval', 0)} steps",
-            *(format_number(row, name, 2) for name in ("dollars", "traffic_ratio")),
-        ]
-        for row in rows
-    ]
-    least = {name: min(float(str(row[name])) for row in rows) for name in ("training_share", "merged_share")}
-    return (
-        f"{markdown_table(['parameters', 'Mbit/s', 'merged every', '$ a day', 'traffic'], shown)}\n"
-        f"{figures['nodes']} nodes with {figures['step_seconds']:g} s a step. In the worst row, they train for "
-        f"{format_percent(least, 'training_share')} of the time, and {format_percent(least, 'merged_share')} of their "
-        "tokens are merged.\n"
-    )
-
-
 def render_scripts(figures: Figures) -> str:
     """A table of the held-out losses of other projects' scripts, with one node and with two, and the gain."""
     rows = [
@@ -274,17 +142,9 @@ def render_scripts(figures: Figures) -> str:
 
 RENDERERS: dict[str, Callable[[Figures], str]] = {
     "demo": render_demo,
-    "spot": render_spot,
-    "kernels": render_kernels,
-    "peers": render_peers,
-    "rounds": render_rounds,
     "memory": render_memory,
-    "big_model": render_big_model,
-    "merge_overhead": render_merge_overhead,
-    "object_stores": render_object_stores,
     "utilization": render_utilization,
     "prices": render_prices,
-    "defaults": render_defaults,
     "scripts": render_scripts,
 }
 

@@ -5,6 +5,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
+PAGE = ROOT / "docs" / "reference" / "arguments.md"
 PLACES = {
     "Session": ("core/gradientmail_core/session/session.py", "Session.__init__"),
     "Lightning": ("gradientmail_lightning/strategy.py", "GradientMailMixin.__init__"),
@@ -26,7 +27,7 @@ def arguments(path: str, name: str) -> set[str]:
 
 def told() -> dict[str, dict[str, bool]]:
     """By argument, in which column the table has it."""
-    page = (ROOT / "docs" / "plugins.md").read_text("utf-8")
+    page = PAGE.read_text("utf-8")
     lines = [line.strip("|").split("|") for line in page.split("\n\n")[2].splitlines()]
     head = [cell.strip().strip("`") for cell in lines[0]]
     assert head[1:5] == list(PLACES)
@@ -45,7 +46,7 @@ def test_the_table_is_what_the_signatures_are() -> None:
 
 
 def test_every_argument_is_explained() -> None:
-    section = (ROOT / "docs" / "plugins.md").read_text("utf-8").split("## What they do")[1].split("\n## ")[0]
+    section = PAGE.read_text("utf-8").split("## What they do")[1].split("\n## ")[0]
     cells = [line.split("|")[1] for line in section.splitlines() if line.startswith("| `")]
     of_mlx = {"optimizer", "train_dataset", "val_dataset", "args", "loss", "iterate_batches", "training_callback"}
     assert {name for cell in cells for name in re.findall(r"`(\w+)`", cell)} == told().keys() - of_mlx

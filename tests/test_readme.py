@@ -88,17 +88,17 @@ def test_files_in_architecture_exist() -> None:
 
 def test_missing_log_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(update_figures, "RESULTS", tmp_path)
-    text = "<!-- figures: kernels -->\nold\n<!-- end -->"
+    text = "<!-- figures: memory -->\nold\n<!-- end -->"
     assert "Not measured yet" in update_figures.fill_placeholders(text)
 
 
 def test_placeholder_is_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(update_figures, "RESULTS", tmp_path)
-    rows = [{"name": "nesterov_step", "gb_per_s": 12.5, "copy_ratio": 1.75, "seconds": 0.1}]
-    (tmp_path / "kernels.json").write_text(json.dumps({"rows": rows}))
-    text = update_figures.fill_placeholders("before\n<!-- figures: kernels -->\nold\n<!-- end -->\nafter")
-    assert "| `nesterov_step` | 12.50 | 1.75 |" in text
-    assert text.startswith("before\n<!-- figures: kernels -->\n|")
+    rows = [{"millions": 48, "dtype": "float32", "phases": {"start": 0.21, "training": 0.9}, "added_files": 4}]
+    (tmp_path / "memory.json").write_text(json.dumps({"rows": rows}))
+    text = update_figures.fill_placeholders("before\n<!-- figures: memory -->\nold\n<!-- end -->\nafter")
+    assert "| 48 million, float32 | 0.2 | 0.9 | – | 4.0 |" in text
+    assert text.startswith("before\n<!-- figures: memory -->\n|")
     assert text.endswith("|\n<!-- end -->\nafter")
     assert update_figures.fill_placeholders(text) == text
 

@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 
 def programs():
     """The Python programs in the documentation that use this plugin."""
-    for page in (ROOT / "README.md", ROOT / "docs" / "mlx.md"):
+    for page in (ROOT / "docs" / "other-modes" / "separate-steps.md", ROOT / "docs" / "mlx.md"):
         for number, text in enumerate(re.findall(r"```python\n(.*?)```", page.read_text("utf-8"), re.DOTALL)):
             if "gradientmail_mlx" in text:
                 yield pytest.param(text, id=f"{page.name}-{number}")
@@ -44,4 +44,4 @@ def test_documented_program_trains(text, tmp_path, monkeypatch):
 
 
 def test_every_document_has_programs():
-    assert {program.id.partition("-")[0] for program in programs()} == {"README.md", "mlx.md"}
+    assert {program.id.partition("-")[0] for program in programs()} == {"separate-steps.md", "mlx.md"}

@@ -512,7 +512,7 @@ class DiLoCo(RemembersArguments):
     def local_sgd(cls, **settings: object) -> Self:
         """Local SGD (Stich, arXiv 1805.09767), or FedAvg with all clients: average all models every 100 steps.
 
-        ``docs/performance/defaults.md`` says what to expect of it.
+        ``docs/other-modes/presets.md`` says what to expect of it.
         """
         return cls._preset(
             settings, sync_every=100, fragments=1, in_flight=1, overlap_steps=0, follow=False, quorum_size=ALL_LEARNERS,

@@ -69,7 +69,7 @@ def test_each_variable_sets_its_field(variable, text, value):
 
 
 def test_one_page_lists_all_variables():
-    page = (Path(__file__).parents[3] / "docs" / "environment.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "environment.md").read_text(encoding="utf-8")
     unknown = "GRADIENTMAIL_" + 40 * "X"  # similar to no variable, so the warning names all of them
     (warning,) = find_ignored_variables({unknown: ""}, DiLoCo(), ARGUMENTS)
     assert set(re.findall(r"GRADIENTMAIL_\w+", warning)) - {unknown} == set(re.findall(r"`(GRADIENTMAIL_\w+)`", page))
