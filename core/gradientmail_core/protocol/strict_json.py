@@ -43,6 +43,10 @@ class Fields:
     def __contains__(self, name: str) -> bool:
         return name in self._raw
 
+    def has_value(self, name: str) -> bool:
+        """Return whether the field is there and not null."""
+        return self._raw.get(name) is not None
+
     def _full_name(self, name: str) -> str:
         return f"{self._path}.{name}" if self._path else name
 

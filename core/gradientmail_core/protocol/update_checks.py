@@ -1,0 +1,109 @@
+"""What a shared job stores to find faulty machines: the sizes of recent updates, and whose updates were refused."""
+
+from dataclasses import dataclass
+from typing import Final
+
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet, parse_steps
+from gradientmail_core.protocol.strict_json import Fields
+
+MAX_SIZES: Final = 8
+MAX_SUSPECTS: Final = 16
+MAX_REFUSALS: Final = 3
+"""A hard batch explains one refusal, and bad luck a second one. At this number, the node leaves."""
+LARGEST: Final = 1e60
+"""Stored numbers are cut to this, so that their products stay finite."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rate:
+    """A learning rate. If the optimizer ``is_adaptive``, like Adam, a step moves each weight by about that at most."""
+
+    value: float
+    is_adaptive: bool
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateSize:
+    """By how much ``node`` has moved the weights (root mean square) in so many ``steps``, at this ``rate`` if known."""
+
+    node: str
+    distance: float
+    steps: int
+    rate: Rate | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Suspect:
+    """A node whose update of this ``size``, with these ``steps`` of the job, was refused for its values.
+
+    It has had so many ``refusals`` in short succession, and so many ``merges`` since. It ``is_faulty`` if hard batches
+    don't explain that. An update that wasn't finite has a distance of 0.
+    """
+
+    size: UpdateSize
+    steps: StepSet = NO_STEPS
+    refusals: int = 1
+    merges: int = 0
+    is_faulty: bool = False
+
+    @property
+    def node(self) -> str:
+        return self.size.node
+
+    @property
+    def must_leave(self) -> bool:
+        return self.refusals >= MAX_REFUSALS
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateChecks:
+    """What each commit of a fragment passes on to the next one.
+
+    * ``recent``: the last merged updates, oldest first.
+    * ``highest_rate``: that of all merged updates.
+    * ``suspects``: one for each node, the last refused one last.
+    * ``unchecked``: the last node of which an unusual update was merged, because no other node could repeat its steps.
+    """
+
+    recent: tuple[UpdateSize, ...] = ()
+    highest_rate: float = 0.0
+    suspects: tuple[Suspect, ...] = ()
+    unchecked: str | None = None
+
+    def find_suspect(self, node: str) -> Suspect | None:
+        return next((one for one in self.suspects if one.node == node), None)
+
+
+def parse_rate(fields: Fields) -> Rate | None:
+    """Return the ``rate`` of a record, which may be missing or null."""
+    if not fields.has_value("rate"):
+        return None
+    rate = fields.object("rate")
+    return Rate(_parse_amount(rate, "value"), rate.flag("is_adaptive"))
+
+
+def parse_checks(fields: Fields) -> UpdateChecks | None:
+    """Return the ``checks`` of a commit record, if it has any."""
+    if not fields.has_value("checks"):
+        return None
+    checks = fields.object("checks")
+    return UpdateChecks(
+        recent=tuple(map(_parse_size, checks.objects("recent", MAX_SIZES))),
+        highest_rate=_parse_amount(checks, "highest_rate"),
+        suspects=tuple(map(_parse_suspect, checks.objects("suspects", MAX_SUSPECTS))),
+        unchecked=checks.text("unchecked", longest=64) if checks.has_value("unchecked") else None,
+    )
+
+
+def _parse_amount(fields: Fields, name: str) -> float:
+    return min(max(fields.number(name), 0.0), LARGEST)
+
+
+def _parse_size(fields: Fields) -> UpdateSize:
+    node, steps = fields.text("node", longest=64), max(fields.count("steps"), 1)
+    return UpdateSize(node, _parse_amount(fields, "distance"), steps, parse_rate(fields))
+
+
+def _parse_suspect(fields: Fields) -> Suspect:
+    counts = fields.count("refusals", MAX_REFUSALS), fields.count("merges")
+    return Suspect(_parse_size(fields.object("size")), parse_steps(fields, "steps"), *counts, fields.flag("is_faulty"))
