@@ -472,6 +472,44 @@ class JobStepsFreed:
 
 
 @dataclass(frozen=True, slots=True)
+class JobStopped:
+    """With ``split_work``: early stopping has ended the job after ``step`` of its ``steps``, for all nodes."""
+
+    step: int
+    steps: int
+
+    def __str__(self) -> str:
+        return (
+            f"early stopping has ended the job at step {self.step:,} of {self.steps:,}, so no machine trains on. "
+            "For a new run, use another mailbox"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationTakenOver:
+    """With ``split_work``: this node makes the evaluation after ``step``, because ``node`` is gone or overdue."""
+
+    node: str
+    step: int
+
+    def __str__(self) -> str:
+        return f"node {self.node} hasn't finished the evaluation of step {self.step:,}, so this one makes it"
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationSkipped:
+    """With ``split_work``: no merged model was there for the evaluation after ``step``. A node says this once."""
+
+    step: int
+
+    def __str__(self) -> str:
+        return (
+            f"leaving out the evaluation of step {self.step:,}: the script evaluates more often than the model is "
+            "merged. A patience counts only the evaluations that are made"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class TooManyNodes:
     """With ``split_work``: a job of so many ``steps``, whose merges take ``delay`` steps, can't use all its ``nodes``.
 
@@ -872,6 +910,9 @@ Event: TypeAlias = (
     | IdenticalData
     | WorkRepeated
     | JobStepsFreed
+    | JobStopped
+    | EvaluationTakenOver
+    | EvaluationSkipped
     | TooManyNodes
     | JobSummary
     | TokensAccounted
@@ -946,6 +987,9 @@ def event_level(event: Event) -> int:
             | BatchShareChanged()
             | WorkRepeated()
             | JobStepsFreed()
+            | JobStopped()
+            | EvaluationTakenOver()
+            | EvaluationSkipped()
             | JobSummary()
             | NodeInterrupted()
             | NodePreempted()

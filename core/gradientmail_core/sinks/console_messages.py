@@ -7,11 +7,14 @@ import time
 from typing import Final
 
 from gradientmail_core.events import (
+    EvaluationSkipped,
+    EvaluationTakenOver,
     Event,
     FragmentAligned,
     GossipRoundFinished,
     HandoverTaken,
     JobStepsFreed,
+    JobStopped,
     JobSummary,
     NodeAppeared,
     NodeGone,
@@ -119,6 +122,9 @@ class Reporter(Sink):
                 | HandoverTaken()
                 | WorkRepeated()
                 | JobStepsFreed()
+                | JobStopped()
+                | EvaluationTakenOver()
+                | EvaluationSkipped()
                 | JobSummary()
             ):
                 return str(event)
