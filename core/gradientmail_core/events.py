@@ -21,6 +21,7 @@ REFUSAL_EXPLANATIONS = {
     "schema": "its tensors differ from the run's",
     "stale": "it was trained from outdated parameters",
     "unsigned": "it is not signed",
+    "unusual": "it is unusually large, so its steps are trained again",
     "zero_steps": "it contains no training steps",
 }
 """What the reason codes in round records mean, for the log."""
@@ -457,6 +458,39 @@ class WorkRepeated:
         return (
             f"each of the {self.nodes} nodes trains all steps and epochs of its script. To share them and finish "
             "sooner, start a new run with split_work=True"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class NodeFaulty:
+    """With ``split_work``: so many updates of ``node`` were refused for their values. Every node reports this.
+
+    Their steps are trained again. If the node ``must_leave``, it stops with an error.
+    """
+
+    node: str
+    refusals: int
+    must_leave: bool
+
+    def __str__(self) -> str:
+        return (
+            f"node {self.node} may be faulty: the job has refused {self.refusals} of its updates as far too large or "
+            f"not finite, and trains their steps again. {'That node has to leave. ' if self.must_leave else ''}"
+            "Check its GPU, or replace the machine"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class UpdateUnchecked:
+    """With ``split_work``: an unusually large update of ``node`` was merged, because no other node could check it."""
+
+    node: str
+
+    def __str__(self) -> str:
+        return (
+            f"node {self.node} has changed the weights far more than its learning rate explains. That was merged, "
+            "because no other machine was there to compare with. Unless your script changes the weights itself, "
+            "check that GPU and the model's loss"
         )
 
 
@@ -909,6 +943,8 @@ Event: TypeAlias = (
     | BudgetTooSmall
     | IdenticalData
     | WorkRepeated
+    | NodeFaulty
+    | UpdateUnchecked
     | JobStepsFreed
     | JobStopped
     | EvaluationTakenOver
@@ -956,6 +992,8 @@ def event_level(event: Event) -> int:
             OldRunContinued()
             | SessionSummary()
             | SnapshotRefused()
+            | NodeFaulty()
+            | UpdateUnchecked()
             | MixedUnits()
             | RareMerges()
             | TooManyNodes()

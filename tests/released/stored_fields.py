@@ -73,7 +73,7 @@ def list_records():
         yield f"{name} has format {json.loads(body).get('format')}"
     for name, words in {
         "section": [name for name in get_args(records.SectionName) if name not in LATER_SECTIONS],
-        "refusal": get_args(records.RefusalReason),
+        "refusal": [name for name in get_args(records.RefusalReason) if name != "unusual"],
         "node state": get_args(keys.NodeState),
         "role": ROLES,
     }.items():

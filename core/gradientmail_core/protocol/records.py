@@ -29,6 +29,7 @@ from gradientmail_core.protocol.strict_json import (
     parse_object,
     parse_or_reject,
 )
+from gradientmail_core.protocol.update_checks import Rate, UpdateChecks, parse_checks, parse_rate
 from gradientmail_core.tensors.schema import ROLES
 
 FORMAT = 1
@@ -68,7 +69,7 @@ SectionName: TypeAlias = Literal["parameters", "change", "copy", "outer_state", 
 """
 
 RefusalReason: TypeAlias = Literal[
-    "zero_steps", "schema", "stale", "missing", "corrupt", "nonfinite", "outlier", "unsigned", "run"
+    "zero_steps", "schema", "stale", "missing", "corrupt", "nonfinite", "outlier", "unsigned", "run", "unusual"
 ]
 """Why a snapshot was not merged; :data:`gradientmail_core.events.REFUSAL_EXPLANATIONS` explains each reason."""
 
@@ -280,6 +281,7 @@ class RoundRecord:
     * ``aggregator``: the node that aggregates it.
     * ``estimates``: the fragment's usual timings.
     * ``measures``: only with a shared job, from format 5 on: what decides the nodes' rates, and how many train.
+    * ``checks``: from format 6 on: what its updates are compared with, and which nodes are suspected of a fault.
     * ``shares``: how the live nodes divide the global batch; only in rounds of fragment 0 with ``share="speed"``.
     """
 
@@ -306,6 +308,7 @@ class RoundRecord:
     job_steps: StepSet | None = None
     format: int = FORMAT
     measures: JobMeasures | None = None
+    checks: UpdateChecks | None = None
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
@@ -342,6 +345,7 @@ class SnapshotRecord:
 
     * ``steps``, ``tokens``: optimizer steps and tokens since the fragment was last aligned.
     * ``job_steps``: only with a shared job: which of its steps these are.
+    * ``rate``: from format 6 on, if known: the learning rate of these steps.
     * ``commits_since_join``: commits of the fragment that the node has aligned with since it joined the run.
     * ``early``: taken before its due step, because the round was about to close without it.
     * ``final``: taken because the node is leaving, and waits for the merge.
@@ -376,6 +380,7 @@ class SnapshotRecord:
     loss: float | None = None
     job_steps: StepSet | None = None
     format: int = FORMAT
+    rate: Rate | None = None
 
     @property
     def has_stopped_training(self) -> bool:
@@ -411,6 +416,7 @@ def _check_format(fields: Fields) -> None:
 def _encode_with_job_steps(record: RoundRecord | SnapshotRecord) -> bytes:
     """Return the bytes of a record: in format 1 unless it names steps of a job."""
     fields = {name: getattr(record, name) for name in record.__slots__}
+    fields = {name: value for name, value in fields.items() if value is not None or name not in ("checks", "rate")}
     if fields.get("measures") is not None:
         return canonical_json(fields | {"format": SCALED_JOB_FORMAT})
     fields.pop("measures", None)
@@ -617,6 +623,7 @@ def _parse_round(body: bytes, run: str, round: int) -> RoundRecord | Rejected:
             unlisted_participants=fields.count("unlisted_participants", MAX_PARTICIPANTS),
             skipped=fields.optional_count("skipped"),
             reached_step=fields.count("reached_step"),
+            checks=parse_checks(fields),
             job_steps=_parse_job_steps(fields),
             measures=_parse_measures(fields.object("measures"))
             if fields.count("format") == SCALED_JOB_FORMAT
@@ -703,6 +710,7 @@ def parse_snapshot(text: str, run: str) -> SnapshotRecord | Rejected:
             final=fields.flag("final"),
             preempted=fields.flag("preempted"),
             commits_since_join=fields.count("commits_since_join"),
+            rate=parse_rate(fields),
             run_step=fields.count("run_step"),
             lag_steps=fields.count("lag_steps"),
             loss=fields.optional_number("loss"),

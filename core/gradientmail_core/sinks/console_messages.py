@@ -17,6 +17,7 @@ from gradientmail_core.events import (
     JobStopped,
     JobSummary,
     NodeAppeared,
+    NodeFaulty,
     NodeGone,
     NodeInterrupted,
     NodePreempted,
@@ -44,7 +45,7 @@ MAX_NODES_ANNOUNCED = 5
 REMEDIES: Final = {
     "corrupt": "Check the memory and the disk of that machine",
     "nonfinite": "Lower the learning rate, or check the data",
-    "outlier": "Lower the learning rate, or check the data",
+    "outlier": "Lower the learning rate, or check the data and the GPU of that machine",
     "run": "Restart that node, so that it joins this run",
     "schema": "Build the same model on every node",
 }
@@ -87,6 +88,8 @@ class Reporter(Sink):
         topic = re.sub(r"\d+", "", text) if isinstance(event, NodeWaiting) else type(event).__name__
         if isinstance(event, NodeAppeared | NodeGone):
             topic += event.node
+        elif isinstance(event, NodeFaulty):
+            topic += f"{event.node} {event.must_leave}"
         elif isinstance(event, TooManyNodes):
             topic += str(len(event.spare))
         now = time.monotonic()
