@@ -8,12 +8,15 @@ from typing import Any, Final
 from weakref import WeakSet
 
 import mlx.core as mx
-from mlx.optimizers import Adam, MultiOptimizer, Optimizer
+from mlx.optimizers import SGD, Adam, MultiOptimizer, Optimizer
 
 from gradientmail_core.adapters.instances import find_instances
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+from gradientmail_core.protocol.update_checks import Rate
 
 KEY: Final = "gradientmail_scaling"
+UNCORRECTED_RATES: Final = 5.0
+"""MLX's optimizers correct no bias by default, so the steps of a fresh one are about so many times its rate."""
 
 
 class ScaledOptimizers:
@@ -29,6 +32,19 @@ class ScaledOptimizers:
                 vars(optimizer).pop("apply_single", None)
             if scaling.nodes > 1 and "learning_rate" in optimizer.state:
                 _scale(optimizer, scaling)
+
+    def find_rate(self) -> Rate | None:
+        """Return the highest rate of the step that was just made, with its scaling; None if it is unknown."""
+        optimizers = list(self._optimizers)
+        if not optimizers or any("learning_rate" not in one.state for one in optimizers):
+            return None
+        return Rate(max(map(_read_rate, optimizers)), not any(isinstance(one, SGD) for one in optimizers))
+
+
+def _read_rate(optimizer: Any) -> float:
+    factor = optimizer.state[KEY].tolist()[0] if KEY in optimizer.state else 1.0
+    rate = float(factor * optimizer.state["learning_rate"].item())
+    return rate if getattr(optimizer, "bias_correction", False) else UNCORRECTED_RATES * rate
 
 
 def without_scaling(state: Any) -> Any:

@@ -5,6 +5,8 @@ have the script's own. :mod:`gradientmail_core.algorithms.job_rate` chooses them
 """
 
 import functools
+import math
+import numbers
 import re
 import sys
 import threading
@@ -17,6 +19,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+from gradientmail_core.protocol.update_checks import Rate
 
 _ADAM: Final = re.compile(r"_?(Fused|Paged|DeepSpeedCPU)?AdamW?(\d+bit|Fp8)?")
 """Those of PyTorch, DeepSpeed, bitsandbytes and torchao. Others, such as schedule-free ones, use betas differently."""
@@ -30,6 +33,8 @@ class _Step(threading.local):
     def __init__(self) -> None:
         self.scaling = UNSCALED
         self.changed: list[tuple[dict[str, Any], str, object, object]] = []
+        self.rates: dict[int, list[Rate | None]] | None = None
+        """While they are watched: for each optimizer that has stepped, the rates of its groups."""
 
 
 _step = _Step()
@@ -40,9 +45,26 @@ def set_scaling(scaling: Scaling = UNSCALED) -> None:
     """Scale each optimizer step on this thread from now on."""
     _restore()  # a step that raises doesn't get to that
     _step.scaling = scaling if scaling.is_active else UNSCALED
+    _step.rates = None
     # Each optimizer loads PyTorch's compiler. Until there is one, the hooks would only stop training for that import.
     if _step.scaling != UNSCALED and "torch._dynamo" in sys.modules:
         _register_hooks()
+
+
+def watch_rates() -> None:
+    """Note the rates of the optimizer steps on this thread, until the next :func:`set_scaling`."""
+    _step.rates = {}
+    if "torch._dynamo" in sys.modules:
+        _register_hooks()
+
+
+def find_rate() -> Rate | None:
+    """Return the highest rate that was watched, with its scaling. None if some optimizer doesn't show its rate."""
+    rates = [rate for groups in (_step.rates or {}).values() for rate in groups]
+    known = [rate for rate in rates if rate is not None]
+    if not known or len(known) < len(rates):
+        return None
+    return Rate(max(rate.value for rate in known), all(rate.is_adaptive for rate in known))
 
 
 @functools.cache
@@ -56,6 +78,7 @@ def _begin_step(
     optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]
 ) -> tuple[tuple[object, ...], dict[str, object]] | None:
     if _step.scaling == UNSCALED:
+        _note_rates(optimizer)
         return None
     if optimizer not in _guarded:  # a checkpoint may be saved in a hook, or after an error
         _guarded.add(optimizer)
@@ -82,6 +105,22 @@ def _scale(optimizer: Optimizer) -> None:
         for name, value in _choose_values(optimizer, group, _step.scaling):
             _step.changed.append((group, name, value, group[name]))
             group[name] = value
+    _note_rates(optimizer)
+
+
+def _note_rates(optimizer: Optimizer) -> None:
+    # Reading a rate that is on the GPU would end the capture of a CUDA graph.
+    if _step.rates is not None and not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):
+        _step.rates[id(optimizer)] = list(map(_read_rate, optimizer.param_groups))
+
+
+def _read_rate(group: dict[str, Any]) -> Rate | None:
+    if not isinstance(group.get("lr"), numbers.Real | torch.Tensor) or not _OWN_RATE_KEYS.isdisjoint(group):
+        return None
+    rate = float(group["lr"])
+    if {"alpha", "centered", "momentum"} <= group.keys():  # RMSprop corrects no bias, and adds up its momentum
+        rate /= max(math.sqrt(abs(1 - group["alpha"])) * (1 - group["momentum"]), 1e-6)
+    return Rate(rate, is_adaptive="betas" in group or "eps" in group)
 
 
 def _choose_values(optimizer: Optimizer, group: dict[str, Any], scaling: Scaling) -> Iterator[tuple[str, object]]:

@@ -212,12 +212,14 @@ class Aligner:
         outcome: MergeOutcome | None = None,
         drop_work: bool = False,
         change: PreparedChange | None = None,
+        passed: int = 0,
     ) -> KeptWork:
         """Bring a commit into the model; return which of this node's training since the last commit was kept.
 
         ``merged`` is True if the commit contains this node's snapshot. With ``drop_work`` nothing is kept. ``change``
-        was prepared for this commit.
+        was prepared for this commit. So many commits before it have ``passed`` without reaching the model.
         """
+        self._rebases += passed
         alignment = self._policy.alignment
         if isinstance(alignment, Adaptive):
             self._mode = update_adaptive_state(alignment, self._mode, cosine)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 
 from gradientmail_core.algorithms.quorum import has_quorum
 from gradientmail_core.protocol.records import Refusal, SnapshotRecord
+from gradientmail_core.protocol.update_checks import UpdateChecks
 from gradientmail_core.tensors.encoded_fragment import EncodedFragment
 
 
@@ -35,7 +36,7 @@ class CollectedSnapshots:
     """The snapshots of an open round that have been checked.
 
     ``reported`` names the nodes of all of them. ``first_at`` and ``quorum_at`` are when the first was accepted and when
-    there was a quorum (seconds, aggregator's clock).
+    there was a quorum (seconds, aggregator's clock). ``checks`` are set once the updates of a job were compared.
     """
 
     accepted: tuple[AcceptedSnapshot, ...] = ()
@@ -43,6 +44,7 @@ class CollectedSnapshots:
     first_at: float | None = None
     quorum_at: float | None = None
     reported: frozenset[str] = field(default_factory=frozenset)
+    checks: UpdateChecks | None = None
 
     @property
     def is_final(self) -> bool:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from gradientmail_core.algorithms.merge_memory import Spool
 from gradientmail_core.diloco.collected_snapshots import (
     AcceptedSnapshot,
+    CollectedSnapshots,
     with_accepted,
     with_quorum,
     with_refused,
@@ -25,10 +26,12 @@ from gradientmail_core.diloco.rejected_updates import (
     WARMUP_VERSIONS,
     check_snapshot,
     select_for_quorum,
+    without_outliers,
 )
 from gradientmail_core.diloco.round_polling import Lookout, snapshots_due_at
 from gradientmail_core.diloco.snapshots import max_snapshot_bytes
 from gradientmail_core.diloco.straggler_grace import MIN_GRACE_SECONDS, compute_merge_time
+from gradientmail_core.diloco.suspects import refuse_unusual
 from gradientmail_core.diloco.takeover_timeout import overdue_after
 from gradientmail_core.events import REFUSAL_EXPLANATIONS
 from gradientmail_core.mailbox.base import Body, list_all
@@ -111,6 +114,13 @@ class SnapshotCollector:
             await self._fetch_last_snapshots()
         finally:
             self._requests.cancel_all()
+
+    def judge(self) -> CollectedSnapshots:
+        """Return the round's snapshots, with those refused that are too large to be merged."""
+        collected, latest, nodes = self._round.collected, self._state.latest, self._run_view.nodes
+        if not self._run.manifest.acts_as_one:
+            return without_outliers(collected, latest.version + 1, latest.estimates, self.parameter_norm)
+        return refuse_unusual(collected, latest.checks, self._state.layout, nodes.live_trainers())
 
     def _update_quorum(self, now: float) -> None:
         collected, latest = self._round.collected, self._state.latest

@@ -397,6 +397,7 @@ def make_round_record(
         final=collected.is_final,
         shares=_compute_batch_shares(run, latest, collected, live_learners),
         job_steps=collect_job_steps(latest, collected) if run.splits_work else None,
+        checks=(collected.checks or latest.checks) if run.manifest.acts_as_one else None,
         measures=update_measures(latest.measures, collected.accepted, trend)
         if run.manifest.scales_with_nodes
         else None,
@@ -416,7 +417,12 @@ def _compute_weights(run: Run, latest: LatestCommit, accepted: Sequence[Accepted
     """Return the weight of each snapshot in the round after ``latest``."""
     usual_norm = find_usual_norm(accepted, latest.version + 1, latest.estimates)
     return compute_merge_weights(
-        accepted, run.settings.joiner_ramp, latest.due_step - latest.step, usual_norm, adds_steps=run.scales_steps
+        accepted,
+        run.settings.joiner_ramp,
+        latest.due_step - latest.step,
+        usual_norm,
+        adds_steps=run.scales_steps,
+        keeps_steps=run.manifest.acts_as_one,
     )
 
 

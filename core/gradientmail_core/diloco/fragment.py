@@ -223,9 +223,17 @@ class Fragment:
                 previous_parameters, previous_outer_state, previous.newest_step, is_own
             )
         own_tokens = next((one.tokens for one in record.participants if one.node == self._host.node), None)
+        suspect = latest.checks.find_suspect(self._host.node) if is_poison(refusal) else None
         await self._deliver(
             LoadedCommit(
-                latest, parameters, merged, refusal, merge_outcome, own_tokens, is_own_training=is_own_training
+                latest,
+                parameters,
+                merged,
+                refusal,
+                merge_outcome,
+                own_tokens,
+                is_own_training=is_own_training,
+                must_leave=suspect is not None and suspect.must_leave,
             )
         )
         round.ended.set()

@@ -7,6 +7,7 @@ from gradientmail_core.engine.run import Run
 from gradientmail_core.protocol.commit_log import CommittedRound
 from gradientmail_core.protocol.forged_numbers import Schedule, limit_record
 from gradientmail_core.protocol.records import Estimates, JobMeasures, RoundRecord, Section
+from gradientmail_core.protocol.update_checks import UpdateChecks
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +76,10 @@ class LatestCommit:
     @property
     def measures(self) -> JobMeasures | None:
         return self.record.measures if self.record is not None else None
+
+    @property
+    def checks(self) -> UpdateChecks:
+        return (self.record.checks if self.record is not None else None) or UpdateChecks()
 
     def section(self, name: str) -> Section | None:
         """Return the payload section of that name, if this version has one."""

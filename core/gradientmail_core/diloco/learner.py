@@ -40,6 +40,7 @@ from gradientmail_core.diloco.counters import (
     mark_overdue,
     mark_published,
 )
+from gradientmail_core.diloco.inbox import Inbox
 from gradientmail_core.diloco.job_ledger import FragmentSteps, JobLedger
 from gradientmail_core.diloco.messages import (
     LoadedCommit,
@@ -49,6 +50,7 @@ from gradientmail_core.diloco.messages import (
     RoundOverdue,
     Snapshot,
 )
+from gradientmail_core.diloco.rate_history import RateHistory
 from gradientmail_core.diloco.training_waits_for_merge import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
 from gradientmail_core.engine.learner_interface import FINISHED, STEP_TIMES_KEPT, Leaving
@@ -112,7 +114,9 @@ class Learner:
         self._count_live_learners = count_live_learners
         self._request_restore = request_restore
         self._lost_commits: dict[int, list[LoadedCommit]] = {}
-        self._inbox: deque[Message] = deque()
+        self._inbox = Inbox()
+        self.rates = RateHistory()
+        self._must_leave = False
         self._leaving: Leaving | None = None
         self._has_left = False
         # A node that resumes a checkpoint is not new: its inner optimizer is warm.
@@ -146,7 +150,7 @@ class Learner:
 
     def deliver(self, message: Message) -> None:
         """Hand over a message, which the learner handles at the next step."""
-        self._inbox.append(message)
+        self._inbox.put(message)
         self._on_delivery()
 
     def set_publish_early(self, fragment: int, early: bool) -> None:
@@ -160,7 +164,7 @@ class Learner:
 
     def prepare(self, commit: LoadedCommit) -> LoadedCommit:
         """Return the commit with what is to be added to the model."""
-        if commit.is_own_training:
+        if commit.is_own_training or self._inbox.has_commit(commit.fragment):  # the training thread is away
             return commit
         aligner = self._aligners[commit.latest.fragment]
         return replace(commit, change=aligner.prepare_change(commit.parameters, merged=commit.merged))
@@ -182,7 +186,7 @@ class Learner:
     def align(self) -> bool:
         versions = self.versions
         while self._inbox:
-            self._handle(self._inbox.popleft())
+            self._handle(self._inbox.take())
             if self._leaving and not self._has_left:
                 self._publish_all()  # here nothing refers to the message, so a snapshot can use its memory
         self._next_due_step = find_next_due_step(self.state)
@@ -241,6 +245,7 @@ class Learner:
         # the next snapshot would claim them again.
         is_uncertain = commit.refusal == UNKNOWN_PARTICIPANTS
         is_uncertain = is_uncertain or counts_inherited_tokens(commit, before.counters[fragment])
+        repeats = self.job is not None and self.job.repeats(commit.latest, merged=commit.merged)
         if commit.is_own_training and self._aligners[fragment].continues_snapshot:
             kept = self._aligners[fragment].keep_training(commit.parameters)
         else:
@@ -249,7 +254,8 @@ class Learner:
                 merged=commit.merged,
                 cosine=record.cosine if record is not None else None,
                 outcome=commit.outcome,
-                drop_work=is_uncertain or is_poison(commit.refusal),
+                drop_work=is_uncertain or repeats or is_poison(commit.refusal),
+                passed=commit.passed,
                 change=commit.change,
             )
         if self.job is not None:
@@ -266,7 +272,10 @@ class Learner:
                 self._lags.append(before.local_step - outstanding.local_step)
         after = mark_aligned(before, commit.latest, kept, steps_since_commit)
         self.state, event = account_for_commit(before, after, commit)
-        self.state = count_poisoned(self.state, commit.merged, commit.refusal)
+        self._must_leave |= commit.must_leave
+        # A commit with checks counts the refusals itself. Here, one hard batch would count once for each fragment.
+        if commit.merged or record is None or record.checks is None or commit.refusal == "nonfinite":
+            self.state = count_poisoned(self.state, commit.merged, commit.refusal)
         self._on_tokens_accounted(event)
         self._ages[fragment] += 1
         if is_poison(commit.refusal):
@@ -364,6 +373,7 @@ class Learner:
             clock=self.state.reached_step,
             lag_steps=int(median(self._lags)) if self._lags else 0,
             rounded_spans=aligner.rounded_spans,
+            rate=self.rates.take(fragment, self.state.local_step - counters.aligned_step),
         )
 
     # -- a shared job ----------------------------------------------------------------------------------------
@@ -406,11 +416,11 @@ class Learner:
     # -- reading -------------------------------------------------------------------------------------------
 
     def pending_commits(self) -> list[LoadedCommit]:
-        return [message for message in tuple(self._inbox) if isinstance(message, LoadedCommit)]
+        return [message for message in self._inbox if isinstance(message, LoadedCommit)]
 
     def merged_parameters(self) -> list[FlatArray]:
         newest = [aligner.base for aligner in self._aligners]
-        for message in tuple(self._inbox):
+        for message in self._inbox:
             if isinstance(message, LoadedCommit):
                 newest[message.latest.fragment] = message.parameters
             elif isinstance(message, RestoredBase):
@@ -431,7 +441,7 @@ class Learner:
 
     @property
     def poisoned(self) -> bool:
-        return self.state.poisoned_snapshots >= MAX_POISONED
+        return self._must_leave or self.state.poisoned_snapshots >= MAX_POISONED
 
     @property
     def has_unpublished_steps(self) -> bool:

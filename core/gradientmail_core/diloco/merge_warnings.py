@@ -1,4 +1,4 @@
-"""Warns of mistakes that merges show: identical data, mixed units, and merges that are too dear or too rare."""
+"""Warns of mistakes that merges show: identical data, mixed units, faulty machines, and too dear or rare merges."""
 
 import math
 
@@ -8,6 +8,7 @@ from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_cost import MergeCost, Pace
 from gradientmail_core.diloco.merge_weights import count_per_step, find_mixed_units
 from gradientmail_core.diloco.rejected_updates import WARMUP_VERSIONS
+from gradientmail_core.diloco.suspects import list_alarms
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import BudgetLimitsMerges, BudgetTooSmall, IdenticalData, MixedUnits, RareMerges
 from gradientmail_core.mailbox.prices import Prices
@@ -23,6 +24,14 @@ class MergeWarnings:
 
     def __init__(self) -> None:
         self._has_reported_data = self._has_reported_units = self._has_reported_shortfall = False
+        self._alarms: set[object] = set()
+
+    def check_machines(self, host: Host, latest: LatestCommit) -> None:
+        """Name the machines that a commit shows to be faulty."""
+        for alarm in list_alarms(latest.checks):
+            if alarm not in self._alarms:
+                self._alarms.add(alarm)
+                host.emit(alarm)
 
     def check_data(self, host: Host, record: RoundRecord) -> None:
         """Warn if the participants of a round read the same batches, or count them in different units."""

@@ -25,8 +25,11 @@ class CountedWork(Protocol):
 W = TypeVar("W", bound=CountedWork)
 
 
-def _limit_influence(snapshot: AcceptedSnapshot, largest_norm: float) -> float:
-    return 1.0 if snapshot.scaled_norm <= largest_norm else (largest_norm / snapshot.scaled_norm) ** 2
+def _limit_influence(snapshot: AcceptedSnapshot, usual_norm: float, keeps_steps: bool) -> float:
+    if snapshot.scaled_norm <= USUAL_FACTOR * usual_norm:
+        return 1.0
+    least = usual_norm / snapshot.scaled_norm if keeps_steps else 0.0
+    return max((USUAL_FACTOR * usual_norm / snapshot.scaled_norm) ** 2, least)
 
 
 def find_mixed_units(work: Sequence[W]) -> tuple[W, W] | None:
@@ -53,6 +56,7 @@ def compute_merge_weights(
     usual_norm: float = math.inf,
     *,
     adds_steps: bool = False,
+    keeps_steps: bool = False,
 ) -> tuple[float, ...]:
     """Return the weight of each snapshot, tokens² / steps, as a share of the sum.
 
@@ -64,7 +68,8 @@ def compute_merge_weights(
     counts alike, as on one machine.
 
     The larger a delta is beyond ten times the ``usual_norm``, the less it can change the result. A node that has just
-    restarted its optimizer takes such steps. It would take them again and again if it were refused for them.
+    restarted its optimizer takes such steps. It would take them again and again if it were refused for them. If the
+    merge ``keeps_steps``, such a delta still moves the result as far as a usual one, because its steps count as done.
     """
     records = [snapshot.record for snapshot in accepted]
     has_mixed_units = find_mixed_units(records) is not None
@@ -73,7 +78,7 @@ def compute_merge_weights(
         (1 if adds_steps else steps if has_mixed_units else max(tokens, 1) ** 2 / steps)
         * (min(record.commits_since_join, joiner_ramp) + 1)
         / (joiner_ramp + 1)
-        * _limit_influence(snapshot, USUAL_FACTOR * usual_norm)
+        * _limit_influence(snapshot, usual_norm, keeps_steps)
         for (tokens, steps), record, snapshot in zip(training, records, accepted, strict=True)
     ]
     total = math.fsum(weights)

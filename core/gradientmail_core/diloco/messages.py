@@ -10,6 +10,7 @@ from gradientmail_core.diloco.aligner import (
 )
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import ModelArray, RoundedSpan
 
@@ -23,7 +24,8 @@ class Snapshot:
     due step, ``final`` if it is the last one of a node that leaves, and ``preempted`` if that node doesn't wait for the
     merge. ``age`` is the number of commits of the fragment that the node has loaded since it joined, ``clock`` its step
     on the run's clock, and ``lag_steps`` the steps that it usually makes until a commit arrives. Training pauses for
-    this one for at most ``wait_seconds``. ``job_steps`` are the steps of a shared job that it contains.
+    this one for at most ``wait_seconds``. ``job_steps`` are the steps of a shared job that it contains, and
+    ``rate`` is their learning rate.
     """
 
     fragment: int
@@ -44,6 +46,7 @@ class Snapshot:
     wait_seconds: float = 0.0
     rounded_spans: tuple[RoundedSpan, ...] = ()
     job_steps: StepSet | None = None
+    rate: Rate | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +58,8 @@ class LoadedCommit:
     snapshot of this node. If the parameters were lost, ``skipped_version`` is the commit's version and ``parameters``
     are older ones. ``outcome`` is set if the alignment predicts the next commit (``Eager``). ``is_own_training`` is
     True if the parameters are those that this node's snapshot was taken from, perhaps rounded. ``change`` is what the
-    engine has prepared for the training thread.
+    engine has prepared for the training thread. While that was away, so many commits have ``passed`` without reaching
+    the model, with so many ``passed_tokens``. The node ``must_leave`` if it was refused too often.
     """
 
     latest: LatestCommit
@@ -67,6 +71,13 @@ class LoadedCommit:
     skipped_version: int | None = None
     is_own_training: bool = False
     change: PreparedChange | None = None
+    must_leave: bool = False
+    passed: int = 0
+    passed_tokens: int = 0
+
+    @property
+    def fragment(self) -> int:
+        return self.latest.fragment
 
 
 @dataclass(frozen=True, slots=True)

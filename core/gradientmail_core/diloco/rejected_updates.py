@@ -1,6 +1,7 @@
 """Which updates an aggregator refuses to merge: damaged, stale, unsigned, not finite, or far too large ones.
 
 Each snapshot is checked by itself when it arrives. Outliers are found before the merge, in comparison with the others.
+New shared jobs use :mod:`gradientmail_core.diloco.suspects` for that.
 """
 
 import hmac
@@ -104,9 +105,7 @@ def select_for_quorum(
 def refuse_all(collected: CollectedSnapshots) -> CollectedSnapshots:
     """Refuse what was accepted because the merged result is not finite."""
     refused = [_refuse(snapshot, "nonfinite") for snapshot in collected.accepted]
-    return CollectedSnapshots(
-        refused=(*collected.refused, *refused), reported=collected.reported, first_at=collected.first_at
-    )
+    return replace(collected, accepted=(), refused=(*collected.refused, *refused), quorum_at=None)
 
 
 def _refuse(snapshot: AcceptedSnapshot, reason: RefusalReason) -> Refusal:

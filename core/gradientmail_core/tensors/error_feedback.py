@@ -11,7 +11,7 @@ The residual is reset to zero when it no longer fits:
 
 * The node joins the run, or its model is reset to the latest commits.
 * The node continues from a version that it did not follow.
-* A snapshot was refused as ``nonfinite`` or ``outlier``, because the residual has the same fault.
+* A snapshot was refused as ``nonfinite``, ``outlier`` or ``unusual``, because the residual has the same fault.
 * The codec changes.
 """
 
@@ -34,7 +34,7 @@ from gradientmail_core.tensors.model import FlatArray
 
 ResidualDtype: TypeAlias = Literal["F32", "BF16"]
 
-RESET_REASONS = frozenset({"nonfinite", "outlier"})
+RESET_REASONS = frozenset({"nonfinite", "outlier", "unusual"})
 """Reasons for a refusal after which the residual is reset."""
 
 

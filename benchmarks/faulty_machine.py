@@ -1,0 +1,237 @@
+"""Measures whether a faulty machine harms a shared job, and whether healthy ones raise an alarm.
+
+    python -m benchmarks.faulty_machine faulty --nodes 2 4 8
+    python -m benchmarks.faulty_machine healthy
+
+Real optimizers train a small regression through the library's engine, on virtual time.
+"""
+
+import argparse
+import asyncio
+import math
+import random
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from statistics import fmean
+from typing import Final
+
+import numpy as np
+import torch
+
+from gradientmail_core import DiLoCo
+from gradientmail_core.adapters.torch import TorchModel
+from gradientmail_core.adapters.torch_step_scaling import find_rate, set_scaling, watch_rates
+from gradientmail_core.errors import SessionFailed
+from gradientmail_core.events import NodeFaulty, SnapshotRefused, UpdateUnchecked
+from gradientmail_core.mailbox.memory import MemoryMailbox
+from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.sim.node import SimulatedNode, ToyModel, TrainedStep
+from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
+from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
+from gradientmail_core.tensors.error_feedback import RESET_REASONS
+from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.tensors.schema import FragmentLayout
+
+RATE, TOKENS, CONTROLS = 1e-2, 2000, 5
+SCHEDULES: Final[Mapping[str, Callable[[float], float]]] = {
+    "linear": lambda done: 1 - done,
+    "constant": lambda done: 1.0,
+    "warm-up": lambda done: min(done / 0.2, (1 - done) / 0.8),
+    "restarts": lambda done: (1 + math.cos(math.pi * (4 * done % 1))) / 2,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """A job in which the node ``faulty`` adds so many rates of ``noise`` to its weights in each step.
+
+    Times are shares of the job: the fault ``begins``, the last node ``joins``, and all but the first one ``leave``.
+    One batch in 50 has labels that are ``hardness`` times too large. Node 0 creates the run and aggregates first.
+    """
+
+    nodes: int
+    seed: int = 0
+    steps: int = 400
+    noise: float = 0.0
+    faulty: int = 0
+    begins: float = 0.0
+    joins: float = 0.0
+    leave: float = math.inf
+    hardness: float = 1.0
+    schedule: str = "linear"
+    optimizer: str = "AdamW"
+    has_embedding: bool = False
+    fragments: int = 1
+    latency: float = 0.2
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The final loss, how many updates were refused, and which nodes were named in an alarm or left with an error."""
+
+    loss: float
+    refusals: int
+    named: frozenset[str]
+    failed: frozenset[str]
+    seconds: float
+
+
+HEALTHY: Final = {
+    "plain": Trial(0),
+    "hard batches": Trial(0, hardness=30),
+    "warm-up": Trial(0, schedule="warm-up", fragments=2),
+    "restarts": Trial(0, schedule="restarts"),
+    "late joiner": Trial(0, joins=0.6, schedule="constant"),
+    "slow link, resting nodes": Trial(0, latency=2.0),
+    "sparse embedding": Trial(0, has_embedding=True, joins=0.5, fragments=2),
+    "one stays": Trial(0, leave=0.4, schedule="restarts", hardness=30),
+    "SGD": Trial(0, optimizer="SGD", schedule="restarts", hardness=5),
+    "RMSprop": Trial(0, optimizer="RMSprop", joins=0.6),
+}
+
+
+def build_network(trial: Trial, seed: int) -> torch.nn.Module:
+    torch.manual_seed(seed)
+    first = torch.nn.Embedding(TOKENS, 32) if trial.has_embedding else torch.nn.Linear(16, 32)
+    return torch.nn.Sequential(first, torch.nn.Tanh(), torch.nn.Linear(32, 4))
+
+
+class Student(ToyModel):
+    """The model of one node, which learns the outputs of a teacher."""
+
+    def __init__(self, trial: Trial, noise: float) -> None:
+        self._trial, self._noise, self.step = trial, noise, TrainedStep(0, 0, 0)
+        self._teacher, self._network = build_network(trial, 1).requires_grad_(False), build_network(trial, 0)
+        self._optimizer = getattr(torch.optim, trial.optimizer)(self._network.parameters(), RATE)
+        self._adapter = TorchModel(self._network)
+        self.schema, self.frozen_fingerprint = self._adapter.schema, None
+
+    def read(self, layout: FragmentLayout, out: FlatArray) -> None:
+        self._adapter.read(layout, out)
+
+    def write(self, layout: FragmentLayout, values: FlatArray) -> None:
+        self._adapter.write(layout, values)
+
+    def reset_optimizer(self) -> None:
+        self._optimizer.state.clear()
+
+    def follow_job(self, step: TrainedStep) -> None:
+        self.step = step
+
+    def compute_loss(self, count: int, seed: int, hardness: float = 1.0) -> torch.Tensor:
+        draw = np.random.default_rng(seed)
+        has_tokens = self._trial.has_embedding
+        inputs = draw.zipf(1.3, count) % TOKENS if has_tokens else 2 * draw.standard_normal((count, 16), np.float32)
+        batch = torch.from_numpy(inputs)
+        return torch.nn.functional.mse_loss(self._network(batch), hardness * self._teacher(batch))
+
+    def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
+        trial, done = self._trial, (self.step.position - 1) / self._trial.steps
+        hardness = trial.hardness if step % 50 == 49 else 1.0
+        torch.autograd.backward(self.compute_loss(32, 1 + step + trial.seed * 10**6, hardness))
+        self._optimizer.param_groups[0]["lr"] = RATE * SCHEDULES[trial.schedule](done)
+        set_scaling(self.step.scaling)
+        watch_rates()
+        self._optimizer.step()
+        self.rate = find_rate()
+        set_scaling()
+        self._optimizer.zero_grad()
+        for weight in self._network.parameters() if self._noise and done >= trial.begins else ():
+            weight.data += self._noise * RATE * torch.from_numpy(noise.standard_normal(weight.shape, np.float32))
+
+
+def run_trial(trial: Trial) -> Outcome:
+    return run_virtually(lambda loop: _simulate(loop, trial))
+
+
+async def _simulate(loop: VirtualLoop, trial: Trial) -> Outcome:
+    store, clock, link = MemoryMailbox("run"), VirtualClock(loop), NetworkConditions(trial.latency)
+    models = [Student(trial, trial.noise * (number == trial.faulty)) for number in range(trial.nodes)]
+    first = trial.nodes - bool(trial.joins)
+
+    def launch(number: int) -> SimulatedNode:
+        seed = 100 * trial.seed + 10 * number
+        return SimulatedNode(
+            str(number), SimulatedStore(store, clock, seed, link), DiLoCo(fragments=trial.fragments, compression=None),
+            clock, seed, 0, random.Random(seed).uniform(1, 1.1), min_nodes=first, model=models[number],
+            job=Job(trial.steps), on_job_step=models[number].follow_job, expects_preemption=False, rest_seconds=0.5,
+        ).launch()  # fmt: skip
+
+    async def reach(share: float) -> None:
+        while max(model.step.position for model in models) < share * trial.steps:
+            await clock.sleep(1.0)
+
+    nodes = [launch(0)]
+    await clock.sleep(20 * trial.latency)
+    nodes += map(launch, range(1, first))
+    await reach(trial.joins)
+    nodes += map(launch, range(first, trial.nodes))
+    if trial.leave < 1:
+        await reach(trial.leave)
+        for node in nodes[1:]:
+            node.notice_preemption(30.0)
+    if (await asyncio.wait([node.task for node in nodes if node.task], timeout=10 * trial.steps))[1]:
+        raise TimeoutError(f"{trial} did not end")
+    for node in nodes:
+        if node.failure is not None and not isinstance(node.failure, SessionFailed):
+            raise node.failure
+    events = [event for node in nodes for _, event in node.events]
+    finished = [model for model, node in zip(models, nodes, strict=True) if node.has_left and node.ends_at is None]
+    return Outcome(
+        max((model.compute_loss(4096, 0).item() for model in finished), default=math.nan),
+        sum(isinstance(event, SnapshotRefused) and event.reason in RESET_REASONS for event in events),
+        frozenset(event.node for event in events if isinstance(event, NodeFaulty | UpdateUnchecked)),
+        frozenset(node.name for node in nodes if node.failure),
+        loop.time(),
+    )
+
+
+def find_highest_good_loss(nodes: int) -> float:
+    """Return the loss without the fault, with or without that machine, plus the margin of the fine-tune benchmark."""
+    fleets = [[run_trial(Trial(count, seed)).loss for seed in range(CONTROLS)] for count in (nodes - 1, nodes)]
+    shorter = run_trial(Trial(1, steps=360)).loss - run_trial(Trial(1)).loss
+    return max(fmean(losses) + max(max(losses) - min(losses), shorter) for losses in fleets)
+
+
+def measure_faulty(nodes: int, runs: int) -> bool:
+    limit, good = find_highest_good_loss(nodes), 0
+    for seed in range(runs):
+        noise, begins = (10, 10, 30, 1000)[seed % 4], (0, 0.1, 0.5, 0.8, 0.95)[seed % 5]
+        trial = Trial(nodes, seed, noise=noise, faulty=seed // 2 % nodes, begins=begins, fragments=1 + (seed % 3 == 2))
+        outcome = run_trial(trial)
+        good += outcome.loss <= limit and outcome.named | outcome.failed <= {str(trial.faulty)}
+        print(f"node {trial.faulty} of {nodes}, noise {noise} from {begins:.0%}: {_describe(outcome)}")
+    print(f"{nodes} nodes: {good} of {runs} runs are as good as without the fault (a loss of at most {limit:.5f})")
+    return good == runs
+
+
+def measure_healthy(nodes: int, runs: int) -> bool:
+    alarms = 0
+    for name, trial in HEALTHY.items():
+        for seed in range(runs):
+            outcome = run_trial(replace(trial, nodes=nodes, seed=seed))
+            alarms += bool(outcome.named | outcome.failed)
+            print(f"{nodes} nodes, {name}: {_describe(outcome)}")
+    print(f"{nodes} nodes: {alarms} of {runs * len(HEALTHY)} healthy runs raised an alarm")
+    return not alarms
+
+
+def _describe(outcome: Outcome) -> str:
+    return (
+        f"loss {outcome.loss:.5f} after {outcome.seconds:.0f} s, {outcome.refusals} refused, "
+        f"named {sorted(outcome.named)}, left {sorted(outcome.failed)}"
+    )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("machines", choices=("faulty", "healthy"))
+    parser.add_argument("--nodes", type=int, nargs="+", default=(2, 4, 8))
+    parser.add_argument("--runs", type=int, help="for each fleet: 20 with a fault, and 1 of each healthy kind")
+    options = parser.parse_args()
+    measure, runs = (measure_faulty, 20) if options.machines == "faulty" else (measure_healthy, 1)
+    return sum(not measure(nodes, options.runs or runs) for nodes in options.nodes)
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
