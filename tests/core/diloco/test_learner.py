@@ -124,7 +124,7 @@ def test_poison_is_counted_until_a_merge() -> None:
     ):
         state = count_poisoned(state, merged, refusal)
         assert state.poisoned_snapshots == expected
-    assert [reason for reason in get_args(RefusalReason) if is_poison(reason)] == ["nonfinite", "outlier"]
+    assert [reason for reason in get_args(RefusalReason) if is_poison(reason)] == ["nonfinite", "outlier", "unusual"]
 
 
 def test_untrained_fragment_is_not_due() -> None:
