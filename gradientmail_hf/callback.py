@@ -13,6 +13,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TypeAlias, cast
 
@@ -25,6 +26,7 @@ from gradientmail_core.session import Algorithm
 from gradientmail_hf import data, internals, late_join
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
+from gradientmail_hf.side_effects import HubPushes, OutputDirectory, save_in_turns
 from gradientmail_hf.split_work import TrainerJob
 from gradientmail_hf.trainer_access import (
     HfAccess,
@@ -82,6 +84,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._training = plugin.Training(self)
         self._attached: weakref.WeakSet[Trainer] = weakref.WeakSet()
         self._trainer: Trainer | None = None
+        self._directory = OutputDirectory()
         self._has_trained = False
 
         # of the current training
@@ -114,6 +117,9 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             internals.wrap_method(trainer, "training_step", self._abort_on_exception)
         internals.wrap_method(trainer, "evaluate", self._wrap_evaluate)
         internals.wrap_method(trainer, internals.SAVE_CHECKPOINT, self._wrap_save)
+        if self.split_work:
+            HubPushes(trainer, self._training)
+            save_in_turns(trainer)
 
     def _abort_on_exception(self, stock: internals.Method) -> internals.Method:
         def guarded(*args: object, **kwargs: object) -> object:
@@ -150,7 +156,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
                 self._training.node.add_samples((self._tokens or count_samples)(inputs))
             if self._remote_checkpoint is not None:
                 self._remote_checkpoint.restore_random_state()
-            loss = stock(model, inputs, *args, **kwargs)
+            with nullcontext() if self._job is None else self._job.steps.showing(self._job.steps.shown):
+                loss = stock(model, inputs, *args, **kwargs)
             if self._batches is not None:
                 self._batches.mark_trained()
             return loss
@@ -218,6 +225,13 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             self._access.parts = kwargs
             self._training.follow_unfreezing()
 
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
+    ) -> None:
+        """Show other callbacks the steps that they wait for, if other nodes have trained them."""
+        if self._job is not None:
+            self._job.steps.catch_up_before(kwargs)
+
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
@@ -229,6 +243,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         access.parts, access.has_overflow = kwargs, False
         has_merged = not is_skipped and self._step(training.node, state)
         training.finish_step(may_unfreeze=has_merged or (not self.split_work and state.global_step >= state.max_steps))
+        if self._job is not None:
+            self._job.steps.catch_up_after(kwargs)
         if training.node.is_overtaken and self._trainer is not None:
             access.tell(plugin.describe_overtaken(state.global_step, state.max_steps))
             late_join.skip_to_end(self._trainer, kwargs["train_dataloader"], control)
@@ -274,6 +290,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     ) -> None:
         """Leave if no earlier event showed the end."""
         self._leave()
+        self._directory.release()
 
     # -- one training --------------------------------------------------------------------------------------
 
@@ -295,6 +312,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._node_name = self.node or self._node_name or plugin.new_node_name()
         if progress is not None:
             self._node_name = self.node or plugin.resume_node_name(progress.node, self._node_name)
+        if self.split_work:
+            self._directory.separate(args, self._node_name)
         self._metrics, loader = {}, parts["train_dataloader"]
         # A checkpoint that the user chose takes precedence, and so does what this process has trained.
         is_resumed = checkpoint is not None or self._has_trained
@@ -342,6 +361,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
 
     def _abort(self, reason: str | BaseException) -> None:
         self._forget_run()
+        self._directory.release()
         self._training.abort(reason)
 
     def _forget_run(self) -> None:

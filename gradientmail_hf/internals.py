@@ -26,6 +26,8 @@ Method: TypeAlias = Callable[..., object]
 
 RUN_EPOCH: Final = "_run_epoch"
 SAVE_CHECKPOINT: Final = "_save_checkpoint"
+WRITE_MODEL: Final = "_save"
+PUSH_CHECKPOINT: Final = "_push_from_checkpoint"
 _AVERAGE_STARTS: Final = ("_globalstep_last_logged", "_initial_global_step")
 
 
@@ -132,6 +134,11 @@ def get_loss_sum(trainer: Trainer) -> Tensor:
 def load_random_state(trainer: Trainer, checkpoint: str) -> None:
     """Set the random generators as they were in the directory ``checkpoint``."""
     trainer._load_rng_state(checkpoint)
+
+
+def save_without_pushing(trainer: Trainer) -> None:
+    """Collective. Save the model as ``push_to_hub`` does before it uploads."""
+    trainer.save_model(_internal_call=True)
 
 
 def find_module(trainer: Trainer) -> nn.Module:

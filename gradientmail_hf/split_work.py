@@ -5,29 +5,31 @@ each step of this node, as if that were a whole epoch. Before each call, the ste
 where the job is. The Trainer then logs, evaluates and saves as usual.
 """
 
-from collections.abc import Iterable, Mapping, Sized
+from collections.abc import Callable, Iterable, Mapping, Sized
 from functools import partial
 from typing import cast
 
 from torch import Tensor
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core.plugin import Interval, Job, JobLoop, JobPlan
+from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan
 from gradientmail_core.plugin.torch import TrainerSchedules, count_dataset, find_ranks, open_loader
 from gradientmail_hf.data import steps_per_epoch
 from gradientmail_hf.internals import Method, get_loss_sum, load_random_state, start_averages_at
 from gradientmail_hf.late_join import find_stepped_schedulers, skip_schedules
+from gradientmail_hf.skipped_steps import TrainerSteps
 
 
 class TrainerJob(JobLoop):
     """The job of a trainer that is about to train on ``loader``."""
 
-    def __init__(self, trainer: Trainer, loader: Iterable[object]) -> None:
+    def __init__(self, trainer: Trainer, loader: Iterable[object], tell: Callable[[str], None]) -> None:
         self._trainer, self._loader = trainer, loader
         state, stepped = trainer.state, find_stepped_schedulers(trainer)
         epoch_steps = steps_per_epoch(loader, trainer.args.gradient_accumulation_steps)
         self._job = Job(state.max_steps, epoch_steps or 0, count_dataset(loader))
         self._schedules = TrainerSchedules(stepped, partial(skip_schedules, stepped), state.global_step)
+        self.steps = TrainerSteps(trainer, tell)
         self._counted_steps = 0
         self._loss_before: Tensor | None = None
 
@@ -40,7 +42,8 @@ class TrainerJob(JobLoop):
             steps=self._job.steps,
             ranks=find_ranks(args.world_size),
         )
-        return JobPlan(self._job, source, _find_intervals(args, state), state.global_step)
+        intervals = [*_find_intervals(args, state), AwaitedSteps(is_awaited=self.steps.is_awaited)]
+        return JobPlan(self._job, source, intervals, state.global_step)
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""

@@ -68,7 +68,7 @@ class HfAccess(TorchAccess):
         return self._trainer.state.global_step, self._trainer.state.max_steps
 
     def make_job(self) -> TrainerJob:
-        return TrainerJob(self._trainer, cast("Iterable[object]", self.parts["train_dataloader"]))
+        return TrainerJob(self._trainer, cast("Iterable[object]", self.parts["train_dataloader"]), self.tell)
 
     def skip_to(self, step: int) -> None:
         self.skipped = fast_forward_trainer(self._trainer, self.parts["train_dataloader"], step)

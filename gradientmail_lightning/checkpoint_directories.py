@@ -1,6 +1,6 @@
-"""Keeps the checkpoints of nodes apart that share a disk, where Lightning chose the directory.
+"""Keeps the checkpoints of nodes apart that share a disk.
 
-The first node uses that directory itself, so that ``fit(ckpt_path="last")`` finds its checkpoints after a crash. The
+The first node uses the directory itself, so that ``fit(ckpt_path="last")`` finds its checkpoints after a crash. The
 others add their name to it.
 """
 
@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from gradientmail_core.plugin.torch import Claim, claim_file
+from gradientmail_core.plugin.torch import Claim, claim_file, is_lockable
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -25,10 +25,18 @@ class CheckpointDirectories:
         self._without_directory: list[ModelCheckpoint] = []
         self._claims: dict[str, Claim] = {}
 
-    def find_undecided(self, trainer: "Trainer") -> None:
-        """Remember the callbacks without a directory. Call this before Lightning chooses one for them."""
+    def find_undecided(self, trainer: "Trainer", *, is_job: bool) -> None:
+        """Remember the callbacks without a directory. Call this before Lightning chooses one for them.
+
+        The nodes of a job run the same script, so a directory that it names may be shared, too.
+        """
         callbacks = cast("list[ModelCheckpoint]", trainer.checkpoint_callbacks)
-        self._without_directory = [callback for callback in callbacks if getattr(callback, "dirpath", "") is None]
+        self._without_directory = [
+            callback
+            for callback in callbacks
+            if (path := getattr(callback, "dirpath", "")) is None
+            or (is_job and path and "://" not in str(path) and is_lockable(Path(path).parent))
+        ]
 
     def separate(self, trainer: "Trainer", node: str) -> None:
         """Add the name of this ``node`` to directories that another node uses. All processes call this."""

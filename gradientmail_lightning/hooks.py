@@ -31,7 +31,7 @@ class SessionHooks:
 
     def setup(self, trainer: "Trainer", pl_module: "LightningModule", stage: str) -> None:
         """Look at the trainer before it chooses directories and restores a checkpoint."""
-        self._directories.find_undecided(trainer)
+        self._directories.find_undecided(trainer, is_job=self._strategy.split_work)
         if stage == "fit":
             share_sigterm(trainer)
             self._strategy.set_up_training(trainer)
@@ -58,13 +58,19 @@ class SessionHooks:
     ) -> None:
         """Count the batch now, because the module may change it."""
         self._strategy.count_batch(trainer, batch, is_first=batch_idx == 0)
+        if (job := self._strategy._job) is not None:
+            job.steps.catch_up_before(batch, batch_idx)
 
     def on_train_batch_end(
         self, trainer: "Trainer", pl_module: "LightningModule", outputs: object, batch: object, batch_idx: int
     ) -> None:
         """Step the session here: in manual optimization, gradients may be in use until now."""
+        if (job := self._strategy._job) is not None:
+            job.steps.show_own()
         self._strategy.report_loss(trainer, outputs)
         self._strategy.finish_batch(trainer, pl_module, batch)
+        if job is not None and not job.batches_left:
+            job.steps.catch_up_after(outputs, batch, batch_idx)
 
     def on_train_end(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Leave the run, before other callbacks copy or save the final model."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from typing import TYPE_CHECKING, cast
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.plugin import Interval, Job, JobLoop, JobPlan
+from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan
 from gradientmail_core.plugin.torch import (
     ScriptSchedules,
     TrainerSchedules,
@@ -20,6 +20,7 @@ from gradientmail_core.plugin.torch import (
 )
 from gradientmail_lightning import internals
 from gradientmail_lightning.late_join import step_scheduler
+from gradientmail_lightning.skipped_steps import TrainerSteps
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -77,8 +78,8 @@ class TrainerJob(JobLoop):
     be shared.
     """
 
-    def __init__(self, trainer: "Trainer", begin_epoch: Callable[[], None]) -> None:
-        self._begin_epoch = begin_epoch
+    def __init__(self, trainer: "Trainer", begin_epoch: Callable[[], None], tell: Callable[[str], None]) -> None:
+        self._begin_epoch, self.steps = begin_epoch, TrainerSteps(trainer, tell)
         self._trainer, self._loop, self._loader = trainer, trainer.fit_loop.epoch_loop, _find_loader(trainer)
         self._is_automatic = trainer.lightning_module.automatic_optimization
         self._optimizer_steps = internals.count_optimizers(trainer)
@@ -125,6 +126,7 @@ class TrainerJob(JobLoop):
 
     def finish_step(self) -> None:
         self._is_in_step = False
+        self.steps.show_own(ends_step=True)
         if isinstance(self._schedules, ScriptSchedules):
             self._schedules.finish_step(is_usual=not self._trainer.is_last_batch)
         self.shared.finish_step()
@@ -144,6 +146,7 @@ class TrainerJob(JobLoop):
 
     def close(self) -> None:
         """Give the trainer its own loader and accumulation back, and release the loader's workers."""
+        self.steps.show_own()
         self._loader.job_batches = None
         internals.reset_accumulation(self._trainer)
         super().close()
@@ -208,7 +211,7 @@ class TrainerJob(JobLoop):
         if trainer.enable_validation and trainer.val_check_batch not in (None, math.inf):
             period = 0 if trainer.check_val_every_n_epoch is None else self._epoch_steps
             intervals.append(Interval(cast(int, trainer.val_check_batch) / self._accumulate, period))
-        return intervals
+        return [*intervals, AwaitedSteps(is_awaited=self.steps.is_awaited)]
 
 
 def _find_loader(trainer: "Trainer") -> JobLoader:

@@ -189,6 +189,12 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             self._optimizer_stepped = True  # can't tell whether it was skipped
         return result
 
+    def on_train_batch_start(self, batch: object, batch_idx: int) -> None:
+        """The stock hook, which is the last one before the training step."""
+        super().on_train_batch_start(batch, batch_idx)
+        if self._job is not None:
+            self._job.steps.show(self._job.steps.shown)
+
     def process_dataloader(self, dataloader: object) -> object:
         """The stock loader; for training, in the node's own order and with batches that follow its share."""
         loader = stock = super().process_dataloader(dataloader)
@@ -453,7 +459,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             self._log_info("fast_dev_run doesn't join the run")
             return
         loaded, self._loaded_state = self._loaded_state, {}
-        job = TrainerJob(trainer, self._training.follow_unfreezing) if self.split_work else None
+        job = TrainerJob(trainer, self._training.follow_unfreezing, self._tell) if self.split_work else None
         access, self._steps = LightningAccess(trainer, self, job), 0
         # With remote checkpoints, a new strategy stands for a restart, also if none of them is usable.
         is_restart = self.remote_checkpoint_every is not None and self._remote_checkpoint.is_unused
@@ -568,6 +574,10 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         """A child of Lightning's own logger, which prints to the terminal."""
         return logging.getLogger(f"{self._namespace}.gradientmail")
 
+    def _tell(self, text: str) -> None:
+        if self.is_global_zero:
+            self._logger.warning("GradientMail: %s", text)
+
     def _log_info(self, text: str) -> None:
         self._logger.info("GradientMail: %s", text)
 
@@ -602,8 +612,7 @@ class LightningAccess(TorchAccess):
         self._strategy._skipped_batches, self._strategy._is_moved = fast_forward_trainer(self._trainer, step), True
 
     def tell(self, text: str) -> None:
-        if self._strategy.is_global_zero:
-            self._strategy._logger.warning("GradientMail: %s", text)
+        self._strategy._tell(text)
 
     def is_stopping(self) -> bool:
         return self._trainer.received_sigterm

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
+from gradientmail_core.adapters import instances
 from gradientmail_core.session.stages import earlier_trainings
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, virtual_loop
 from tests.core.engine import parts
@@ -30,6 +31,9 @@ sys.dont_write_bytecode = False
 
 # Imports and simulations make millions of objects. By default, the collector would search them after every 700.
 gc.set_threshold(50_000)
+
+# The tests freeze objects in order to hide them from this search.
+instances.FROZEN_BY_PYTHON = sys.maxsize
 
 # Keys are derived from secrets slowly, and all nodes of a run derive the same.
 hashlib.scrypt = functools.cache(hashlib.scrypt)  # type: ignore[assignment]  # it takes the same arguments

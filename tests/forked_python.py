@@ -21,6 +21,8 @@ from pathlib import Path
 from typing import IO, Any
 from uuid import uuid4
 
+from gradientmail_core.adapters import instances
+
 # Other systems have no safe way to fork a process with these libraries, so there each program imports them itself.
 START_METHOD = "forkserver" if sys.platform == "linux" else "spawn"
 PRELOADED = ["torch.distributed.run", "torch.distributed.fsdp", "gradientmail_lightning", "gradientmail_hf"]
@@ -122,6 +124,7 @@ def _run(
 ) -> None:
     """Run a program in this new process."""
     gc.freeze()  # searching the objects of the frameworks takes time, and copies all their pages
+    instances.FROZEN_BY_PYTHON = gc.get_freeze_count()
     for number, stream in enumerate(streams):
         os.dup2(stream.fileno(), number)
         stream.close()

@@ -29,6 +29,7 @@ from gradientmail_core.events import Event, log_event
 from gradientmail_core.mailbox import DirectoryMailbox, Mailbox, MemoryMailbox, MeteredMailbox, open_mailbox
 from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.session import Session, announce_preemption, deprecated, load_latest
+from gradientmail_core.session.once import is_first
 
 if TYPE_CHECKING:
     from gradientmail_core.mailbox.objectstore import Credentials, S3Mailbox
@@ -80,6 +81,7 @@ __all__ = [
     "WaitTimeout",
     "WeightedMean",
     "announce_preemption",
+    "is_first",
     "load_latest",
     "log_event",
     "open_mailbox",

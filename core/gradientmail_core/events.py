@@ -343,7 +343,7 @@ class FragmentAligned:
 
     ``step`` is the run's step and ``participants`` the number of merged snapshots. ``merged`` is True if this node's
     snapshot is one of them. ``tokens`` counts the tokens that all participants trained on. ``others_training`` is how
-    many other nodes are training now.
+    many other nodes are training now. ``loss`` is the participants' mean training loss, if they report one.
     """
 
     fragment: int
@@ -354,6 +354,7 @@ class FragmentAligned:
     merged: bool
     cosine: float | None
     others_training: int = 0
+    loss: float | None = None
 
     def __str__(self) -> str:
         own = "including" if self.merged else "without"

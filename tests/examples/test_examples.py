@@ -75,3 +75,8 @@ def test_processes_of_a_loop_are_one_node(name: str, tmp_path: Path) -> None:
     assert "compared 2 replicas" in printed
     heartbeats = tmp_path / "run" / "live" / "heartbeats"
     assert len(list(heartbeats.iterdir())) == 1, "the processes joined as several nodes"
+
+
+def test_loop_with_a_counter_ends_and_saves_where_one_machine_would(tmp_path: Path) -> None:
+    printed = run([str(EXAMPLES / "own_counter.py")], tmp_path)
+    assert [line.split()[-1] for line in printed.splitlines() if "step " in line] == ["100", "200", "250"]

@@ -3,7 +3,11 @@
 A claim is a locked file, so it ends with the process that holds it, even if that process is killed.
 """
 
-from contextlib import suppress
+import os
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from filelock import BaseFileLock, FileLock, Timeout
@@ -37,3 +41,27 @@ def claim_file(path: Path) -> Claim | None:
     except (Timeout, OSError, NotImplementedError):
         return None
     return Claim(lock)
+
+
+def is_lockable(directory: Path) -> bool:
+    """Return whether files can be claimed in ``directory``. Some network file systems have no locks."""
+    path = directory / f"_{secrets.token_hex(8)}.lock"
+    if (claim := claim_file(path)) is not None:
+        claim.release()
+    with suppress(OSError):
+        path.unlink()
+    return claim is not None
+
+
+@contextmanager
+def taking_turns(path: Path) -> Iterator[None]:
+    """Wait until no other process is within this context for ``path``, if files can be locked there."""
+    while (claim := claim_file(path)) is None and is_lockable(path.parent):
+        if path.exists() and not os.access(path, os.W_OK):  # another user's
+            break
+        time.sleep(0.1)
+    try:
+        yield
+    finally:
+        if claim is not None:
+            claim.release()

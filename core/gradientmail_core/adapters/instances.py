@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from typing import TypeVar
 
 T = TypeVar("T")
+FROZEN_BY_PYTHON = 10_000
+"""Python 3.12 freezes a few hundred objects by itself. A program with a training framework has far more than this."""
 
 
 def find_instances(*kinds: type[T]) -> list[T]:
@@ -13,7 +15,14 @@ def find_instances(*kinds: type[T]) -> list[T]:
     known = {id(kind) for kind in classes}
     # isinstance() would run the code of objects that override __class__, and make lazy modules load.
     # gc.get_objects() would also hold tuples that other threads are still filling, which makes these threads fail.
-    return [item for item in gc.get_referrers(*classes) if id(type(item)) in known]
+    # What gc.freeze() has set aside can't be searched.
+    if is_frozen := gc.get_freeze_count() > FROZEN_BY_PYTHON:
+        gc.unfreeze()
+    try:
+        return [item for item in gc.get_referrers(*classes) if id(type(item)) in known]
+    finally:
+        if is_frozen:
+            gc.freeze()
 
 
 def _subclasses(kind: type) -> Iterator[type]:

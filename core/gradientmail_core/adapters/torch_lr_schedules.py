@@ -5,7 +5,7 @@ import warnings
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 
-from torch import Tensor
+from torch import GradScaler, Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from gradientmail_core.adapters.instances import find_instances
@@ -80,7 +80,9 @@ class ScriptSchedules:
         self._saved: list[tuple[int, SavedSchedule]] = []
         self._moves = [0] * len(self._schedulers)
         self._rates = [Fraction(0)] * len(self._schedulers)
-        self._observed = self._steps = 0
+        self._observed = self._observed_at_move = self._steps = 0
+        self._scalers = find_instances(GradScaler) if self._schedulers else []
+        self._scales: list[float] = []
 
     def move_to(self, position: int) -> None:
         """Bring the schedulers to ``position``. They go back by one step at most."""
@@ -98,6 +100,7 @@ class ScriptSchedules:
         """Prepare the step after which the job is at ``position``."""
         self.move_to(position - 1)
         self._saved = [(scheduler.last_epoch, SavedSchedule(scheduler)) for scheduler in self._schedulers]
+        self._scales = [scaler.get_scale() for scaler in self._scalers]
 
     def finish_step(self, *, is_usual: bool = True) -> None:
         """Note how far the script has moved the schedulers. It may do more in a step that isn't usual."""
@@ -107,6 +110,14 @@ class ScriptSchedules:
             if is_usual and scheduler.last_epoch > before:
                 self._moves[index] += scheduler.last_epoch - before
                 self._rates[index] = Fraction(self._moves[index], self._observed)
+                self._observed_at_move = self._observed
+        if self._observed > self._observed_at_move and self._has_overflowed():
+            self._observed = self._observed_at_move  # Accelerate and DeepSpeed then leave the schedule's step out
+
+    def _has_overflowed(self) -> bool:
+        if any(scaler.get_scale() < before for scaler, before in zip(self._scalers, self._scales, strict=True)):
+            return True
+        return any(getattr(getattr(one, "optimizer", None), "overflow", False) for one in self._schedulers)
 
 
 def find_schedulers() -> list[LRScheduler]:

@@ -610,4 +610,5 @@ def _describe_alignment(commit: LoadedCommit, others_training: int) -> FragmentA
         merged=commit.merged,
         cosine=record.cosine if record is not None else None,
         others_training=others_training,
+        loss=record.mean_loss if record is not None else None,
     )

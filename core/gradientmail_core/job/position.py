@@ -5,8 +5,8 @@ some interval. So it stops at these multiples instead of jumping over them.
 """
 
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +21,17 @@ class Interval:
         start = step - step % self.period if self.period else 0
         # The allowance covers the rounding of a fraction such as 10 batches / 3 in a step.
         return start + math.ceil(math.floor((step - start) / self.every + 1e-9) * self.every - 1e-9)
+
+
+@dataclass(frozen=True, slots=True)
+class AwaitedSteps(Interval):
+    """The script does something after each step that ``is_awaited``. They are found up to ``every`` steps back."""
+
+    every: float = 64  # more than the counter of a node that trains jumps
+    is_awaited: Callable[[int], bool] = field(kw_only=True)
+
+    def last_until(self, step: int) -> int:
+        return next(filter(self.is_awaited, range(step, max(step - int(self.every), 0), -1)), 0)
 
 
 def choose_position(previous: int, estimate: int, steps: int, intervals: Sequence[Interval]) -> int:

@@ -6,10 +6,12 @@ needs a framework is in ``plugin.torch`` and ``plugin.mlx``.
 
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import Ranks, StreamSource, fingerprint
 from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
+from gradientmail_core.adapters.step_counters.skipped_steps import Hook, SkippedSteps
+from gradientmail_core.adapters.step_counters.step_condition import find_conditions
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback, combine_callbacks, join_names
-from gradientmail_core.job.position import Interval
+from gradientmail_core.job.position import AwaitedSteps, Interval
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions, check_data_options
@@ -35,6 +37,7 @@ from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, Eva
 from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
 from gradientmail_core.session.migration.translation import translate_progress
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
+from gradientmail_core.session.once import Once
 from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval
 from gradientmail_core.session.stages.earlier_trainings import Recipe, Samples
 from gradientmail_core.session.stages.stage import Stage

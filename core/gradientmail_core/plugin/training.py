@@ -3,9 +3,11 @@
 from contextlib import AbstractContextManager, nullcontext
 
 from gradientmail_core.algorithms.global_batch import BatchPart
+from gradientmail_core.errors import RunMismatch
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.session import once
 from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.session import Session
@@ -94,7 +96,7 @@ class Training:
         assert self._trainer is not None, "join comes first"
         if self.job is not None:
             self.job.finish_step()
-        if may_unfreeze:
+        if may_unfreeze or self.job is not None:  # a job's nodes must go through the same stages
             self.follow_unfreezing()
         if self.job is not None and not self._trainer.is_stopping():
             with self._trainer.waiting():
@@ -108,6 +110,7 @@ class Training:
         done = StepSet()
         with trainer.waiting():
             if job is not None:
+                _check_same_stage(job.shared, unfrozen)
                 node.run_on_leader(lambda session: session.close())
                 done = job.shared.find_done_steps()
                 job.shared.close()
@@ -125,6 +128,17 @@ class Training:
     def get_batch_part(self) -> BatchPart | None:
         """Return which samples of the next global batch are this node's, if the run has one."""
         return self.node.batch_part if self.node is not None else None
+
+    @property
+    def stage_number(self) -> int:
+        return self._stages.current.number
+
+    def ask(self, request: once.Request) -> bool:
+        """Make a request to the mailbox, during the job or after it. Only the first process calls this."""
+        if self.node is not None and self.node.session is not None and self.job is not None:
+            job = self.node.session._get_job()
+            return job.wait_for(request(job._host))
+        return once.ask(request, self._options.mailbox, self._options._secret)
 
     def leave(self) -> None:
         """Wait for the rounds in flight, load the merged model, and leave. Does nothing outside of a run."""
@@ -190,6 +204,14 @@ def _share(node: NodeSession, plan: JobPlan, earlier: StepSet) -> SharedJob:
         position=plan.position,
         intervals=plan.intervals,
     )
+
+
+def _check_same_stage(shared: SharedJob, unfrozen: list[str]) -> None:
+    if shared.agree("unfrozen", own := " ".join(sorted(unfrozen))) != own:
+        raise RunMismatch(
+            f"This machine has unfrozen {unfrozen[0]}, and another one other parameters, so their models would differ.",
+            "Unfreeze the same ones on every machine. If they are drawn at random, use the same seed everywhere.",
+        )
 
 
 def _describe_skip(trained: int, step: int, last: int | None) -> str:

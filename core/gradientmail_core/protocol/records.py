@@ -310,6 +310,12 @@ class RoundRecord:
     measures: JobMeasures | None = None
     checks: UpdateChecks | None = None
 
+    @property
+    def mean_loss(self) -> float | None:
+        """The participants' training loss, weighted by their tokens; None if none of them reports one."""
+        known = [(one.loss, one.tokens) for one in self.participants if one.loss is not None and one.tokens]
+        return sum(loss * tokens for loss, tokens in known) / sum(tokens for _, tokens in known) if known else None
+
     def encode(self) -> bytes:
         """Return the canonical bytes."""
         return _encode_with_job_steps(self)

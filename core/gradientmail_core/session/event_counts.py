@@ -91,4 +91,5 @@ class SessionStatistics:
         if newest is None:
             return {}
         cosine = {} if newest.cosine is None else {"cosine": newest.cosine}
-        return {"participants": float(newest.participants), **cosine}
+        loss = {} if newest.loss is None else {"job_loss": newest.loss}
+        return {"participants": float(newest.participants), **cosine, **loss}

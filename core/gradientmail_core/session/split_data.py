@@ -11,7 +11,10 @@ from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import
     SequenceSource,
     StreamSource,
 )
+from gradientmail_core.adapters.step_counters.script_loop import ScriptLoop, read_loop
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
+from gradientmail_core.events import logger
+from gradientmail_core.job.position import AwaitedSteps
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.shared_job import OnLeader, SharedJob
@@ -48,8 +51,10 @@ class SplitData(Generic[T]):
         epoch_steps = -(-batches // accumulate) if batches is not None and accumulate > 0 else 0
         steps = _count_steps(epochs, steps, accumulate, epoch_steps if batches is not None else None)
         source, samples = _open_source(data, batches, accumulate, steps, processes)
+        self._loop = ScriptLoop()
+        awaited = AwaitedSteps(is_awaited=lambda position: self._loop.is_awaited(position))
         try:
-            self._shared = SharedJob(on_leader, Job(steps, epoch_steps, samples), source)
+            self._shared = SharedJob(on_leader, Job(steps, epoch_steps, samples), source, intervals=[awaited])
             check_steps_left(url, run_step=self._shared.position, trained_steps=0, last_step=steps)
         except (RunMismatch, RunFinished) as error:
             abort(f"{type(error).__name__} while joining")  # otherwise the run's rounds would wait for this node
@@ -108,6 +113,9 @@ class SplitData(Generic[T]):
 
     def _begin(self) -> None:
         self._prepare()
+        self._loop = read_loop(sys._getframe(1), self)
+        for text in self._loop.warnings:
+            logger.warning("GradientMail: %s", text)
         if "torch" in sys.modules:
             from gradientmail_core.adapters.torch_deepspeed import find_schedules
             from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers

@@ -1,0 +1,172 @@
+"""Which steps a script waits for, and when it gets to see them."""
+
+import gc
+import sys
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from gradientmail_core.adapters import instances
+from gradientmail_core.adapters.step_counters.script_loop import read_loop
+from gradientmail_core.adapters.step_counters.skipped_steps import MAX_REPEATS, Hook, SkippedSteps
+from gradientmail_core.adapters.step_counters.step_condition import StepCondition, find_conditions
+from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers
+
+LATE = 17
+
+
+def is_due(step, every=6):
+    return step % every == 0
+
+
+class Base:
+    def inherited(self, state):
+        return state.global_step == 9
+
+
+class Script(Base):
+    def __init__(self):
+        self.every, self.never, self.plan = 7, None, {3: "head", 12: "body"}
+
+    def equal(self, state):
+        return state.global_step == LATE
+
+    def periodic(self, state):
+        return (state.global_step + 1) % self.every == 0
+
+    def early_return(self, state):
+        if state.global_step % self.every:
+            return None
+        return "done"
+
+    def variables(self, state):
+        step, every = int(state.global_step), max(self.every, 8)
+        step = step - 1
+        return not step % every
+
+    def member(self, state):
+        return state.global_step in self.plan
+
+    def looked_up(self, state):
+        return self.plan.get(state.global_step)
+
+    def helper(self, state):
+        return is_due(state.global_step)
+
+    def inherited(self, state):
+        return super().inherited(state) or self.equal(state)
+
+    def switched_off(self, state):
+        return self.never is not None and state.global_step % self.never == 0
+
+
+@pytest.mark.parametrize("name", [name for name in vars(Script) if not name.startswith("_")])
+def test_conditions_hold_when_the_code_acts(name):
+    method = getattr(Script(), name)
+    conditions = find_conditions(method)
+    assert conditions
+    acts = [step for step in range(30) if method(SimpleNamespace(global_step=step))]
+    assert [step for step in range(30) if any(one.holds(step) for one in conditions)] == acts
+
+
+def test_reading_calls_nothing_and_a_hook_in_doubt_sees_every_step():
+    steps = iter([4])
+
+    def hook(state):
+        return state.global_step == next(steps)
+
+    skipped = SkippedSteps([Hook(hook, find_conditions(hook))], [], [], pytest.fail, 0)
+    assert [step for step, _ in skipped.begin_step(5)] == [0, 1, 2, 3, 4]
+    assert list(steps) == [4]
+
+
+def test_threshold_needs_nothing_and_code_without_a_source_is_in_doubt():
+    def threshold(state):
+        return state.global_step >= 5
+
+    assert find_conditions(threshold) == []
+    assert [one.test for one in find_conditions(eval("lambda state: state.global_step % 5"))] == [None]
+
+
+def test_late_node_catches_up_on_single_steps_and_on_the_last_periodic_ones():
+    hooks = [Hook(method, find_conditions(method)) for method in (Script().helper, Script().member)]
+    calls = [step for step, _ in SkippedSteps([], [], hooks, pytest.fail, 0).end_step(6000)]
+    assert calls == [3, 12, *range(6000 - 6 * MAX_REPEATS, 6000, 6)]
+
+
+def show(conditions, steps):
+    shown, told = [], []
+    skipped = SkippedSteps([], conditions, [], told.append, 0)
+    for step in steps:
+        skipped.begin_step(step)
+        shown.append(skipped.shown)
+    return shown, told
+
+
+def test_training_steps_see_skipped_values_one_by_one():
+    assert show(find_conditions(Script().member), [20, 22, 24]) == ([3, 12, 24], [])
+
+
+def test_what_cannot_be_shown_is_named_once_and_only_with_other_nodes():
+    def training_step(self, batch_idx):
+        network = "critic" if self.global_step % 2 else "generator"
+        return network, batch_idx == 0
+
+    conditions = [*find_conditions(training_step), StepCondition("`often`", lambda step: step % 3 == 0, True)]
+    assert show(conditions, range(9)) == (list(range(9)), [])
+    told = show(conditions, range(0, 80, 8))[1]
+    assert [text.split("`")[1] for text in told] == ["self.global_step % 2", "batch_idx == 0", "often"]
+
+
+def test_loop_with_its_own_counter_is_warned_of():
+    loader, global_step, total = [1.0], 0, 0.0
+    for loss in loader:
+        loop = read_loop(sys._getframe(), loader)
+        global_step += 1  # noqa: SIM113  # as scripts have it
+        total += loss / len(loader)
+        if global_step >= 100:
+            break
+    assert [text.split("`")[1] for text in loop.warnings] == ["global_step", "loss / len(loader)"]
+
+
+def test_loop_may_count_to_accumulate_and_to_print():
+    loader, optimizer = SimpleNamespace(position=1), None
+    for number, _ in enumerate([1.0], 1):
+        loop = read_loop(sys._getframe(), loader)
+        if number % 4 == 0:
+            optimizer.step()
+        if number % 50 == 0:
+            print(number)
+        if loader.position % 8 == 0:
+            break
+    assert not loop.warnings
+    assert list(filter(loop.is_awaited, range(1, 20))) == [8, 16]
+
+
+def make_schedule():
+    weight = torch.nn.Parameter(torch.ones(1))
+    return weight, torch.optim.lr_scheduler.LambdaLR(torch.optim.SGD([weight], 1.0), lambda step: 1 - step / 1000)
+
+
+def test_schedule_is_found_after_gc_freeze(monkeypatch):
+    monkeypatch.setattr(instances, "FROZEN_BY_PYTHON", 10_000)  # conftest.py has turned it off
+    _, schedule = make_schedule()
+    gc.freeze()
+    assert schedule in find_schedulers()
+    assert gc.get_freeze_count() > 10_000
+
+
+def test_late_schedule_is_right_after_overflows():
+    (weight, schedule), scaler = make_schedule(), torch.GradScaler("cpu")
+    schedules = ScriptSchedules([schedule])
+    for position in range(901, 907):
+        schedules.begin_step(position)
+        weight.grad, overflows = None, position < 905
+        scaler.scale(weight.sum() * (torch.inf if overflows else 1.0)).backward()
+        scaler.step(schedule.optimizer)
+        scaler.update()
+        if not overflows:
+            schedule.step()
+        schedules.finish_step()
+    assert schedule.last_epoch == 906
