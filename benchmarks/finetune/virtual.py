@@ -22,7 +22,7 @@ from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script
 from gradientmail_core import DiLoCo, FactoredGossip
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_step_scaling import set_scaling
+from gradientmail_core.adapters.torch_step_scaling import find_rate, set_scaling, watch_rates
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.mailbox import prices
 from gradientmail_core.mailbox.base import Body
@@ -69,7 +69,9 @@ class TrainedModel(ToyModel):
 
     def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
         set_scaling(self._step.scaling)
+        watch_rates()
         self._loop.step([step], self._step.position - 1)
+        self.rate = find_rate()
         set_scaling()
         self.steps += 1
 

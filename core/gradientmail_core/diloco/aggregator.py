@@ -29,7 +29,7 @@ from gradientmail_core.diloco.estimates import estimate_newest_step, median_step
 from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.diloco.full_copy_upload import FullCopies
 from gradientmail_core.diloco.merge_cost import Pace
-from gradientmail_core.diloco.rejected_updates import refuse_all, without_outliers
+from gradientmail_core.diloco.rejected_updates import refuse_all
 from gradientmail_core.diloco.round_polling import Lookout
 from gradientmail_core.engine.aggregator_election import choose_next_aggregator, choose_single_aggregator
 from gradientmail_core.engine.lost_objects import read_until_lost
@@ -94,14 +94,14 @@ class Aggregator:
                     return RoundOutcome(found, self._host.clock.now())
                 await collector.collect_late_ones()
             self._state.round.is_merging = True
-            return await self._merge_and_commit(collector.parameter_norm, faults)
+            return await self._merge_and_commit(collector, faults)
 
-    async def _merge_and_commit(self, parameter_norm: float, faults: int) -> RoundOutcome | None:
+    async def _merge_and_commit(self, collector: SnapshotCollector, faults: int) -> RoundOutcome | None:
         clock, state, latest = self._host.clock, self._state, self._state.latest
         started_at = clock.now()
         if (replacing := await self._find_replacing_commit()) is not None:
             return RoundOutcome(replacing, clock.now())
-        collected = without_outliers(state.round.collected, latest.version + 1, latest.estimates, parameter_norm)
+        collected = collector.judge()
         result = await self._merge(collected)
         if isinstance(result, CommittedRound):
             return RoundOutcome(result, clock.now())
@@ -290,6 +290,8 @@ class Aggregator:
             return choose_single_aggregator(
                 self._host.node, run=self._run.id, aggregators=run_view.aggregators, live=live, leaving=leaving
             )
+        suspects = {one.node for one in self._state.latest.checks.suspects if one.refusals}
+        live = tuple(node for node in live if node not in suspects)
         return choose_next_aggregator(
             self._host.node,
             run=self._run.id,

@@ -245,6 +245,7 @@ class Node(NodeBase[Learner]):
             self._report_batch_share()
             if isinstance(message, LoadedCommit):
                 self._warnings.check_interval(self._host, run, message.latest)
+                self._warnings.check_machines(self._host, message.latest)
 
         merges = MergeQueue(self.layouts)
         self.fragments = [
@@ -606,7 +607,7 @@ def _describe_alignment(commit: LoadedCommit, others_training: int) -> FragmentA
         round=record.round if record is not None else 0,
         step=commit.latest.step,
         participants=len(record.participants) if record is not None else 0,
-        tokens=count_merged_tokens(record),
+        tokens=count_merged_tokens(record) + commit.passed_tokens,
         merged=commit.merged,
         cosine=record.cosine if record is not None else None,
         others_training=others_training,

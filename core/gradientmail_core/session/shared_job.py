@@ -20,6 +20,7 @@ from gradientmail_core.protocol.job_records import Job, agree_on_order
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
+from gradientmail_core.session.step_rates import find_rate, watch_rates
 from gradientmail_core.session.training_thread import next_report
 from gradientmail_core.session.wiring import Parts
 
@@ -47,6 +48,7 @@ class SessionJob:
         engine, learner = parts.engine, joined.learner
         assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
         self.share = JobShare(JobWorker(engine, learner, joined.waiting.loop.call_soon))
+        self._rates = learner.rates
         self.timer = JobTimer(parts, self.share, started_at)
         self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
 
@@ -84,6 +86,7 @@ class SessionJob:
                 "split_work is on, but the loop doesn't take its data from the session, so nothing is shared.",
                 "Add this before the loop: loader = session.split(loader, epochs=...).",
             )
+        self._rates.add(find_rate())
         self.share.count_begun()
 
     def finish_step(self) -> None:
@@ -171,6 +174,7 @@ class SharedJob:
         """Return the batches of the next step, and move ``position`` to its end."""
         step = Step(*self._ask(lambda leader: leader.wait_for(leader.share.begin_step())))
         self.scale_steps(Scaling(*step.scaling))  # other processes get a list
+        watch_rates(self._mlx)
         return self._source.read(step.number, self)
 
     def finish_step(self) -> None:

@@ -19,6 +19,7 @@ from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.engine.diverged_nodes import make_divergence_error
 from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT, LearnerInterface, Leaving
 from gradientmail_core.engine.node_base import NodeBase
 from gradientmail_core.engine.optimizer_handover import Handover, HandoverWriter, OptimizerAccess, take_handover
@@ -32,6 +33,7 @@ from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.model import FlatArray
@@ -45,6 +47,9 @@ GRACE_SECONDS = 25.0
 
 class ToyModel:
     """A model of a few vectors, so that every fragment has something to merge."""
+
+    rate: Rate | None = None
+    """The learning rate of the last step."""
 
     def __init__(self, tensors: int = 8, elements: int = 16, fill: float = 0.0) -> None:
         self.schema = Schema.of(TensorSpec(f"block.{index}.weight", (elements,), "vector") for index in range(tensors))
@@ -349,12 +354,16 @@ class SimulatedNode(SimulatedProcess):
         while self.ends_at is None and (work := await share.next_work()) is not Work.FINISH:
             if engine.failure is not None:
                 raise engine.failure
+            if learner.poisoned:
+                await engine.abort("its updates were refused")
+                raise make_divergence_error(self.name)
             if work is Work.TRAIN:
                 step, started_at = await share.begin_step(), self.clock.now()
                 await self._spend_stride(learner)
                 seconds = self.clock.now() - started_at
                 self.on_job_step(TrainedStep(step.number, learner.state.local_step, step.position, step.scaling))
                 self.model.train_step_of_job(step.number, noise)
+                learner.rates.add(self.model.rate)
                 share.count_begun()
                 await self._count_step(engine, learner)
                 await share.finish_step(seconds)
