@@ -206,8 +206,7 @@ async def _limit_by_previous_commit(host: Host, run: Run, latest: LatestCommit) 
 async def _load_older_parameters(source: VersionSource, latest: LatestCommit) -> FlatArray | None:
     """Return the parameters of the newest version before ``latest`` that can be read, or None."""
     for version in range(latest.version - 1, max(latest.version - MAX_EXTRA_CHANGES, -1) - 1, -1):
-        sections = await source.read_sections(version)
-        parameters = await load_parameters(source, version, sections) if sections else Rejected("no record")
+        parameters = await load_version(source, version)
         if not isinstance(parameters, Rejected):
             return parameters
     return None
@@ -216,6 +215,12 @@ async def _load_older_parameters(source: VersionSource, latest: LatestCommit) ->
 async def request_repair(host: Host, round: int) -> None:
     """Ask the other nodes to write a lost payload of ``round`` again."""
     await host.mailbox.put(MissingPayloadKey(round).path, b"{}")
+
+
+async def load_version(source: VersionSource, version: int) -> FlatArray | Rejected:
+    """Return the parameters of any version whose payloads are still stored, or why they can't be read now."""
+    sections = await source.read_sections(version)
+    return await load_parameters(source, version, sections) if sections else Rejected("missing")
 
 
 async def load_parameters(

@@ -3,6 +3,8 @@
 The two newest versions of every fragment can always be loaded. A version may name its parameters in full or as a change
 to the version before, so parameters and changes are kept back to the second newest full version. Records and the
 initial parameters are never deleted. Payloads are kept while a node joins, because it may be loading them.
+
+In a job that keeps models, :mod:`gradientmail_core.diloco.kept_models` deletes old parameters and orphans instead.
 """
 
 import asyncio
@@ -51,11 +53,13 @@ class GarbageCollector:
         if skips_own:
             self._to_delete.discard(SnapshotKey(latest.round, self._host.node).path)
         self._sections[latest.version] = latest.sections
-        obsolete = await self._find_obsolete_outer_state(latest) | await self._find_obsolete_parameters(latest)
+        obsolete, keeps_models = await self._find_obsolete_outer_state(latest), self._run.manifest.acts_as_one
+        if not keeps_models:
+            obsolete |= await self._find_obsolete_parameters(latest)
         self._to_delete.update(key for key in obsolete if self._is_from_earlier_round(key, latest))
         await self.write_hint(latest)
         await self.delete_pending()
-        if latest.fragment == 0 and latest.version % ORPHAN_SCAN_VERSIONS == 0:
+        if latest.fragment == 0 and latest.version % ORPHAN_SCAN_VERSIONS == 0 and not keeps_models:
             self._wants_scan.set()
 
     async def keep_deleting_orphans(self) -> None:
@@ -120,6 +124,18 @@ class GarbageCollector:
         self._sections[latest.version] = latest.sections
         kept = (KEPT_VERSIONS + 1) * self._longest_gap + KEPT_VERSIONS
         self._sections.pop(latest.version - kept, None)
+
+    async def find_start(self, latest: LatestCommit) -> int | None:
+        """Return the full version from which a commit is loaded, or None if a record is missing."""
+        named = find_full_version(latest.sections, latest.fragment_count)
+        if named is None and self._run.settings.commit_codec != AUTOMATIC:
+            return await self._find_full_version_before(latest, latest.version)
+        return min(named or 0, latest.version)
+
+    async def find_oldest_needed(self, latest: LatestCommit) -> int:
+        """Return the second newest full version; 0 if a record is missing."""
+        newest = await self.find_start(latest)
+        return (await self._find_full_version_before(latest, newest) or 0) if newest else 0
 
     async def _find_obsolete_outer_state(self, latest: LatestCommit) -> set[str]:
         """Return the outer state that only the version before the last one names; nothing if a record is missing."""

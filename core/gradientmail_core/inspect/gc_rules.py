@@ -11,6 +11,7 @@ is still needed follows from the commit log, never from a listing alone. These o
   can't be read, all payloads of the fragment.
 * Snapshots of open rounds. Payloads and claims of open rounds while a node is alive, because its next commit may refer
   to them.
+* The payloads of a job's kept models. While a node is alive, also those of the versions that it may still keep.
 * All payloads while a node is joining.
 * Each node's newest complete checkpoint for ``checkpoint_age`` seconds after it was written, and all its checkpoints
   while it is alive. The same holds for handovers that no other node has taken.
@@ -27,6 +28,7 @@ from dataclasses import dataclass
 from typing import Literal, TypeAlias
 
 from gradientmail_core.diloco.old_version_cleanup import read_referenced_payloads
+from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
 from gradientmail_core.engine.optimizer_handover import HANDOVERS, find_free_handovers, parse_handover_key
 from gradientmail_core.engine.presence import HEARTBEATS_KEPT
 from gradientmail_core.engine.remote_checkpoint_storage import REMOTE_CHECKPOINTS, parse_checkpoint_key
@@ -40,6 +42,7 @@ from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
 from gradientmail_core.mailbox.doctor_checks import DOCTOR_PREFIX
 from gradientmail_core.protocol.gossip_records import GOSSIP, GossipKey, MeanKey, parse_gossip_key
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import MAX_JOINING_LEASES
+from gradientmail_core.protocol.kept_records import KeptList, find_newer_list, make_empty_list
 from gradientmail_core.protocol.keys import (
     BLOBS,
     HEARTBEATS,
@@ -53,6 +56,7 @@ from gradientmail_core.protocol.keys import (
     parse_live_key,
 )
 from gradientmail_core.protocol.pattern_records import parse_unit_key
+from gradientmail_core.protocol.records import Manifest
 
 GarbageKind: TypeAlias = Literal[
     "payloads", "snapshots", "shares", "claims", "heartbeats", "hints", "unit claims", "test objects", "checkpoints"
@@ -113,12 +117,14 @@ class MailboxContents:
         objects: The objects.
         now: The store's clock, in seconds since 1970.
         referenced: For each fragment, the payloads to which its newest versions refer; None if a record is missing.
+        kept: The kept models, if the run is a job that keeps some.
     """
 
     run: RunContents | None
     objects: tuple[Entry, ...]
     now: float
     referenced: tuple[frozenset[str] | None, ...] = ()
+    kept: KeptList | None = None
 
     @property
     def nodes(self) -> Mapping[str, NodeActivity]:
@@ -143,7 +149,19 @@ async def read_mailbox(host: Host, now: float) -> MailboxContents:
         )
     )
     payloads = tuple(None if keys is None else frozenset(keys) for keys in referenced)
-    return MailboxContents(run, tuple(by_key.values()), run.now, payloads)
+    kept = await _read_kept_models(host, run.definition.manifest)
+    return MailboxContents(run, tuple(by_key.values()), run.now, payloads, kept)
+
+
+async def _read_kept_models(host: Host, manifest: Manifest) -> KeptList | None:
+    """Search several times: a single missed answer gives an older list, which lacks the newest models."""
+    if not manifest.acts_as_one:
+        return None
+    count, kept = 0, make_empty_list(manifest)
+    for _ in range(MIN_FAILED_READS):
+        count, newer = await find_newer_list(host.mailbox, manifest, count)
+        kept = newer or kept
+    return kept
 
 
 def find_garbage(
@@ -250,8 +268,11 @@ def _find_unneeded(contents: MailboxContents, lease_timeout: float) -> tuple[lis
     else:
         unneeded += _find_old_hints(contents, contents.run)
         for item in _find_round_objects(contents, contents.run):
+            kept, round = contents.kept if item[0] == "payloads" else None, _parse_round(item[1].key) or 0
+            if kept is not None and kept.needs(round):
+                continue
             unneeded.append(item)
-            if not _is_committed(contents.run, item[1].key):
+            if not _is_committed(contents.run, item[1].key) or (kept is not None and not kept.frees(round)):
                 only_when_idle.add(item[1].key)
     if _is_node_joining(contents, lease_timeout):
         unneeded = [(kind, entry) for kind, entry in unneeded if kind != "payloads"]
