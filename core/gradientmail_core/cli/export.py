@@ -36,6 +36,8 @@ def export_model(
     *,
     hf: Annotated[Path | None, Parameter(metavar="CONFIG_DIR")] = None,
     dtype: Literal["F32", "F16"] = "F32",
+    step: Annotated[int | None, Parameter(metavar="N")] = None,
+    best: bool = False,
 ) -> None:
     """Write the merged model to a file.
 
@@ -47,15 +49,17 @@ def export_model(
         target: The file to write, or the folder with `--hf`.
         hf: Write a folder for `from_pretrained`. CONFIG_DIR contains the model's `config.json`, such as a checkpoint.
         dtype: Precision of the file.
+        step: Write the kept model of this step instead of the newest one. `gradientmail status` lists them.
+        best: Write the model with the best evaluation.
     """
     if not target.parent.is_dir():
         raise ConfigurationError(f"There is no directory {target.parent}.", "Create it first.")
     if hf is None:
-        model = download_model(url)
+        model = download_model(url, step=step, best=best)
         write_safetensors(model, target, DTYPES[dtype])
     else:
         write_folder = find_folder_writer("hf")
-        model = download_model(url)
+        model = download_model(url, step=step, best=best)
         write_folder(model, target, hf)
     values = sum(tensor.size for tensor in model.tensors.values())
     of_job = "" if model.job_steps is None else f" of {model.job_steps}"

@@ -20,12 +20,14 @@ from gradientmail_core.cli.state_labels import STATE_LABELS
 from gradientmail_core.errors import DirectoryNotFound, RunNotFound
 from gradientmail_core.events import count_of
 from gradientmail_core.inspect.history import HistoryReader
+from gradientmail_core.inspect.job_outcome import JobOutcome
 from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.inspect.status_data import NodeStatus, RoundStatus, RunStatus, format_age, read_status
 from gradientmail_core.session.command_timeouts import Connection, run_connected
 from gradientmail_core.session.migration.tape_view import read_any_layout, view_tape_run
 
 REFRESH_SECONDS = 5.0
+SHOWN_EVALUATIONS = 10
 SHOWN_SETTINGS = ("sync_every", "fragments", "quorum_size", "delta_codec", "commit_codec", "master_dtype")
 
 
@@ -40,7 +42,7 @@ def show_status(
     lease_timeout: LeaseTimeout = DEFAULT_LEASE,
     json_file: JsonFile = None,
 ) -> None:
-    """Show which nodes train, and what was merged.
+    """Show which nodes train, what was merged, and which models are kept.
 
     Writes nothing to the mailbox.
 
@@ -148,6 +150,8 @@ def format_status(status: RunStatus) -> Iterator[str]:
     if isinstance(budget := status.settings.get("max_cost"), float):
         yield f"  budget: ${budget:,.2f} a day for each node"
     yield from _format_section("Nodes", [_format_node(node, status) for node in status.nodes])
+    yield from _format_section("Evaluations", list(_format_evaluations(status.outcome)))
+    yield from _format_section("Kept models (for export --step and fork --step)", list(_format_kept(status.outcome)))
     yield from _format_section(
         f"Newest {status.unit} of each fragment",
         [f"fragment {index}: {each.version}, {format_age(each.age)}" for index, each in enumerate(status.fragments)],
@@ -161,6 +165,24 @@ def _format_section(title: str, lines: Sequence[str]) -> Iterator[str]:
         yield ""
         yield title
         yield from (f"  {line}" for line in lines)
+
+
+def _format_evaluations(outcome: JobOutcome) -> Iterator[str]:
+    """An even selection that ends with the newest one, and the best one."""
+    count = len(outcome.evaluations)
+    stride = max(-(-count // SHOWN_EVALUATIONS), 1)
+    for number, one in enumerate(outcome.evaluations, 1):
+        if (count - number) % stride == 0 or one is outcome.best:
+            yield f"step {one.step:,}: {outcome.format_value(one)}, on {one.node}{' (best)' * (one is outcome.best)}"
+    if stride > 1:
+        yield f"--json and --html have all {count:,}"
+
+
+def _format_kept(outcome: JobOutcome) -> Iterator[str]:
+    for model in outcome.kept_models:
+        is_best = outcome.best is not None and outcome.best.step == model.step
+        # The step has no separators, so that it can be pasted into a command.
+        yield f"step {model.step}: contains {count_of(model.merged, 'merged step')}{' (best)' * is_best}"
 
 
 def _format_node(node: NodeStatus, status: RunStatus) -> str:

@@ -10,6 +10,7 @@ from typing import Final
 from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.polling import PAUSED
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.keys import ClaimKey
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES, Claim, parse_claim
 
@@ -23,7 +24,8 @@ def must_claim_first_round(state: FragmentState) -> bool:
     """Return whether a claim, and not the manifest, names the aggregator of the open round."""
     run = state.run
     can_be_shared = run.fragment_count > 1 and not run.has_single_aggregator
-    return state.latest.version == 0 and run.manifest.scales_with_nodes and can_be_shared
+    has_no_creator = run.manifest.node == FORK_NODE
+    return state.latest.version == 0 and run.manifest.scales_with_nodes and (can_be_shared or has_no_creator)
 
 
 async def find_first_aggregator(state: FragmentState) -> str:

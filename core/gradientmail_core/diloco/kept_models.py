@@ -65,7 +65,7 @@ class KeptModels:
         return parameters if isinstance(parameters, Rejected) else HeldModel(model, parameters)
 
     async def release(self, through_step: int, best: Sequence[int] = ()) -> None:
-        """Free the models held for steps up to this one, except for those with the ``best`` ids, best first."""
+        """Free the models held for steps up to this one, except for those with the ``best`` ids."""
         await self._change(lambda kept: release_models(kept, through_step, best))
 
     async def load(self, id: int) -> list[FlatArray] | Rejected:

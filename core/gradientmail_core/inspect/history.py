@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
+from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome, OutcomeReader
 from gradientmail_core.inspect.run_reader import list_objects
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
@@ -46,6 +47,7 @@ class RunHistory:
         merges: The commits of all fragments, oldest first; empty for a gossip run, which keeps no log.
         objects: All objects below ``live/``.
         now: The store's clock, in seconds since 1970.
+        outcome: The job's evaluations, kept models and early stop.
     """
 
     url: str
@@ -53,6 +55,7 @@ class RunHistory:
     merges: tuple[Merge, ...]
     objects: tuple[Entry, ...]
     now: float
+    outcome: JobOutcome = NO_OUTCOME
 
 
 class HistoryReader:
@@ -62,6 +65,7 @@ class HistoryReader:
         self._host = host
         self._read_clock = read_clock
         self._definition: FoundRun | None = None
+        self._outcomes: OutcomeReader | None = None
         self._merges: dict[int, Merge] = {}
         self._newest: dict[int, int] = {}
 
@@ -82,7 +86,8 @@ class HistoryReader:
         await self._add(choose_rounds(sorted(written)), written)
         merges = tuple(sorted(self._merges.values(), key=lambda merge: (merge.written or 0.0, merge.record.round)))
         objects = tuple(entry for entry in listed if entry.key.startswith(LIVE))
-        return RunHistory(self._host.mailbox.url, self._definition, merges, objects, now)
+        self._outcomes = self._outcomes or OutcomeReader(self._host.mailbox, self._definition.manifest)
+        return RunHistory(self._host.mailbox.url, self._definition, merges, objects, now, await self._outcomes.read())
 
     def _last_known_key(self) -> str:
         """A key before all commits that may be new. Fragments don't commit in the order of their rounds."""

@@ -9,6 +9,7 @@ from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.diloco.merge_cost import guess_delta_codec
 from gradientmail_core.events import REFUSAL_EXPLANATIONS, join_names
 from gradientmail_core.inspect.history import Merge, RunHistory
+from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome
 from gradientmail_core.inspect.run_reader import NodeActivity, find_node_activity
 from gradientmail_core.inspect.status_data import DATA_UNIT, count_merged_steps, format_age, name_data_unit
 from gradientmail_core.mailbox.prices import Prices, find_prices
@@ -88,6 +89,7 @@ class RunReport:
         prices: What the run's store charges.
         notes: What needs attention: waits, and work that was not merged, newest first.
         data_unit: What the ``tokens`` of the merges count.
+        outcome: The job's evaluations, kept models and early stop.
     """
 
     run: str
@@ -100,6 +102,7 @@ class RunReport:
     prices: Prices
     notes: tuple[str, ...]
     data_unit: str = DATA_UNIT
+    outcome: JobOutcome = NO_OUTCOME
 
     @property
     def training(self) -> int:
@@ -113,7 +116,8 @@ class RunReport:
 
     def as_json(self) -> dict[str, object]:
         """All fields as plain types."""
-        return {**asdict(self), "training": self.training, "egress_dollars": self.egress_dollars}
+        computed = {"training": self.training, "egress_dollars": self.egress_dollars}
+        return {**asdict(self), **computed, "results": list(self.outcome.describe())}
 
 
 def describe_history(history: RunHistory, lease_timeout: float) -> RunReport:
@@ -136,6 +140,7 @@ def describe_history(history: RunHistory, lease_timeout: float) -> RunReport:
         prices=find_prices(history.url),
         notes=(*_describe_waits(history, nodes, lease_timeout), *_describe_refusals(reversed(recent), history.now)),
         data_unit=name_data_unit(merge.record for merge in recent),
+        outcome=history.outcome,
     )
 
 

@@ -9,6 +9,7 @@ from gradientmail_core.diloco.job_ledger import intersect
 from gradientmail_core.diloco.merge_cost import MergeCost, guess_delta_codec
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome, OutcomeReader
 from gradientmail_core.inspect.run_reader import (
     RECENT_ROUNDS,
     GossipProgress,
@@ -94,6 +95,7 @@ class RunStatus:
         dollars: The list price of all merges, if they had as many nodes as the recent ones.
         job: With ``split_work``, the steps that all nodes together have merged, and those of the whole job.
         data_unit: What ``tokens`` count.
+        outcome: The job's evaluations, kept models and early stop.
     """
 
     run: str
@@ -110,6 +112,7 @@ class RunStatus:
     dollars: float = 0.0
     job: tuple[int, int] | None = None
     data_unit: str = DATA_UNIT
+    outcome: JobOutcome = NO_OUTCOME
 
     @property
     def summary(self) -> str:
@@ -121,6 +124,8 @@ class RunStatus:
         if self.job is not None:
             done, steps = self.job
             progress = f"{done:,} of the job's {steps:,} steps are merged{when}"
+            if self.outcome.stop is not None and self.outcome.stop.step < steps:
+                return f"Finished: stopped early at step {self.outcome.stop.step:,} of {steps:,}{when}"
             if done == steps:
                 return f"Finished: {progress}"
         alive = [node for node in self.nodes if node.is_alive]
@@ -134,7 +139,8 @@ class RunStatus:
 
     def as_json(self) -> dict[str, object]:
         """All fields as plain types."""
-        return {**asdict(self), "summary": self.summary}
+        fields = asdict(self)
+        return {**fields.pop("outcome"), **fields, "summary": self.summary}
 
 
 async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus | None:
@@ -158,6 +164,7 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
         dollars=_estimate_dollars(run, prices),
         job=await count_job_steps(host, run.definition.manifest, (next(iter(c.records), None) for c in run.chains)),
         data_unit=name_data_unit(record for chain in run.chains for record in chain.records),
+        outcome=await OutcomeReader(host.mailbox, run.definition.manifest).read(),
     )
 
 

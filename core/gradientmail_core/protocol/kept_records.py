@@ -26,6 +26,8 @@ from gradientmail_core.protocol.strict_json import (
 )
 
 KEPT = f"{JOB}kept/"
+FORK_NODE = "gradientmail-fork"
+"""The creator in the manifest of a run that begins with a kept model. It never joins."""
 MAX_KEPT_BYTES = 2**24
 MAX_KEPT_MODELS = 100_000
 READS_OF_INVALID_LIST = 5
@@ -51,7 +53,7 @@ class KeptModel:
 
 @dataclass(frozen=True, slots=True)
 class KeptList:
-    """The kept ``models``, with the ids of the ``best`` ones by the evaluations up to ``scored_step``, best first.
+    """The kept ``models``, with the ids of the ``best`` ones by the evaluations up to ``scored_step``.
 
     ``floors`` has a version for each fragment. No model is added that needs an older one.
     """
@@ -67,12 +69,8 @@ class KeptList:
         """Return the canonical bytes."""
         return canonical_json(self)
 
-    def find(self, id: int) -> KeptModel | None:
+    def find(self, id: int | None) -> KeptModel | None:
         return next((model for model in self.models if model.id == id), None)
-
-    @property
-    def best_model(self) -> KeptModel | None:
-        return self.find(self.best[0]) if self.best else None
 
     @property
     def lasting(self) -> list[KeptModel]:

@@ -1,8 +1,8 @@
-"""Downloads a run's newest parameters or a node's remote checkpoint, without joining the run or writing to it."""
+"""Downloads a run's merged parameters or a node's remote checkpoint, without joining the run or writing to it."""
 
 import os
 import random
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
@@ -16,6 +16,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.errors import ConfigurationError, RunMismatch, SchemaMismatch
 from gradientmail_core.events import Callback, Event, NodeWaiting, combine_callbacks, log_event, logger
+from gradientmail_core.inspect.kept_lookup import check_choice, find_final_model, find_stored_model
 from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.fragment_plan import manifest_schema
@@ -27,14 +28,15 @@ from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.migration.tape_view import read_any_layout
 from gradientmail_core.session.signed_objects import protect_mailbox
-from gradientmail_core.session.stages.stage import open_newest_stage
+from gradientmail_core.session.stages.stage import open_newest_stage, open_stages
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
+from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import OUTSIDE_MODEL, Schema, schema_difference
 
 
 @dataclass(frozen=True, slots=True)
 class CommittedModel:
-    """The newest merged parameters of a run, by name, in fp32 and in their own shapes.
+    """Merged parameters of a run, by name, in fp32 and in their own shapes.
 
     ``attribute`` is the attribute that contains the model in the module of the node that created the run, or None. In
     that module's ``state_dict``, the names start with it. With ``split_work``, ``step`` counts the merged steps of all
@@ -49,14 +51,20 @@ class CommittedModel:
 
 
 def load_latest(
-    model: object, *, mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None = None
+    model: object,
+    *,
+    mailbox: str | os.PathLike[str] | Mailbox,
+    secret: str | os.PathLike[str] | None = None,
+    step: int | None = None,
+    best: bool = False,
 ) -> int:
     """Load the newest merged parameters of a run into ``model``, without joining it. Returns the run's step.
 
+    With ``split_work``, you can ask for the kept model of a ``step`` instead, or for the ``best`` one.
     ``model`` may be a PyTorch or MLX module. ``secret`` is that of the run, by default ``GRADIENTMAIL_SECRET``. Raises
     :class:`RunMismatch` if there is no run at ``mailbox``, and :class:`SchemaMismatch` if the run has another model.
     """
-    with _open_run(mailbox, secret) as (loop, host, found):
+    with _open_model(mailbox, secret, step, best) as (found, download):
         schema = manifest_schema(found.manifest).inside_model()
         adapted = adapt_model(model, buffers=_find_buffer_mode(schema))
         differences = schema_difference(adapted.schema.inside_model(), schema)
@@ -65,7 +73,7 @@ def load_latest(
                 "This model has other tensors than the run:\n  " + "\n  ".join(differences) + "\n",
                 "Create the run's model, then load it again.",
             )
-        parameters, step, _ = loop.run(download_parameters(host, found))
+        parameters, step, _ = download()
     for layout, values in zip(found.layouts, parameters, strict=True):
         pieces = tuple(piece for piece in layout.pieces if not piece.name.startswith(OUTSIDE_MODEL))
         adapted.write(replace(layout, pieces=pieces), values)
@@ -81,14 +89,18 @@ def _find_buffer_mode(schema: Schema) -> BufferMode:
 
 
 def download_model(
-    mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None = None
+    mailbox: str | os.PathLike[str] | Mailbox,
+    secret: str | os.PathLike[str] | None = None,
+    *,
+    step: int | None = None,
+    best: bool = False,
 ) -> CommittedModel:
-    """Return the newest merged parameters of a run. This needs neither a model nor a training framework.
+    """Return the parameters that :func:`load_latest` loads. This needs neither a model nor a training framework.
 
     Raises :class:`RunMismatch` if there is no run at ``mailbox``.
     """
-    with _open_run(mailbox, secret) as (loop, host, found):
-        parameters, step, job_steps = loop.run(download_parameters(host, found))
+    with _open_model(mailbox, secret, step, best) as (found, download):
+        parameters, step, job_steps = download()
     schema = manifest_schema(found.manifest)
     tensors = {tensor.name: np.empty(tensor.shape, np.float32) for tensor in schema.tensors}
     for layout, flat in zip(found.layouts, parameters, strict=True):
@@ -122,17 +134,43 @@ def _log_for_reader(event: Event) -> None:
 
 
 @contextmanager
-def _open_run(
-    mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None
-) -> Iterator[tuple[BackgroundLoop, Host, FoundRun]]:
-    """Find the newest stage of the run at ``mailbox``, and provide what is needed to read it."""
+def _open_model(
+    mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None, step: int | None, best: bool
+) -> Iterator[tuple[FoundRun, Callable[[], tuple[Sequence[FlatArray], int, int | None]]]]:
+    """Provide the stage that has the chosen model, and a function like :func:`download_parameters` for that."""
+    check_choice(step, best)
     store = resolve_mailbox(mailbox, must_exist=True)
+    if step is not None or best:
+        with open_all_stages(store, secret) as (loop, stages):
+            model = loop.run(find_stored_model(stages, step))
+            yield model.found, lambda: loop.run(model.download())
+        return
     with open_read_only(store, "reader", (_log_for_reader,), secret) as (loop, host):
-        host = loop.run(open_newest_stage(host, store, secret))
-        host, found = loop.run(read_any_layout(host, find_run))
-        if found is None:
-            raise RunMismatch(f"There is no run at {store.url}.", "Check the URL, or start a node first.")
-        yield loop, host, found
+        host, found = loop.run(_find_run(loop.run(open_newest_stage(host, store, secret))))
+        final = loop.run(find_final_model(host, found))
+        yield found, lambda: loop.run(download_parameters(host, found) if final is None else final.download())
+
+
+@contextmanager
+def open_all_stages(
+    store: Mailbox, secret: str | os.PathLike[str] | None
+) -> Iterator[tuple[BackgroundLoop, list[tuple[Host, FoundRun]]]]:
+    """Provide an event loop, and the runs in ``store`` with hosts that read them, newest first."""
+
+    async def find_all(host: Host) -> list[tuple[Host, FoundRun]]:
+        outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
+        later = [stage.host async for stage in open_stages(host, outer, secret)]
+        return [await _find_run(one) for one in (*later, host)]
+
+    with open_read_only(store, "reader", (_log_for_reader,), secret) as (loop, host):
+        yield loop, loop.run(find_all(host))
+
+
+async def _find_run(host: Host) -> tuple[Host, FoundRun]:
+    host, found = await read_any_layout(host, find_run)
+    if found is None:
+        raise RunMismatch(f"There is no run at {host.mailbox.url}.", "Check the URL, or start a node first.")
+    return host, found
 
 
 @contextmanager

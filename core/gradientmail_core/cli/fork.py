@@ -1,0 +1,35 @@
+"""``gradientmail fork URL NEW_URL --step N``: goes back to a kept model, in a new run."""
+
+from typing import Annotated
+
+from cyclopts import Parameter
+
+from gradientmail_core.cli.console import console
+from gradientmail_core.cli.shared_options import Url
+from gradientmail_core.session.forking import fork_run
+
+
+def fork_job(
+    url: Url, new_url: str, /, *, step: Annotated[int | None, Parameter(metavar="N")] = None, best: bool = False
+) -> None:
+    """Start a new run from an earlier model of a job.
+
+    Use it after a divergence. The new run trains the steps that the model lacks, and the old one stays as it is.
+
+    Example: `gradientmail fork s3://my-bucket/run-1 s3://my-bucket/run-2 --step 500`
+
+    Args:
+        new_url: An empty mailbox for the new run.
+        step: The step of a kept model. `gradientmail status` lists them.
+        best: Start from the model with the best evaluation.
+    """
+    with console.status("copying the model"):
+        fork = fork_run(url, new_url, step=step, best=best)
+    console.print(
+        f"Created a run at {fork.url} from the model of step {fork.step}. "
+        f"{fork.left:,} of the job's {fork.steps:,} steps are left."
+    )
+    console.print(
+        "Start your script with this mailbox on every machine. "
+        f"It needs no checkpoint, and must not resume from one after step {fork.step}."
+    )

@@ -1,0 +1,113 @@
+"""What has come of a job so far: its held-out curve, its best and kept models, and an early stop."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.protocol.decision_log import Decisions, Result, Stop, find_best, read_decisions
+from gradientmail_core.protocol.kept_records import KeptList, find_newer_list, make_empty_list
+from gradientmail_core.protocol.parallel_transfers import run_together
+from gradientmail_core.protocol.records import Manifest
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationStatus:
+    """The finite ``metrics`` after a ``step``, for which ``node`` has needed so many ``seconds``.
+
+    ``value`` is that of the job's main metric, or None if that is missing or not finite.
+    """
+
+    step: int
+    value: float | None
+    metrics: Mapping[str, float]
+    node: str
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class KeptStatus:
+    """The kept model of a ``step``, which contains so many ``merged`` steps."""
+
+    step: int
+    merged: int
+
+
+@dataclass(frozen=True, slots=True)
+class JobOutcome:
+    """Empty for a run without evaluations and kept models.
+
+    Attributes:
+        metric: The name of the metric that ranks the models, or else of a loss.
+        evaluations: All of them, oldest first.
+        best: The evaluation of the best model, if the script ranks them.
+        kept_models: The models that can be exported and forked, oldest first.
+        stop: The early end of the job.
+    """
+
+    metric: str = ""
+    evaluations: tuple[EvaluationStatus, ...] = ()
+    best: EvaluationStatus | None = None
+    kept_models: tuple[KeptStatus, ...] = ()
+    stop: Stop | None = None
+
+    def format_value(self, evaluation: EvaluationStatus) -> str:
+        """Return a text such as ``eval_loss 1.234``."""
+        value = "has no finite value" if evaluation.value is None else f"{evaluation.value:.5g}"
+        return f"{self.metric} {value}" if self.metric else "no metric"
+
+    def describe(self) -> Iterator[str]:
+        """Yield a sentence each for the last evaluation, the best one and the stop."""
+        for last in self.evaluations[-1:]:
+            yield f"Last evaluation: {self.format_value(last)} at step {last.step:,}."
+        if self.best is not None:
+            yield f"Best model: {self.format_value(self.best)} at step {self.best.step:,}."
+        if self.stop is not None:
+            yield f"Stopped early at step {self.stop.step:,}."
+
+
+NO_OUTCOME = JobOutcome()
+
+
+class OutcomeReader:
+    """Reads the outcome of a run. Later readings only ask for what is new."""
+
+    def __init__(self, mailbox: Mailbox, manifest: Manifest) -> None:
+        self._mailbox, self._manifest = mailbox, manifest
+        self._decisions, self._kept, self._count = Decisions(), make_empty_list(manifest), 0
+
+    async def read(self) -> JobOutcome:
+        if self._manifest.acts_as_one:
+            self._decisions, (self._count, newer) = await run_together(
+                read_decisions(self._mailbox, self._manifest.run, self._decisions),
+                find_newer_list(self._mailbox, self._manifest, self._count),
+            )
+            self._kept = newer or self._kept
+        return describe_outcome(self._decisions, self._kept)
+
+
+def describe_outcome(decisions: Decisions, kept: KeptList) -> JobOutcome:
+    """Return what users see of these records."""
+    curve = decisions.curve
+    metric = _choose_metric(curve)
+    evaluations = {
+        one.step: EvaluationStatus(one.step, one.numbers.get(metric), one.numbers, printable(one.node), one.seconds)
+        for one in curve
+    }
+    return JobOutcome(
+        metric=printable(metric),
+        evaluations=tuple(evaluations.values()),
+        best=next((evaluations[one.step] for one in find_best(curve)), None),
+        kept_models=tuple(KeptStatus(model.step, model.merged) for model in kept.lasting),
+        stop=decisions.stop,
+    )
+
+
+def _choose_metric(curve: Sequence[Result]) -> str:
+    monitored = [monitor.name for result in curve for monitor in result.monitors]
+    losses = [name for result in curve for name in result.metrics if "loss" in name]
+    return next(iter(monitored or losses or [name for result in curve for name in result.numbers]), "")
+
+
+def printable(name: str) -> str:
+    """Return a name from the mailbox without characters that a terminal would act on."""
+    return "".join(character if character.isprintable() else "?" for character in name[:80])
