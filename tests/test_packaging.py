@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.tags import sys_tags
+from packaging.utils import parse_wheel_filename
 
 from scripts.check_lowest_versions import ENVIRONMENTS, pin_lowest
 from tests.test_tidy import LIBRARY, text_lines
@@ -39,7 +41,7 @@ def test_wheel_contains_the_library_only(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         folders = {name.partition("/")[0] for name in archive.namelist()}
     packages = {"gradientmail_core", "gradientmail_hf", "gradientmail_lightning", "gradientmail_mlx"}
-    assert folders == {*packages, f"gradientmail_trainers-{PROJECT['version']}.dist-info"}
+    assert folders == {*packages, "gradientmail_run.pth", f"gradientmail_trainers-{PROJECT['version']}.dist-info"}
 
 
 def test_wheel_has_the_compiled_loops_of_this_platform(wheel: Path) -> None:
@@ -47,7 +49,9 @@ def test_wheel_has_the_compiled_loops_of_this_platform(wheel: Path) -> None:
         files = {Path(name).name for name in archive.namelist() if name.startswith("gradientmail_core/tensors/")}
     libraries = {path.name for path in (ROOT / "core").rglob("*.so")}
     assert {name for name in files if name.endswith((".c", ".so"))} == {"compiled_loops.c", *libraries}
-    assert wheel.name.endswith("-py3-none-any.whl"), "a wheel from a laptop must install in a container"
+    assert wheel.name.endswith("-any.whl") == (not libraries), "pip must refuse it where the loops can't be loaded"
+    (tag,) = parse_wheel_filename(wheel.name)[-1]
+    assert tag in sys_tags() and (tag.interpreter, tag.abi) == ("py3", "none")
 
 
 @pytest.mark.parametrize("compiler", ["false", "no-such-compiler"])

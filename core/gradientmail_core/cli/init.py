@@ -10,7 +10,7 @@ from rich.syntax import Syntax
 
 from gradientmail_core.cli.console import console
 from gradientmail_core.cli.doctor import EXIT_CODES, check_store
-from gradientmail_core.cli.launch_files import EXAMPLE_MAILBOX, quote_for_shell, read_launch_file
+from gradientmail_core.cli.launch_files import EXAMPLE_MAILBOX, STORE_VARIABLES, quote_for_shell, read_launch_file
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.urls import clean_address, find_scheme
 from gradientmail_core.user_text import clean_text, read_variable
@@ -81,14 +81,6 @@ LAUNCH_FILES: Final[Mapping[Start, LaunchFiles]] = {
 }
 WITHOUT_DIRECTORIES: Final[frozenset[Start]] = frozenset({"docker", "skypilot", "kubernetes"})
 """Nodes started like this don't see the directories of this computer."""
-STORE_VARIABLES: Final = (
-    "AWS_ENDPOINT_URL_S3",
-    "AWS_ENDPOINT_URL",
-    "AWS_REGION",
-    "AWS_DEFAULT_REGION",
-    "AZURE_STORAGE_ACCOUNT_NAME",
-)
-"""These say where the bucket is, so other machines need them too. They hold no credentials."""
 
 
 def prepare_training(

@@ -8,6 +8,14 @@ from pathlib import Path
 from typing import Final
 
 EXAMPLE_MAILBOX: Final = "s3://my-bucket/run-1"
+STORE_VARIABLES: Final = (
+    "AWS_ENDPOINT_URL_S3",
+    "AWS_ENDPOINT_URL",
+    "AWS_REGION",
+    "AWS_DEFAULT_REGION",
+    "AZURE_STORAGE_ACCOUNT_NAME",
+)
+"""These say where the bucket is, so other machines need them too. They hold no credentials."""
 _EXAMPLE_REGION: Final = "us-east-1"
 _SHELL_PLACES: Final = re.compile(
     r"(?P<comment>(?<=GRADIENTMAIL_MAILBOX=)(?:s3://my-bucket/run-1|/shared/run-1))"

@@ -11,6 +11,7 @@ from dataclasses import fields
 from typing import Final, TypeAlias, get_args
 
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
+from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
@@ -48,7 +49,13 @@ _ENV_ARGUMENTS: Final = (
     "preemption_file",
     "split_work",
     "join_anyway",
+    "min_nodes",
+    "encrypt",
 )
+SHARED_VARIABLES: Final = tuple(ENV_PREFIX + name.upper() for name in (*_ENV_FIELDS, "syncer", "min_nodes"))
+"""What a further machine should set as this one does."""
+LAUNCHED: Final = "_GRADIENTMAIL_RUN"
+"""Set in the processes under ``gradientmail run``."""
 
 
 def mailbox_from_env(environment: Mapping[str, str]) -> str:
@@ -67,6 +74,12 @@ def resolve_role(role: str | None, environment: Mapping[str, str]) -> str:
     Raises :class:`ConfigurationError` if there is no such role.
     """
     return check_training_role(role or read_variable(ENV_PREFIX + "ROLE", environment) or DEFAULT_ROLE)
+
+
+def resolve_min_nodes(min_nodes: int, environment: Mapping[str, str]) -> int:
+    """Return for how many nodes a new run waits: ``min_nodes``, or the environment's number if that is the default."""
+    text = read_variable(name := ENV_PREFIX + "MIN_NODES", environment)
+    return parse_count(text, name) if text and min_nodes == DEFAULT_MIN_NODES else min_nodes
 
 
 def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) -> bool:
@@ -186,7 +199,7 @@ def _is_same_secret(used: str | None, environment: Mapping[str, str]) -> bool:
 def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
     """Return whether a session that has ``used`` as its ``setting`` follows the variable."""
     match setting:
-        case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway":
+        case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway" | "encrypt":
             return True
         case "grace":  # an argument of the program replaces it
             return used is None
@@ -197,7 +210,7 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
     try:
         if setting == "split_work":
             return used == resolve_split_work(None, {variable: text})
-        if setting == "remote_checkpoint_every":
+        if setting in ("remote_checkpoint_every", "min_nodes"):
             return used == parse_variable(variable, text)
         return bool(used == getattr(algorithm_from_env({variable: text}), setting))
     except ConfigurationError:

@@ -26,7 +26,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import suggest_url
 from gradientmail_core.mailbox import Mailbox, MemoryMailbox
 from gradientmail_core.session.download_without_joining import open_read_only, resolve_mailbox
-from gradientmail_core.session.environment_variables import read_switch
+from gradientmail_core.session.environment_variables import LAUNCHED, read_switch
 from gradientmail_core.session.stages.notebook_reruns import find_module
 from gradientmail_core.session.stages.stage import FinishedTraining, Stage
 from gradientmail_core.tensors.model import Model
@@ -126,6 +126,8 @@ class EarlierTrainings:
         """
         own, self._own = self._own, None
         earlier = _TRAININGS.get(self._key, own)
+        if LAUNCHED in os.environ:  # the script has no callback that it could use again, and no other mailbox
+            own = earlier
         if earlier is None or (earlier is not own and not self._has_run()):
             return None
         end, is_same_model = earlier.end, earlier.has_model(model, weights)

@@ -1,0 +1,130 @@
+"""``gradientmail run URL -- COMMAND``: its flags, and the variables that they become."""
+
+import os
+import shlex
+import sys
+from collections.abc import Mapping
+from typing import Annotated, Final, Literal
+
+from cyclopts import Parameter
+
+from gradientmail_core.cli.run.next_machine import describe_next_machine
+from gradientmail_core.cli.run.process import become, find_program
+from gradientmail_core.cli.run.store_check import check_store
+from gradientmail_core.cli.shared_options import Positive
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.job.checks import check_splitting
+from gradientmail_core.mailbox.urls import clean_address, find_scheme, warn_of_bucket_name
+from gradientmail_core.protocol.node_names import check_node_id
+from gradientmail_core.session.environment_variables import (
+    algorithm_from_env,
+    read_switch,
+    resolve_min_nodes,
+    resolve_role,
+    resolve_split_work,
+)
+from gradientmail_core.session.stopping.sigterm import read_grace
+from gradientmail_core.user_text import ENV_PREFIX, read_variable
+
+EXAMPLE: Final = "gradientmail run s3://my-bucket/run-1 -- python train.py"
+PUBLIC_BUCKET: Final = (
+    "Hugging Face buckets are public by default, and anyone can then download your model. Check that this one is "
+    "private, or pass --secret and --encrypt."
+)
+
+
+def share_command(
+    url: str | None = None,
+    /,
+    *,
+    min_nodes: Positive | None = None,
+    node: Annotated[str | None, Parameter(metavar="NAME")] = None,
+    max_cost: Annotated[str | None, Parameter(metavar="DOLLARS")] = None,
+    prefer: Literal["quality", "speed"] | None = None,
+    role: Literal["both", "learner"] | None = None,
+    grace: Annotated[str | None, Parameter(metavar="TIME")] = None,
+    secret: Annotated[str | None, Parameter(metavar="FILE")] = None,
+    encrypt: bool = False,
+    split_work: Annotated[bool | None, Parameter(negative="--no-split-work")] = None,
+    command: Annotated[str, Parameter(show=False)] = "",
+) -> int:
+    """Share a training among machines, without changing it.
+
+    Write your usual command after `--`, and run the same line on every machine. It works with any command that ends in
+    a trainer of Hugging Face, Lightning or mlx-lm, such as `trl sft`, `axolotl train`, `llamafactory-cli train`,
+    `swift sft` and `torchrun`. Your own loop is stopped, with the lines to add. The exit code is that of your command.
+
+    Example: `gradientmail run s3://my-bucket/run-1 -- python train.py`
+
+    Args:
+        url: The run's mailbox, such as s3://my-bucket/run-1. By default GRADIENTMAIL_MAILBOX.
+        min_nodes: Wait for so many machines before the first step. Others can join at any time.
+        node: This machine's name in the run. By default the host name and a random suffix.
+        max_cost: Most dollars for each machine's traffic and requests, such as 20/day.
+        prefer: With speed, this machine trains even if more machines harm the model.
+        role: A learner never merges for others, which saves upload.
+        grace: Time between SIGTERM and the end of the process. By default 25s.
+        secret: A file with the run's secret, or an invitation. Objects that were written without it are ignored.
+        encrypt: Also encrypt everything in the mailbox. Needs a secret.
+        split_work: By default the machines share the steps. With --no-split-work, each makes all of them.
+    """
+    words = shlex.split(command)
+    if not words:
+        raise ConfigurationError("There is no command to run.", f"Write it after two dashes: {EXAMPLE}")
+    program, mailbox = find_program(words[0]), resolve_url(url)
+    # The command may change its directory.
+    secret = os.environ.get(ENV_PREFIX + "SECRET") if secret is None else secret
+    secret = os.path.abspath(secret) if secret and os.path.isfile(secret) else secret
+    split_work = resolve_split_work(split_work, {ENV_PREFIX + "SPLIT_WORK": "1", **_drop_empty(os.environ)})
+    encrypt = encrypt or read_switch(ENV_PREFIX + "ENCRYPT", os.environ)
+    shared = {"min_nodes": min_nodes, "max_cost": max_cost, "prefer": prefer}
+    own = {"mailbox": mailbox, "node": node, "role": role, "grace": grace, "secret": secret}
+    settings = {**shared, **own, "split_work": int(split_work), "encrypt": 1 if encrypt else None}
+    environment = os.environ | {
+        ENV_PREFIX + name.upper(): str(one) for name, one in settings.items() if one is not None
+    }
+    _check_settings(environment, splits_work=split_work)
+    if find_scheme(mailbox) == "hf" and not encrypt:
+        _tell(PUBLIC_BUCKET)
+    check_store(mailbox, secret=secret, encrypt=encrypt, splits_work=split_work)
+
+    given = {name: str(one) for name, one in shared.items() if one is not None}
+    flags = [word for name, one in given.items() for word in (f"--{name.replace('_', '-')}", one)]
+    flags += ["--encrypt"] * encrypt + ["--no-split-work"] * (not split_work)
+    others = {name: one for name, one in environment.items() if name.removeprefix(ENV_PREFIX).lower() not in given}
+    _tell(describe_next_machine(["gradientmail", "run", mailbox, *flags, "--", *words], others))
+    return become(program, words, environment)
+
+
+def resolve_url(url: str | None) -> str:
+    """Return the mailbox as any process on any machine can use it, or raise :class:`ConfigurationError`."""
+    if url is None and (url := read_variable(ENV_PREFIX + "MAILBOX")) is None:
+        raise ConfigurationError("No mailbox was given.", f"Name your bucket or shared directory: {EXAMPLE}")
+    address = clean_address(url)
+    if find_scheme(address) == "memory":
+        raise ConfigurationError(
+            f"{address} exists in one process only, so this machine would train alone.", "Use a bucket or a directory."
+        )
+    if find_scheme(address) is not None:
+        return address
+    warn_of_bucket_name(address)
+    return os.path.abspath(os.path.expanduser(address))
+
+
+def _check_settings(environment: Mapping[str, str], *, splits_work: bool) -> None:
+    """Raise the errors that the trainer would raise only after it has loaded the model."""
+    algorithm, role = algorithm_from_env(environment), resolve_role(None, environment)
+    if splits_work:
+        check_splitting(algorithm, role)
+    if node := read_variable(ENV_PREFIX + "NODE", environment):
+        check_node_id(node)
+    read_grace(environment)
+    resolve_min_nodes(1, environment)
+
+
+def _drop_empty(environment: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in environment.items() if read_variable(name, environment)}
+
+
+def _tell(text: str) -> None:
+    print(f"GradientMail: {text}", file=sys.stderr, flush=True)

@@ -1,0 +1,196 @@
+"""Lets the trainers of a process under ``gradientmail run`` join the run, and stops any other training.
+
+Every Python process of the command imports this, also in an environment without GradientMail. So it needs only the
+standard library of Python 3.7. It imports no framework: many programs set variables before they do so themselves.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib.util
+import os
+import sys
+import weakref
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, NoReturn
+
+VARIABLE = "_GRADIENTMAIL_RUN"
+"""Set for the command only. It names an empty directory, which the first process that joins the run removes."""
+
+TORCH_LOOP = """\
++import os
++from gradientmail_core import Session
+
++session = Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"], split_work=True).attach(optimizer)
++data = session.split(data, epochs=1)  # as many as your loop has
+ for batch in data:
+     loss(model, batch).backward()
+     optimizer.step()
+     optimizer.zero_grad()
++session.close()  # merges the last steps
+ torch.save(model.state_dict(), "model.pt")
+"""
+MLX_LOOP = """\
++import os
++from gradientmail_core import Session
+
++session = Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"], split_work=True).join()
++data = session.split(data, epochs=1)  # as many as your loop has
+ for batch in data:
+     optimizer.update(model, gradients(model, batch))
++    session.step()
++session.close()  # merges the last steps
+"""
+
+
+class Hooks:
+    """An entry of ``sys.meta_path`` that changes some modules right after the program has imported them."""
+
+    def __init__(self) -> None:
+        self._guards = contextlib.ExitStack()
+        self._may_step = False
+        self._sessions: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._searching: set[str] = set()
+        self.changes: dict[str, Callable[[Any], None]] = {
+            "transformers.trainer": lambda module: self._share(module.Trainer, "train", "gradientmail_hf"),
+            "lightning.pytorch.trainer.trainer": self._share_lightning,
+            "pytorch_lightning.trainer.trainer": self._share_lightning,
+            "mlx_lm.tuner.trainer": lambda module: self._share(module, "train", "gradientmail_mlx"),
+            "torch.optim.optimizer": self._guard_torch,
+            "mlx.optimizers.optimizers": self._guard_mlx,
+            "gradientmail_core.session.session": lambda module: self._notice_join(module.Session),
+            "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
+            "gradientmail_core.session.distributed_session": lambda module: self._notice_join(
+                module.DistributedSession
+            ),
+        }
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        """Return what the other finders find, with a loader that also makes the change."""
+        if name not in self.changes or name in self._searching:
+            return None
+        self._searching.add(name)
+        try:
+            spec: Any = importlib.util.find_spec(name)
+        finally:
+            self._searching.remove(name)
+
+        def load(stock: Callable[[ModuleType], None], module: ModuleType) -> None:
+            stock(module)
+            if module.__name__ == name:  # a loader may serve many modules
+                self.changes[name](module)
+
+        if spec is not None:
+            _wrap(spec.loader, "exec_module", load)
+        return spec  # type: ignore[no-any-return]
+
+    # -- joining -------------------------------------------------------------------------------------------
+
+    def _share(self, owner: object, name: str, integration: str) -> None:
+        def train(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
+            if any(getattr(session, "is_joined", False) for session in self._sessions):  # the script's own
+                return stock(*args, **kwargs)
+            try:
+                launched = importlib.import_module(f"{integration}.launched")
+            except (ImportError, SyntaxError) as error:
+                _stop(f"Its trainer can't load GradientMail ({error}). {_advise_installing()}")
+            return launched.train(stock, *args, **kwargs)
+
+        _wrap(owner, name, train)
+
+    def _share_lightning(self, module: Any) -> None:
+        # Its tuners make steps that they take back. The strategy joins after them.
+        _wrap(module.Trainer, "fit", self._allow_steps)
+        self._share(module.Trainer, "fit", "gradientmail_lightning")
+
+    def _notice_join(self, kind: type) -> None:
+        def join(stock: Callable[..., object], session: object, *args: object, **kwargs: object) -> object:
+            _dismiss_watcher()
+            joined = self._allow_steps(stock, session, *args, **kwargs)
+            self._guards.close()
+            self._sessions.add(session)
+            self._may_step = True
+            return joined
+
+        _wrap(kind, "join", join)
+
+    # -- steps outside of the run --------------------------------------------------------------------------
+
+    def _allow_steps(self, stock: Callable[..., object], *args: object, **kwargs: object) -> object:
+        before, self._may_step = self._may_step, True
+        try:
+            return stock(*args, **kwargs)
+        finally:
+            self._may_step = before
+
+    def _guard_torch(self, module: Any) -> None:
+        def check(optimizer: Any, args: object, kwargs: object) -> None:
+            if self._may_step:
+                return
+            # FSDP and DeepSpeed make a step with zeros to create the optimizer's state.
+            parameters = (one for group in optimizer.param_groups for one in group["params"])
+            gradients = [one.grad for one in parameters if one.grad is not None]
+            if not gradients or any(one.is_sparse or one.any() for one in gradients):
+                _stop_loop(TORCH_LOOP)
+
+        if hasattr(module, "register_optimizer_step_pre_hook"):  # since PyTorch 2.0
+            self._guards.callback(module.register_optimizer_step_pre_hook(check).remove)
+
+    def _guard_mlx(self, module: Any) -> None:
+        def check(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
+            if not self._may_step:
+                _stop_loop(MLX_LOOP)
+            return stock(*args, **kwargs)
+
+        _wrap(module.Optimizer, "apply_gradients", check)
+
+
+def install() -> None:
+    """Change the modules that are imported by now, and the others when they are. Only under ``gradientmail run``."""
+    if VARIABLE not in os.environ or any(isinstance(finder, Hooks) for finder in sys.meta_path):
+        return
+    hooks = Hooks()
+    sys.meta_path.insert(0, hooks)
+    for name, change in hooks.changes.items():
+        if name in sys.modules:
+            change(sys.modules[name])
+
+
+def _wrap(owner: object, name: str, around: Callable[..., object]) -> None:
+    stock = getattr(owner, name)
+
+    @functools.wraps(stock)
+    def wrapper(*args: object, **kwargs: object) -> object:
+        return around(stock, *args, **kwargs)
+
+    vars(wrapper)["without_launcher"] = stock
+    setattr(owner, name, wrapper)
+
+
+def _dismiss_watcher() -> None:
+    with contextlib.suppress(OSError):
+        os.rmdir(os.environ.get(VARIABLE, ""))
+
+
+def _advise_installing() -> str:
+    return (
+        "Install GradientMail in the command's environment, which needs Python 3.11 or newer:\n\n"
+        f"    {sys.executable} -m pip install PATH_OF_YOUR_CLONE\n"
+    )
+
+
+def _stop_loop(lines: str) -> NoReturn:
+    missing = "" if importlib.util.find_spec("gradientmail_core") else f"\n{_advise_installing()}"
+    _stop(
+        "An optimizer began to step, and nothing has joined the run. Only the trainers of Hugging Face, Lightning and "
+        f"mlx-lm join by themselves. Add these lines to your loop, and run the same command again:\n\n{lines}{missing}"
+    )
+
+
+def _stop(reason: str) -> NoReturn:
+    _dismiss_watcher()
+    print(f"\ngradientmail run: Stopped, because this machine would train alone. {reason}", file=sys.stderr, flush=True)
+    raise SystemExit(1)  # many loops catch every Exception, and continue with the next batch
