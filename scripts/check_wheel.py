@@ -1,6 +1,6 @@
-"""Installs a wheel into a new environment and runs the README's first example there, in two processes.
+"""Installs a wheel into a new environment and runs the self-test there, and an example in two processes.
 
-    python scripts/check_wheel.py dist/gradientmail_trainers-0.3.0-py3-none-any.whl
+    python scripts/check_wheel.py dist/gradientmail_trainers-*.whl
 
 It uses the Python version that it is started with.
 """
@@ -21,6 +21,7 @@ def main(wheel: str) -> None:
         python, mailbox = f"{folder}/bin/python", f"{folder}/run"
         subprocess.run([python, "-m", "pip", "install", "-q", f"{Path(wheel).resolve()}[lightning]"], check=True)
         subprocess.run([f"{folder}/bin/gradientmail", "--help"], cwd=folder, check=True)
+        subprocess.run([f"{folder}/bin/gradientmail", "selftest", "--device=cpu"], cwd=folder, check=True)
         nodes = [subprocess.Popen([python, str(EXAMPLE), mailbox], cwd=folder) for _ in range(2)]
         for node in nodes:
             if node.wait(timeout=600):

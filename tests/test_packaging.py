@@ -71,6 +71,11 @@ def test_install_commands_name_this_project_and_its_extras() -> None:
     assert not wrong
 
 
+def test_nothing_is_installed_by_a_name_that_a_stranger_could_publish() -> None:
+    by_name = re.compile(rf"(?i)\binstall (-\S+ |[.~]\S* )*['\"]?{PROJECT['name']}")
+    assert not [f"{path}:{number}" for path, number, line in text_lines() if by_name.search(line)]
+
+
 @pytest.mark.soak
 def test_installs_next_to_the_other_project(wheel: Path, tmp_path: Path) -> None:
     """``gradientmail`` 0.0.2 needs Python 3.12 and comes from the package index."""

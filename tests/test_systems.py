@@ -17,6 +17,13 @@ from gradientmail_core.session import load_latest
 from gradientmail_core.session.stopping import sigterm
 
 ROOT = Path(__file__).parents[1]
+# Hosted Macs report a GPU on which PyTorch can't allocate.
+WITHOUT_MPS = """
+import runpy, sys, torch
+torch.backends.mps.is_available = lambda: False
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
 
 
 @pytest.fixture
@@ -68,7 +75,7 @@ def test_sigterm_is_sent_without_pthread_kill(monkeypatch):
 
 @pytest.mark.soak
 def test_example_of_the_readme_runs_twice_at_once(tmp_path):
-    command = [sys.executable, str(ROOT / "examples" / "lightning_text.py"), str(tmp_path / "run")]
+    command = [sys.executable, "-c", WITHOUT_MPS, str(ROOT / "examples" / "lightning_text.py"), str(tmp_path / "run")]
     nodes = [subprocess.Popen(command, cwd=tmp_path) for _ in range(2)]
     try:
         assert [node.wait() for node in nodes] == [0, 0]

@@ -1,12 +1,15 @@
 name: Test
-on: [push, pull_request]
+on:
+  push: {branches: ["**"]}
+  pull_request:
+  workflow_call:
 jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - run: make test
       - run: make docs
@@ -14,8 +17,8 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - run: make lowest ARGS=--lowest-torch
   systems:
@@ -25,20 +28,29 @@ jobs:
         include:
           - {os: macos-latest, extras: "lightning,mlx"}
           - {os: windows-latest, extras: lightning}
+          - {os: ubuntu-24.04-arm, extras: "lightning,hf"}
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - run: pip install ".[${{ matrix.extras }}]" pytest pytest-timeout
       - run: python -m pytest --noconftest -m "soak or not soak" tests/test_systems.py
-      - run: gradientmail selftest
+      - run: gradientmail selftest --device cpu  # hosted Macs report a GPU on which PyTorch can't allocate
+      - if: runner.os == 'macOS'
+        run: gradientmail selftest --device mlx
+      - if: runner.arch == 'ARM64'
+        name: Compare the compiled loops with numpy
+        run: |
+          pip install hatchling hypothesis
+          python scripts/compile_loops.py
+          python -m pytest --noconftest tests/core/tensors/test_compiled_loops.py
   deepspeed:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v6
+      - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
       - run: make soak-zero

@@ -1,18 +1,24 @@
-# An image with your train.py and this library. First put the library's wheel into the same folder:
+# An image with your train.py and this library. First put the library's sources into the same folder:
 #
-#     pip wheel --no-deps --wheel-dir . PATH_OF_YOUR_CLONE
+#     git -C PATH_OF_YOUR_CLONE archive --format=tar.gz --prefix=gradientmail/ HEAD > gradientmail.tar.gz
 #
 # For CPUs:    docker build -t my-training .
 # For NVIDIA:  docker build -t my-training --build-arg TORCH=https://pypi.org/simple .
+
+# The large image has a C compiler, for the loops that make merges faster.
+FROM python:3.12 AS build
+COPY gradientmail.tar.gz ./
+RUN pip wheel --no-deps --wheel-dir /wheels ./gradientmail.tar.gz
+
 FROM python:3.12-slim
 
 ARG TORCH=https://download.pytorch.org/whl/cpu
 RUN pip install --no-cache-dir torch --index-url "$TORCH"
 
 WORKDIR /training
-COPY *.whl ./
-RUN pip install --no-cache-dir --find-links . 'gradientmail-trainers[lightning,obstore]'
+COPY --from=build /wheels /wheels
+RUN pip install --no-cache-dir "$(echo /wheels/*.whl)[lightning,obstore]"
 COPY *.py ./
 
 # A shell between Docker and Python would swallow the signal that ends the training.
-CMD ["python", "train.py"]
+CMD ["gradientmail", "run", "--", "python", "train.py"]

@@ -1,7 +1,7 @@
 # A managed spot job, on the cheapest cloud that has a machine. SkyPilot replaces the machine when it is taken away.
-# It uploads this folder, with your train.py and the wheel of this library. Each job is one node:
+# It uploads this folder, with your train.py and the sources of this library. Each job is one node:
 #
-#     pip wheel --no-deps --wheel-dir . PATH_OF_YOUR_CLONE
+#     git -C PATH_OF_YOUR_CLONE archive --format=tar.gz --prefix=gradientmail/ HEAD > gradientmail.tar.gz
 #     for node in 1 2 3; do
 #       sky jobs launch -y -d -n node-$node --secret AWS_ACCESS_KEY_ID --secret AWS_SECRET_ACCESS_KEY skypilot.yaml
 #     done
@@ -29,6 +29,8 @@ setup: |
   export PATH="$HOME/.local/bin:$PATH"
   command -v uv || python3 -m pip install uv
   uv venv --python 3.12 --allow-existing ~/gradientmail-venv
-  uv pip install --python ~/gradientmail-venv/bin/python --find-links . 'gradientmail-trainers[lightning,obstore]'
+  uv pip install --python ~/gradientmail-venv/bin/python './gradientmail.tar.gz[lightning,obstore]'
 
-run: exec ~/gradientmail-venv/bin/python train.py
+run: |
+  source ~/gradientmail-venv/bin/activate
+  exec gradientmail run -- python train.py

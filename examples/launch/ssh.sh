@@ -22,8 +22,10 @@ for host in "$@"; do
             echo 'export SSL_CERT_FILE="$PWD/train-ca.pem"'
         fi
         cat << 'END'
-PATH="$HOME/venv/bin:$PATH" nohup python3 train.py > train.log 2>&1 < /dev/null &
+: > train.log
+PATH="$HOME/venv/bin:$PATH" nohup gradientmail run -- python3 train.py > train.log 2>&1 < /dev/null &
 echo $! > train.pid
+while kill -0 $! 2> /dev/null && ! grep -q 'To add a machine' train.log; do sleep 1; done # it checks the store
 sleep 3
 kill -0 $! 2> /dev/null || { cat train.log; exit 1; }
 END

@@ -1,6 +1,6 @@
 """The training that every file in this folder starts. Put your own in its place.
 
-It takes all that differs between machines from environment variables.
+It is a plain Lightning script: `gradientmail run` shares it.
 """
 
 import sys
@@ -11,8 +11,6 @@ from lightning.pytorch import LightningModule, Trainer
 from torch import Tensor
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
-
-from gradientmail_lightning import GradientMailStrategy
 
 
 class NextByte(LightningModule):
@@ -40,7 +38,5 @@ windows = torch.frombuffer(bytearray(text), dtype=torch.uint8)[: len(text) // 32
 loader = DataLoader(TensorDataset(windows.long()), batch_size=16, shuffle=True)
 
 steps = int(sys.argv[1]) if len(sys.argv) > 1 else 3000
-trainer = Trainer(
-    strategy=GradientMailStrategy(split_work=True), max_steps=steps, logger=False, enable_checkpointing=False
-)
+trainer = Trainer(max_steps=steps, logger=False, enable_checkpointing=False)
 trainer.fit(NextByte(), loader)

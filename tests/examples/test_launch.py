@@ -28,7 +28,8 @@ import gradientmail_core as gm
 from gradientmail_core.sim.node import ToyModel
 
 settings = gm.DiLoCo(sync_every=20)
-with gm.Session(ToyModel(), mailbox=os.environ["GRADIENTMAIL_MAILBOX"], algorithm=settings) as session:
+mailbox = os.environ["GRADIENTMAIL_MAILBOX"]
+with gm.Session(ToyModel(), mailbox=mailbox, algorithm=settings, split_work=False) as session:
     while session.global_step < {steps}:
         time.sleep(0.05)
         session.step(8)
@@ -113,6 +114,7 @@ def test_ssh(tmp_path: Path) -> None:
     assert "gpu-1: train.py ended at once" in failure.stderr
 
     (tmp_path / "train.py").write_text(SMALL_TRAINING.format(steps=140))
+    environment["GRADIENTMAIL_MIN_NODES"] = "2"
     assert start("gpu-1", "gpu-2").stdout.count("has started") == 2
     wait_for(lambda: all("GradientMail: Trained" in (host / "train.log").read_text() for host in hosts))
     assert all("2 nodes took part" in (host / "train.log").read_text() for host in hosts)
@@ -124,7 +126,7 @@ def test_ssh_brings_the_certificate_authority(tmp_path: Path) -> None:
     write_program(tmp_path / "ssh", f"export HOME={tmp_path}/host; cd; unset SSL_CERT_FILE; exec bash")
     write_program(tmp_path / "scp", "")
     write_program(tmp_path / "sleep", 'while [ ! -e "$HOME/done" ]; do :; done')
-    write_program(tmp_path / "python3", 'cat "$SSL_CERT_FILE"; touch done')
+    write_program(tmp_path / "gradientmail", 'cat "$SSL_CERT_FILE"; touch done')
     environment = {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}", "GRADIENTMAIL_MAILBOX": "gs://bucket/run"}
     command = [str(LAUNCH / "ssh.sh"), "host"]
     subprocess.run(command, cwd=tmp_path, env={**environment, "SSL_CERT_FILE": "ca.pem"}, check=False, timeout=60)
@@ -188,8 +190,8 @@ def test_skypilot_does_not_use_the_python_of_the_image(tmp_path: Path) -> None:
     if old is None or find_python("python3.12") is None:
         pytest.skip("needs Python 3.10, and 3.12 so that uv doesn't download it")
     subprocess.run([old, "-m", "venv", str(tmp_path / "image")], check=True)
-    wheel = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", str(tmp_path)]
-    subprocess.run(wheel, cwd=LAUNCH.parents[1], check=True)
+    archive = ["git", "archive", "--prefix=gradientmail/", "-o", str(tmp_path / "gradientmail.tar.gz"), "HEAD"]
+    subprocess.run(archive, cwd=LAUNCH.parents[1], check=True)
     (tmp_path / "train.py").write_text(SMALL_TRAINING.format(steps=20))
     task = yaml.safe_load((LAUNCH / "skypilot.yaml").read_text())
     environment = {**os.environ, "HOME": str(tmp_path), "PYTHONPATH": "", "GRADIENTMAIL_MAILBOX": str(tmp_path / "run")}

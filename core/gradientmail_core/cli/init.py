@@ -11,6 +11,7 @@ from rich.syntax import Syntax
 from gradientmail_core.cli.console import console
 from gradientmail_core.cli.doctor import EXIT_CODES, check_store
 from gradientmail_core.cli.launch_files import EXAMPLE_MAILBOX, STORE_VARIABLES, quote_for_shell, read_launch_file
+from gradientmail_core.cli.run.startup.gradientmail_hooks import TORCH_LOOP
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.urls import clean_address, find_scheme
 from gradientmail_core.user_text import clean_text, read_variable
@@ -45,19 +46,7 @@ CHANGES: Final[Mapping[Trainer, str]] = {
 -train(model, optimizer, data, args=args)
 +train(model, optimizer, data, args=args, split_work=True)
 """,
-    "loop": """\
-+import os
-+from gradientmail_core import Session
-
-+session = Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"], split_work=True).attach(optimizer)
-+data = session.split(data, epochs=1)  # as many as your loop has
- for batch in data:
-     loss(model, batch).backward()
-     optimizer.step()
-     optimizer.zero_grad()
-+session.close()  # merges the last steps
- torch.save(model.state_dict(), "model.pt")
-""",
+    "loop": TORCH_LOOP,
 }
 """The lines that a script needs, by trainer. It gets the mailbox from the environment."""
 
@@ -89,7 +78,7 @@ def prepare_training(
     mailbox: Annotated[str | None, Parameter(metavar="URL")] = None,
     start: Start | None = None,
 ) -> int:
-    """Show what to change in your script, and how to start it.
+    """Show how to start your training on your machines.
 
     Asks three questions, checks the bucket, and prints the lines and the file. It changes nothing. The exit code is
     that of `gradientmail doctor`.
@@ -116,7 +105,12 @@ def prepare_training(
     code = check_store(mailbox, races=2, mebibytes=2)
     if code == EXIT_CODES["unsuitable"]:
         return code
-    _print_heading("1. Change your script")
+    if trainer == "loop":
+        _print_heading("1. Change your script")
+    else:
+        _print_heading("1. Run your usual command like this, on every machine")
+        console.print(f"gradientmail run {quote_for_shell(mailbox)} -- python train.py")
+        console.print("\nYour script needs no change. In a notebook, add these lines instead:\n")
     console.print(Syntax(CHANGES[trainer], "diff", background_color="default"))
     variables = {name: value for name in STORE_VARIABLES if (value := read_variable(name))}
     for name in LAUNCH_FILES[start].names:

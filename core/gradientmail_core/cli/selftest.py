@@ -50,8 +50,9 @@ def check_machine(
 ) -> int:
     """Check whether training works on this machine's device.
 
-    Tests copies of all dtypes, two local nodes, fp16 overflows, compilation, all GPUs under torchrun, and the free
-    disk. Needs no bucket and no network. Paste the output into bug reports. The exit code is 1 if a check fails.
+    Tests copies of all dtypes, two local nodes, a shared job with your trainer and loader workers, fp16 overflows,
+    compilation, all GPUs under torchrun, and the free disk. Needs no bucket and no network. Paste the output into bug
+    reports. The exit code is 1 if a check fails.
 
     Example: `gradientmail selftest --parameters 1.1B`
 
@@ -119,7 +120,7 @@ def _run_worker(device: str, names: list[str]) -> Iterator[Result]:
     variables = {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith("GRADIENTMAIL_") and name not in LAUNCHER_VARIABLES
+        if not name.lstrip("_").startswith("GRADIENTMAIL_") and name not in LAUNCHER_VARIABLES
     }
     variables |= {"PYTHONFAULTHANDLER": "1"} | ({"GLOO_SOCKET_IFNAME": "lo"} if sys.platform == "linux" else {})
     command = [*selftest_checks.WORKER, device, *names]

@@ -16,11 +16,11 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import mean, median
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
-from gradientmail_core.adapters import adapt_model
+from gradientmail_core.adapters import adapt_model, selftest_job
 from gradientmail_core.adapters.description.frozen_fingerprint import HashedTensor, combined_digest, describe_tensors
 from gradientmail_core.adapters.selftest_models import Training, Trials, make_batch
 from gradientmail_core.algorithms.diloco import DiLoCo
@@ -268,6 +268,8 @@ def check_ranks(device: str) -> str:
     count = open_trials(device).processes
     if count < 2:
         raise CheckSkipped("it needs several GPUs and torchrun")
+    if os.name == "nt":
+        raise CheckSkipped("torchrun needs libuv, which PyTorch for Windows lacks")
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
     torchrun = [sys.executable, "-m", "torch.distributed.run", f"--nproc-per-node={count}", "--no-python"]
@@ -276,7 +278,20 @@ def check_ranks(device: str) -> str:
     return f"{count} processes under torchrun and a second node {_run_processes(commands, results=count + 1)}"
 
 
-def _run_processes(commands: Sequence[Sequence[str]], results: int) -> str:
+def check_job(device: str) -> str:
+    """Let two nodes share the job of an unchanged trainer, through ``gradientmail run``."""
+    if not selftest_job.has_trainer(device):
+        raise CheckSkipped("it needs mlx-lm" if device == "mlx" else "it needs transformers or Lightning")
+    with tempfile.TemporaryDirectory() as mailbox:
+        run = [sys.executable, "-m", "gradientmail_core.cli.main", "run", mailbox, "--min-nodes=2", "--prefer=speed"]
+        ends = _collect_results([[*run, "--", *WORKER, device, "trainer"]] * 2, results=2)
+    first, second = (selftest_job.Trained(*end) for end in ends)
+    if fault := selftest_job.find_fault(first, second):
+        raise CheckFailed(fault)
+    return f"two nodes of {first.trainer} trained each sample once, and ended with equal weights"
+
+
+def _collect_results(commands: Sequence[Sequence[str]], results: int) -> list[Any]:
     with tempfile.TemporaryDirectory() as folder:
         log = Path(folder, "log")
         with log.open("w") as file:
@@ -290,6 +305,11 @@ def _run_processes(commands: Sequence[Sequence[str]], results: int) -> str:
             is_late = None in codes and not any(codes)
             problem = f"didn't finish in {NODE_SECONDS:.0f} s" if is_late else f"ended with the codes {codes}"
             raise CheckFailed(f"The nodes {problem}:\n{log.read_text('utf-8', 'replace')[-3000:]}")
+    return ends
+
+
+def _run_processes(commands: Sequence[Sequence[str]], results: int) -> str:
+    ends = _collect_results(commands, results)
     first, last = mean(end["first"] for end in ends), mean(end["last"] for end in ends)
     if len({end["weights"] for end in ends}) > 1:
         raise CheckFailed("The processes ended with different weights.")
@@ -342,6 +362,18 @@ def train_node(device: str, folder: str, seed: int) -> None:
     Path(folder, f"{seed}-{rank}.json").write_text(json.dumps(end), "utf-8")
 
 
+def train_job(device: str, folder: str, number: int) -> None:
+    """Train with a trainer, and write the result to ``folder``."""
+    # With several GPUs, the Trainer would make fewer steps of larger batches.
+    os.environ["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").partition(",")[0]
+    if device == "mlx":
+        from gradientmail_core.adapters.mlx_selftest_job import train
+    else:
+        from gradientmail_core.adapters.torch_selftest_job import train
+    trained = train(device, tempfile.mkdtemp(dir=folder))
+    Path(folder, f"{number}.json").write_text(json.dumps(trained), "utf-8")
+
+
 # -- the process -------------------------------------------------------------------------------------------
 
 CHECKS: Final[Mapping[str, Callable[[str], str]]] = {
@@ -352,6 +384,7 @@ CHECKS: Final[Mapping[str, Callable[[str], str]]] = {
     "compile": check_compile,
     "cost": check_cost,
     "nodes": check_nodes,
+    "job": check_job,
     "ranks": check_ranks,
 }
 
@@ -374,9 +407,9 @@ def _describe_error(error: Exception) -> str:
 
 
 def main(device: str, *arguments: str) -> None:
-    """Run the checks with these names and print their results, or with ``node``, a node."""
-    if arguments[0] == "node":
-        train_node(device, arguments[1], int(arguments[2]))
+    """Run the checks with these names and print their results, or with ``node`` or ``trainer``, a node."""
+    if train := {"node": train_node, "trainer": train_job}.get(arguments[0]):
+        train(device, arguments[1], int(arguments[2]))
         return
     for name in arguments:
         print(f"\n{RESULT_MARK}{json.dumps(run_check(name, device))}", flush=True)

@@ -45,7 +45,8 @@ def become(program: str, words: Sequence[str], variables: Mapping[str, str]) -> 
     """Replace this process, so that the command gets its signals, terminal and parent. Returns only on Windows."""
     mark = tempfile.mkdtemp(prefix="gradientmail-run-")
     paths = os.pathsep.join(filter(None, [str(STARTUP), variables.get("PYTHONPATH")]))
-    environment = {**variables, "PYTHONPATH": paths, LAUNCHED: mark}
+    # With other hashes, a script that numbers its labels with list(set(...)) would learn other classes on each machine.
+    environment = {"PYTHONHASHSEED": "0", **variables, "PYTHONPATH": paths, LAUNCHED: mark}
     try:
         if os.name == "nt":
             return run_as_child([program, *words[1:]], environment)

@@ -61,6 +61,9 @@ class Hooks:
             "mlx_lm.tuner.trainer": lambda module: self._share(module, "train", "gradientmail_mlx"),
             "torch.optim.optimizer": self._guard_torch,
             "mlx.optimizers.optimizers": self._guard_mlx,
+            "datasets.arrow_dataset": lambda module: _seed_numpy_in(module.Dataset, "train_test_split", "shuffle"),
+            "sklearn.model_selection": lambda module: _seed_numpy_in(module, "train_test_split"),
+            "torch.utils.data.dataset": _seed_random_split,
             "gradientmail_core.session.session": lambda module: self._notice_join(module.Session),
             "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
             "gradientmail_core.session.distributed_session": lambda module: self._notice_join(
@@ -157,6 +160,40 @@ def install() -> None:
     for name, change in hooks.changes.items():
         if name in sys.modules:
             change(sys.modules[name])
+
+
+def _seed_numpy_in(owner: object, *names: str) -> None:
+    """Let functions that draw from NumPy's global generator do the same on all machines, unless the script seeds it.
+
+    Otherwise each machine would train on the held-out data of the others.
+    """
+    random = importlib.import_module("numpy.random")
+    common = random.MT19937(0)
+
+    def draw(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
+        own = random.get_bit_generator()
+        if own.seed_seq is None:  # numpy.random.seed was called
+            return stock(*args, **kwargs)
+        random.set_bit_generator(common)
+        try:
+            return stock(*args, **kwargs)
+        finally:
+            random.set_bit_generator(own)
+
+    for name in names if hasattr(common, "seed_seq") else ():  # since NumPy 1.25
+        _wrap(owner, name, draw)
+
+
+def _seed_random_split(module: Any) -> None:
+    """The same for PyTorch's ``random_split``."""
+    unseeded, common = module.default_generator.initial_seed(), module.Generator().manual_seed(0)
+
+    def split(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
+        if len(args) < 3 and module.default_generator.initial_seed() == unseeded:
+            kwargs.setdefault("generator", common)
+        return stock(*args, **kwargs)
+
+    _wrap(module, "random_split", split)
 
 
 def _wrap(owner: object, name: str, around: Callable[..., object]) -> None:
