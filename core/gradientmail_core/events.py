@@ -6,6 +6,7 @@ logs. To print events, store them or turn them into metrics, see :mod:`gradientm
 
 import logging
 import re
+import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
@@ -104,6 +105,28 @@ class OldRunContinued:
         return (
             f"continuing the run at {self.url}: {count_of(self.step, 'step')}{nodes}{active}. "
             f"For a new run, use another mailbox, for example {suggest_url(self.url)}"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointOverruled:
+    """The job at ``url`` is at a later ``step`` than this node's checkpoint, so the node takes the run's model.
+
+    ``kept_step`` is that of the kept model nearest to the checkpoint, if there is one.
+    """
+
+    url: str
+    step: int
+    kept_step: int | None
+
+    def __str__(self) -> str:
+        way_back = f"resume with another mailbox, such as {suggest_url(self.url)} (gradientmail fork has no model yet)"
+        if self.kept_step is not None:
+            command = ["gradientmail", "fork", self.url, suggest_url(self.url), "--step", str(self.kept_step)]
+            way_back = f"run: {shlex.join(command)}"
+        return (
+            f"the run is at step {self.step:,}, so its model replaces the older one of this node's checkpoint. "
+            f"To go back instead, as after a divergence, {way_back}"
         )
 
 
@@ -926,6 +949,7 @@ Event: TypeAlias = (
     | RunJoined
     | RunResumed
     | OldRunContinued
+    | CheckpointOverruled
     | SettingsAdopted
     | NodeWaiting
     | SessionEnded
@@ -991,6 +1015,7 @@ def event_level(event: Event) -> int:
             return logging.INFO
         case (
             OldRunContinued()
+            | CheckpointOverruled()
             | SessionSummary()
             | SnapshotRefused()
             | NodeFaulty()

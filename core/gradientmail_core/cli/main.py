@@ -19,6 +19,7 @@ COMMANDS: Final = {
     "doctor": "doctor:check_store",
     "selftest": "selftest:check_machine",
     "export": "export:export_model",
+    "fork": "fork:fork_job",
     "plan": "plan:plan_run",
     "gc": "gc:collect_garbage",
     "migrate": "migrate:migrate_run",

@@ -109,7 +109,8 @@ class Aggregator:
             collected = refuse_all(collected)
             sections = tuple(section for section in latest.sections if section.name != "participants")
         else:
-            written = await write_sections(self._host, self._run, latest, result, full=state.needs_full_version)
+            full = state.needs_full_version or not await self.copies.make_room(result.change)
+            written = await write_sections(self._host, self._run, latest, result, full=full)
             sections = self.copies.add_to(written)
         if count_faults() != faults:
             return None

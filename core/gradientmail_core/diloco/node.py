@@ -21,6 +21,8 @@ from gradientmail_core.diloco.counters import count_merged_tokens
 from gradientmail_core.diloco.finishing_together import FinalModel
 from gradientmail_core.diloco.fragment import Fragment
 from gradientmail_core.diloco.job_ledger import CommittedSteps, read_merged_steps
+from gradientmail_core.diloco.job_resuming import check_checkpoint, describe_progress, parse_progress
+from gradientmail_core.diloco.kept_models import KeptModels
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.merge_warnings import MergeWarnings
@@ -72,6 +74,9 @@ from gradientmail_core.tensors.schema import FragmentLayout, Schema
 class Node(NodeBase[Learner]):
     """One process in a DiLoCo run. Without ``settings`` it uses those of the run, and can't create one."""
 
+    kept: KeptModels
+    """The job's kept models, from :meth:`start` on."""
+
     def __init__(
         self,
         host: Host,
@@ -91,6 +96,7 @@ class Node(NodeBase[Learner]):
         self._run: Run | None = None
         self._commits: list[LoadedCommit] = []
         self._checkpoint: NodeCheckpoint | None = None
+        self._checkpoint_step = 0
         self._resumed_state = ResumedState()
         self._on_election: Callable[[], None] = lambda: None
         self._syncer_election: SyncerElection | None = None
@@ -168,12 +174,15 @@ class Node(NodeBase[Learner]):
 
     def load_state_dict(self, state: Mapping[str, object] | None) -> None:
         self._checkpoint = None if state is None else parse_checkpoint(state)
+        self._checkpoint_step = parse_progress(state)
 
     async def resume_from_checkpoint(self) -> None:
         """Keep the checkpoint's training of each fragment that was not merged since."""
         checkpoint, commits = self._checkpoint, [commit.latest for commit in self._commits]
         if checkpoint is None or self._run is None:
             return
+        if self._run.manifest.acts_as_one:
+            await check_checkpoint(self._host, self._run, commits, checkpoint.run, self._checkpoint_step)
         if checkpoint.run != self.run_id or len(checkpoint.state.counters) != len(commits):
             self._host.emit(NodeWaiting("the loaded state is of another run: starting from the run's newest commits"))
             return
@@ -245,6 +254,7 @@ class Node(NodeBase[Learner]):
             self._report_batch_share()
             if isinstance(message, LoadedCommit):
                 self._warnings.check_interval(self._host, run, message.latest)
+                self.kept.note_commit()
                 self._warnings.check_machines(self._host, message.latest)
 
         merges = MergeQueue(self.layouts)
@@ -252,6 +262,10 @@ class Node(NodeBase[Learner]):
             Fragment(self._host, self._run, self.run_view, commit, replace(link, deliver=deliver), merges)
             for commit in commits
         ]
+        self.kept = KeptModels(run, self.run_view, self.fragments)
+        if run.manifest.acts_as_one:
+            self._start_task(self.kept.keep_saving())
+            self._start_task(self.kept.keep_sweeping())
         for fragment in self.fragments:
             self._start_task(fragment.run())
             self._start_task(fragment.copies.keep_uploading())
@@ -310,7 +324,8 @@ class Node(NodeBase[Learner]):
         assert self._learner is not None, "training comes first"
         state, alignments = self._learner.state, self._learner.alignment_states
         residuals = [fragment.feedback.save(fragment.state.latest) for fragment in self.fragments]
-        return await self._host.clock.compute(lambda: checkpoint_to_json(self.run_id, state, alignments, residuals))
+        saved = await self._host.clock.compute(lambda: checkpoint_to_json(self.run_id, state, alignments, residuals))
+        return saved | describe_progress(self._learner.job)
 
     @property
     def leave_timeout(self) -> float:

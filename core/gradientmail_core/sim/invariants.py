@@ -16,6 +16,7 @@
 10. No node fails, and no node is considered to have left while it is still there.
 11. Payloads that a joining node may be loading aren't deleted (:mod:`~gradientmail_core.sim.deletion_checks`).
 12. Every processed token is merged, in flight, carried over or dropped, and the commit log agrees.
+13. A job loses no kept model, and deletes its other old versions (:mod:`~gradientmail_core.sim.kept_checks`).
 """
 
 import copy
@@ -52,6 +53,7 @@ from gradientmail_core.sim.consistency_checks import (
     fragments_of,
 )
 from gradientmail_core.sim.deletion_checks import DeletionChecker
+from gradientmail_core.sim.kept_checks import KeptChecker
 from gradientmail_core.sim.node import NodeProcess, SimulatedNode, ToyModel
 from gradientmail_core.sim.resource_checks import (
     DELETION_RESUME_SECONDS,
@@ -93,6 +95,7 @@ class InvariantChecker:
         self._compared: set[tuple[str, str]] = set()
         self._write_times: dict[str, float] = {}
         self._deletions = DeletionChecker(settings.fragments)
+        self._kept = KeptChecker(self._write_times, self._deletions)
         self._initial_model: ToyModel | None = None
         self.may_leave = False
         self.violations: list[str] = []
@@ -258,6 +261,8 @@ class InvariantChecker:
 
     async def _check_complete(self) -> None:
         sources = await self._version_sources()
+        async for violation in self._kept.find_violations(sources):
+            self.report_violation(violation)
         versions: list[list[tuple[Section, ...]]] = [
             [(section,)] for source in sources[:1] for section in source.manifest.parameters
         ]
