@@ -31,12 +31,13 @@ class Schedules:
 
 def find_train() -> FunctionType:
     """Return mlx-lm's ``train``. Raises :class:`ConfigurationError` unless it counts its iterations with ``range``."""
-    if not isinstance(stock.train, FunctionType) or "range" not in stock.train.__code__.co_names:
+    train = getattr(stock.train, "without_launcher", stock.train)
+    if not isinstance(train, FunctionType) or "range" not in train.__code__.co_names:
         raise ConfigurationError(
             "split_work doesn't know how this version of mlx-lm counts its iterations.",
             f"Install mlx-lm {VERSIONS}, or leave split_work out.",
         )
-    return stock.train
+    return train
 
 
 def copy_train(count: Callable[[], Iterator[int]], get_iteration: Callable[[], int]) -> Callable[..., object]:

@@ -93,7 +93,7 @@ def find_folder_writer(name: str) -> WriteFolder:
         except ModuleNotFoundError as error:
             raise ConfigurationError(
                 f"--{name} needs {error.name}, which is not installed.",
-                f"Run: pip install 'gradientmail-trainers[{name}]'",
+                f"In your clone of GradientMail, run: pip install '.[{name}]'",
             ) from None
         return function
     raise ConfigurationError(f"No installed package provides --{name}.", "Install gradientmail-trainers again.")

@@ -1,5 +1,6 @@
 """The command ``gradientmail``. A command's module is imported only when the command is used."""
 
+import shlex
 import sys
 from collections.abc import Sequence
 from importlib.metadata import version
@@ -14,6 +15,7 @@ FAILED, USAGE_ERROR, INTERRUPTED = 1, 2, 130
 
 OPTIONS: Final = "Options"
 COMMANDS: Final = {
+    "run": "run.command:share_command",
     "init": "init:prepare_training",
     "status": "status:show_status",
     "doctor": "doctor:check_store",
@@ -58,9 +60,20 @@ def run_command(arguments: Sequence[str]) -> int:
     if not arguments or arguments[0] not in COMMANDS:
         for name in COMMANDS:
             _ = app[name]  # imports the command, so that the list of commands can describe it
+    if list(arguments[:1]) == ["run"]:
+        app["run"].usage = "Usage: gradientmail run [URL] [OPTIONS] -- COMMAND"
+        arguments = _pack_command(arguments)
     arguments = rename_flags(" ".join(["gradientmail", *arguments[:1]]), arguments)
     result = app(arguments, exit_on_error=False, print_error=False, result_action="return_value")
     return result if isinstance(result, int) else 0
+
+
+def _pack_command(arguments: Sequence[str]) -> Sequence[str]:
+    """Make one option of all that follows ``--``, so that the parser never takes a word of it for the URL."""
+    if "--" not in arguments:
+        return ["run", *{"-h", "--help"}.intersection(arguments)]  # the command then explains the dashes
+    dashes = arguments.index("--")
+    return [*arguments[:dashes], f"--command= {shlex.join(arguments[dashes + 1 :])}"]
 
 
 def main() -> int:

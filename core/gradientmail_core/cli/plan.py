@@ -415,7 +415,7 @@ def draw_plan(estimates: Sequence[Estimate], path: Path) -> Path:
         from matplotlib.figure import Figure
     except ModuleNotFoundError:
         raise ConfigurationError(
-            "--picture needs matplotlib, which is not installed.", "Run: pip install 'gradientmail-trainers[plot]'"
+            "--picture needs matplotlib, which is not installed.", "Run: pip install matplotlib"
         ) from None
     figure = Figure(figsize=(10, 4), layout="constrained")
     shares, money = figure.subplots(1, 2, sharey=True)

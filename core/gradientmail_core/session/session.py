@@ -43,6 +43,8 @@ from gradientmail_core.session.download_without_joining import resolve_mailbox
 from gradientmail_core.session.environment_variables import (
     find_ignored_variables,
     find_overridden_run,
+    read_switch,
+    resolve_min_nodes,
     resolve_split_work,
 )
 from gradientmail_core.session.evaluation_weights import hold_merged_model
@@ -166,6 +168,8 @@ class Session:
         encrypt: bool = False,
     ) -> None:
         check_numbers(min_nodes, lease_timeout, progress_timeout)
+        min_nodes = resolve_min_nodes(min_nodes, os.environ)
+        encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
         checkpointer = make_checkpointer(remote_checkpoint, remote_checkpoint_every, node)
         split_work = resolve_split_work(split_work, os.environ)
         if split_work:
@@ -173,6 +177,7 @@ class Session:
         arguments = {
             "split_work": split_work,
             "node": node,
+            "min_nodes": min_nodes,
             "syncer": syncer,
             "role": role,
             "remote_checkpoint_every": remote_checkpoint_every,

@@ -92,6 +92,6 @@ def _global_meter() -> Meter:
     except ImportError:
         raise ConfigurationError(
             "OpenTelemetry() needs the OpenTelemetry API, which is not installed.",
-            "Install gradientmail-trainers[otel], or remove this callback.",
+            "Install opentelemetry-api, or remove this callback.",
         ) from None
     return cast(Meter, library.get_meter("gradientmail"))

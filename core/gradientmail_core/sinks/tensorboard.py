@@ -75,6 +75,6 @@ def _create_writer(directory: str | os.PathLike[str]) -> ClosingWriter:
     except ImportError:
         raise ConfigurationError(
             "TensorBoard(directory) needs tensorboardX, which is not installed.",
-            "Install gradientmail-trainers[tensorboard], or pass your own SummaryWriter.",
+            "Install tensorboardX, or pass your own SummaryWriter.",
         ) from None
     return cast(ClosingWriter, library.SummaryWriter(os.fspath(directory)))

@@ -63,5 +63,5 @@ def test_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
         raise ImportError(name)
 
     monkeypatch.setattr(importlib, "import_module", missing)
-    with pytest.raises(ConfigurationError, match="gradientmail-trainers\\[otel\\]"):
+    with pytest.raises(ConfigurationError, match="Install opentelemetry-api"):
         OpenTelemetry()
