@@ -1,0 +1,294 @@
+"""Lets one node make each evaluation of a job, and hands the results to all nodes in the same order.
+
+Each script then decides for itself, and all come to the same best model, learning rate and stop.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine, Sequence
+from dataclasses import dataclass, replace
+from typing import Protocol
+
+from gradientmail_core.clock import DeadlineExceeded
+from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.events import EvaluationSkipped, EvaluationTakenOver, JobStopped
+from gradientmail_core.job import evaluation_plan
+from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.job.evaluation_plan import HEAD_START_SECONDS, HEAD_START_SHARE, MAX_BACKLOG, EvaluationPlan
+from gradientmail_core.job.saving import Saving
+from gradientmail_core.polling import JOB_SHARE, PAID, PAUSED, Polling
+from gradientmail_core.protocol.create_once import Created, create_once
+from gradientmail_core.protocol.decision_log import (
+    Claim,
+    Decisions,
+    Entry,
+    Result,
+    Stop,
+    decision_key,
+    encode_entry,
+    find_best,
+    read_decisions,
+)
+from gradientmail_core.protocol.kept_records import KeptModel
+from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.tensors.model import FlatArray
+
+
+class Held(Protocol):
+    """A kept model with the parameters of its fragments."""
+
+    @property
+    def model(self) -> KeptModel: ...
+
+    @property
+    def parameters(self) -> list[FlatArray]: ...
+
+
+class Models(Protocol):
+    """The merged models that stay in the store."""
+
+    saving: Saving
+
+    async def hold(self, step: int) -> Held | Rejected:
+        """Keep the newest one for the evaluation after ``step``."""
+
+    async def load(self, id: int) -> list[FlatArray] | Rejected:
+        """Return the parameters of one."""
+
+    async def release(self, through_step: int, best: Sequence[int] = ()) -> None:
+        """Free those of the evaluations up to this step, except for the ``best``."""
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """The ``number``-th attempt at an evaluation, by this ``incarnation``, which this node has ``seen_at`` a time."""
+
+    incarnation: str
+    seen_at: float
+    number: int
+
+
+class JobEvaluations:
+    """One node's part in the evaluations. Coroutines run on its loop, and ``start_task`` runs work beside them.
+
+    A node that has ``claimed`` an evaluation calls :meth:`fetch_model` and :meth:`publish`. Each node passes every
+    :attr:`next_result` to its script, and calls :meth:`decide`.
+    """
+
+    def __init__(
+        self,
+        run: str,
+        run_view: RunView,
+        claims: JobClaims,
+        models: Models,
+        start_task: Callable[[Coroutine[object, object, None]], object],
+    ) -> None:
+        self._run, self._run_view, self._host, self._claims = run, run_view, run_view.host, claims
+        self.models, self._start_task = models, start_task
+        self.plan, self.decisions = EvaluationPlan(), Decisions()
+        self.claimed: Claim | None = None
+        self.decided_step = -1
+        """The script has the results up to this step."""
+        self._steps = self._known_results = 0
+        self._attempts: dict[int, Attempt] = {}
+        self._due_since = -1, 0.0
+        self._news = asyncio.Event()
+        self._has_company = self._is_slow = self._has_skipped = False
+
+    async def open(self, steps: int) -> None:
+        """Read what a job of so many ``steps`` has decided so far. Without a plan, the node only follows its stop."""
+        self._steps = self.decided_step = steps
+        await self.refresh()
+        self._known_results = len(self.decisions.results)
+        self._start_task(self._keep_reading())
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this node has never met another one. Its trainer then evaluates as without a run."""
+        self._has_company = self._has_company or bool({*self._run_view.nodes.live_trainers()} - {self._host.node})
+        return not self._has_company
+
+    @property
+    def undecided(self) -> list[int]:
+        """The steps of the evaluations that were begun, and whose results the script hasn't got."""
+        return [step for step in self.decisions.claims if step > self.decided_step]
+
+    @property
+    def next_result(self) -> Result | None:
+        """The result that the script gets next, if it is there."""
+        return self.decisions.results.get(next(iter(self.undecided), -1))
+
+    @property
+    def best(self) -> list[Result]:
+        """The results that the script keeps, of those that it has got."""
+        return find_best([one for one in self.decisions.curve if one.step <= self.decided_step])
+
+    @property
+    def seconds(self) -> float:
+        """The time of all nodes' evaluations since this one has joined."""
+        return sum(one.seconds for one in list(self.decisions.results.values())[self._known_results :])
+
+    def find_unclaimed(self, until: int) -> Sequence[int]:
+        """Return the steps up to this one whose evaluations no node has begun."""
+        after = max(self.decisions.last_step, self.decided_step)
+        return self.plan.between(after, until) if self.decisions.stop is None else ()
+
+    def is_pending(self, until: int) -> bool:
+        """Return whether the script is still to get a result for a step up to this one."""
+        return any(step <= until for step in self.undecided) or bool(self.find_unclaimed(until))
+
+    # -- evaluating ----------------------------------------------------------------------------------------
+
+    async def claim_due(self, merged: int, until: int, *, is_waiting: bool = False) -> bool:
+        """Return whether this node makes an evaluation now: an abandoned one, or a new one up to the step ``until``.
+
+        So many steps are ``merged``. A node that ``is_waiting`` for the result doesn't insist on a newer model.
+        """
+        while self.claimed is None and self.next_result is None:
+            abandoned = next(filter(self._is_abandoned, self.decisions.open_claims), None)
+            step = abandoned.step if abandoned else self._choose_step(merged, until, is_waiting=is_waiting)
+            if step is None:
+                break
+            first = next(iter(self.find_unclaimed(until)), step)
+            if not await self.claim(step, merged):
+                continue
+            if abandoned is not None:
+                self._host.emit(EvaluationTakenOver(abandoned.node, step))
+            elif first < step and not self._has_skipped:
+                self._has_skipped = True
+                self._host.emit(EvaluationSkipped(first))
+        return self.claimed is not None
+
+    async def claim(self, step: int, merged: int) -> bool:
+        """Try once to claim the evaluation after ``step``."""
+        # With a newer model than later evaluations have, these would seem to get worse.
+        kept = (one.model for one in self.decisions.claims.values() if one.step >= step and one.model is not None)
+        claim = Claim(step, self._host.node, self._host.incarnation, merged, next(kept, None))
+        self.claimed = claim if self.decisions.accepts(claim) and await self._try_append(claim) else None
+        return self.claimed is not None
+
+    async def fetch_model(self) -> list[FlatArray] | None:
+        """Keep the model of the claimed evaluation, and return its parameters; None if the store has lost them."""
+        claim = self.claimed
+        assert claim is not None, "a claim comes first"
+        if claim.model is not None and not isinstance(parameters := await self.models.load(claim.model), Rejected):
+            return parameters
+        if isinstance(held := await self.models.hold(claim.step), Rejected):
+            self.claimed = replace(claim, model=None)
+            return None
+        self.claimed = replace(claim, model=held.model.id)
+        await self._append(self.claimed)
+        return held.parameters
+
+    async def publish(self, result: Result) -> None:
+        """Store the result of the claimed evaluation, unless another node was first."""
+        claim, self.claimed = self.claimed, None
+        assert claim is not None, "a claim comes first"
+        await self._append(replace(result, node=claim.node, model=claim.model))
+
+    def _choose_step(self, merged: int, until: int, *, is_waiting: bool) -> int | None:
+        last = self.decisions.claims.get(self.decisions.last_step)
+        is_scored = last is not None and merged <= last.merged < self._steps
+        if not (due := self.find_unclaimed(until)) or (is_scored and not is_waiting):
+            return None
+        step, now = due[-MAX_BACKLOG:][0], self._host.clock.now()
+        if self._due_since[0] != step:
+            self._due_since = step, now
+        is_urgent = merged - step >= HEAD_START_SHARE * (step - (last.step if last else 0))
+        return step if self._suits_best() or is_urgent or now >= self._due_since[1] + HEAD_START_SECONDS else None
+
+    def _suits_best(self) -> bool:
+        capacity, evaluating = self._claims.find_capacity(), {one.node for one in self.decisions.open_claims}
+        if capacity.others:  # at the job's end, no node holds steps
+            self._is_slow = evaluation_plan.is_slow(capacity.own, capacity.others)
+        has_idle_node = evaluation_plan.has_idle_node([capacity.own, *capacity.others], evaluating)
+        return not self._is_slow and (capacity.own.is_resting or not has_idle_node)
+
+    def _is_abandoned(self, claim: Claim) -> bool:
+        if claim.step <= self.decided_step:
+            return False
+        nodes, attempt, timeouts = self._run_view.nodes, self._attempts[claim.step], self._host.timeouts
+        heartbeat, waited = nodes.known.heartbeats.get(claim.node), self._host.clock.now() - attempt.seen_at
+        is_known = heartbeat is not None and heartbeat.incarnation == claim.incarnation
+        is_up = nodes.may_be_alive(claim.node, attempt.seen_at) if is_known else waited < timeouts.lease
+        # Nodes that wrongly take each other for gone mustn't take turns without end.
+        is_gone = not is_up and waited >= (attempt.number - 1) * timeouts.heartbeat_interval
+        longest = max((one.seconds for one in self.decisions.results.values()), default=None)
+        is_overdue = waited >= evaluation_plan.choose_patience(longest, attempt.number, timeouts)
+        return claim.node == self._host.node or is_gone or is_overdue
+
+    # -- deciding ------------------------------------------------------------------------------------------
+
+    async def decide(self, step: int, *, stops: bool) -> None:
+        """Note that the script has got the result for ``step``, and whether it ``stops`` the job there."""
+        if stops:
+            await self.stop(step)
+        self.decided_step = step
+        result = self.decisions.results.get(step)
+        if result is not None and result.model is not None and result.node == self._host.node:
+            self._start_task(self.release_models())
+
+    async def stop(self, step: int) -> None:
+        """End the job after ``step`` for all nodes, unless it has ended."""
+        if step < self._steps:
+            await self._append(Stop(step, self._host.node))
+
+    async def release_models(self) -> None:
+        """Free the models of the decided evaluations. The best ones stay, and the last: a stop may still name it."""
+        decided = [one for one in self.decisions.curve if one.step <= self.decided_step]
+        staying = [one.model for one in (*self.best, *decided[-1:]) if one.model is not None]
+        is_over = self.decisions.stop is not None and not self.undecided
+        if staying:
+            await self.models.release(self._steps if is_over else decided[-1].step, list(dict.fromkeys(staying)))
+
+    # -- the log -------------------------------------------------------------------------------------------
+
+    async def refresh(self) -> None:
+        """Read the newest entries."""
+        mailbox, report = self._host.mailbox, self._run_view.report_ignored
+        self._adopt(await read_decisions(mailbox, self._run, self.decisions, steps=self._steps, report=report))
+
+    async def _keep_reading(self) -> None:
+        while True:
+            self._news.clear()
+            with contextlib.suppress(DeadlineExceeded):
+                await self._host.clock.within(self._choose_pause(), self._news.wait())
+            if not self._news.is_set():
+                await self.refresh()
+
+    def _choose_pause(self) -> float:
+        """Return the seconds until the next read. They are fewest when a result is expected."""
+        host, last = self._host, next(iter(self.decisions.curve[-1:]), None)
+        polling = Polling(JOB_SHARE, PAUSED.floor if host.has_free_requests else PAID.floor)
+        others = (one for one in self._attempts.values() if one.incarnation != host.incarnation)
+        waits = [host.clock.now() - one.seen_at for one in others]
+        distances = waits + [abs(last.seconds - waited) for waited in waits if last is not None]
+        return min([host.timeouts.heartbeat_interval, *map(polling.pause, distances)])
+
+    async def _append(self, entry: Entry) -> None:
+        while self.decisions.accepts(entry) and not await self._try_append(entry):
+            pass
+
+    async def _try_append(self, entry: Entry) -> bool:
+        """Make this the next entry. Return False, with the newest decisions, if another node was first."""
+        host, known = self._host, self.decisions
+        outcome = await create_once(
+            host.mailbox, host.clock, decision_key(known.length), encode_entry(entry, self._run)
+        )
+        if isinstance(outcome, Created):
+            self._adopt(known.add(entry))
+        else:
+            await self.refresh()
+        return isinstance(outcome, Created)
+
+    def _adopt(self, decisions: Decisions) -> None:
+        if decisions.length <= self.decisions.length:
+            return
+        if decisions.stop is not None and self.decisions.stop is None:
+            self._host.emit(JobStopped(decisions.stop.step, self._steps))
+        earlier, self._attempts, self.decisions = self._attempts, {}, decisions
+        for claim in decisions.open_claims:
+            known = earlier.get(claim.step, Attempt("", 0.0, 0))
+            further = Attempt(claim.incarnation, self._host.clock.now(), known.number + 1)
+            self._attempts[claim.step] = known if known.incarnation == claim.incarnation else further
+        self._news.set()
