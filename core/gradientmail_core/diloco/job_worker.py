@@ -15,10 +15,15 @@ class JobWorker:
     def __init__(self, node: Node, learner: Learner, call_soon: Callable[[Callable[[], object]], object]) -> None:
         self._node, self._learner, self._call_soon = node, learner, call_soon
         self.pace = node.open_job()
+        self.evaluations = node.open_evaluations(self.pace.claims)
         self._is_resting = False
 
     def begin(self, wanted: StepSet) -> None:
         self._learner.begin_job(wanted)
+
+    @property
+    def is_all_merged(self) -> bool:
+        return not self._learner.outstanding and not self._learner.has_unpublished_steps
 
     def find_missing(self) -> StepSet:
         return self._ledger.wanted - self._ledger.merged

@@ -61,6 +61,7 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.job.checks import check_split_work
 from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.job.evaluations import JobEvaluations
 from gradientmail_core.job.pace import JobPace
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.mapped_files import surviving
@@ -395,6 +396,13 @@ class Node(NodeBase[Learner]):
             follows_crash=self._heartbeats.follows_crash,
         )
         return JobPace(self._run, self._host, claims, merges)
+
+    def open_evaluations(self, claims: JobClaims) -> JobEvaluations | None:
+        """Return this node's part in the job's evaluations; None if the run's format has none."""
+        assert self._run is not None, "join comes first"
+        if not self._run.manifest.acts_as_one:
+            return None
+        return JobEvaluations(self._run.id, self.run_view, claims, self.kept, self._start_task)
 
     def begin_rest(self) -> None:
         """Watch closely for commits and for other nodes, because the job has no step for this one."""
