@@ -7,6 +7,7 @@ methods of this one object.
 
 import ctypes
 import functools
+import os
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -26,6 +27,8 @@ Method: TypeAlias = Callable[..., object]
 
 RUN_EPOCH: Final = "_run_epoch"
 SAVE_CHECKPOINT: Final = "_save_checkpoint"
+EVALUATE: Final = "_evaluate"
+DETERMINE_BEST: Final = "_determine_best_metric"
 WRITE_MODEL: Final = "_save"
 PUSH_CHECKPOINT: Final = "_push_from_checkpoint"
 _AVERAGE_STARTS: Final = ("_globalstep_last_logged", "_initial_global_step")
@@ -139,6 +142,32 @@ def load_random_state(trainer: Trainer, checkpoint: str) -> None:
 def save_without_pushing(trainer: Trainer) -> None:
     """Collective. Save the model as ``push_to_hub`` does before it uploads."""
     trainer.save_model(_internal_call=True)
+
+
+def find_ignored_keys(trainer: Trainer) -> list[str] | None:
+    """Return the ``ignore_keys_for_eval`` of the training that is calling."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if "ignore_keys_for_eval" in frame.f_code.co_varnames and frame.f_locals.get("self") is trainer:
+            return cast("list[str] | None", frame.f_locals["ignore_keys_for_eval"])
+        frame = frame.f_back
+    return None
+
+
+def evaluate_and_schedule(trainer: Trainer, ignored_keys: list[str] | None, *, is_start: bool) -> dict[str, float]:
+    """Evaluate as the training loop does. After the start, that steps a scheduler which depends on metrics."""
+    return trainer._evaluate(None, ignored_keys, skip_scheduler=is_start)
+
+
+def save_weights(trainer: Trainer, checkpoint: str) -> None:
+    """Write the model into the ``checkpoint`` of the trainer's step, so that it can be loaded as the best one."""
+    if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:  # these load it from files of their own
+        type(trainer)._save_checkpoint(trainer, cast(nn.Module, trainer.model_wrapped), None)
+    else:
+        trainer.save_model(checkpoint, _internal_call=True)
+        if trainer.args.should_save and not os.path.exists(state := os.path.join(checkpoint, "trainer_state.json")):
+            trainer.state.save_to_json(state)
+    trainer.accelerator.wait_for_everyone()
 
 
 def find_module(trainer: Trainer) -> nn.Module:
