@@ -41,6 +41,14 @@ _SUM_ELEMENTS: Final = 1 << 24
 """A sum in fp64 converts its elements first, so it gets only 128 MiB of them at once."""
 
 
+_open_groups: list[dist.ProcessGroup] = []
+
+
+def find_node_group() -> dist.ProcessGroup:
+    """Return the gloo group of the node that this process has opened last."""
+    return _open_groups[-1]
+
+
 class _Command(enum.IntEnum):
     """What the leader asks of the other ranks. A number goes with some commands, and a text with others."""
 
@@ -69,6 +77,7 @@ class TorchProcesses:
         self._replicas = replicas or self.size
         self._model = self.adapter = model
         self._commands = _CommandChannel()
+        _open_groups.append(self._commands.group)
         self._values = _ValueChannel(device, self._commands.group)
         self._layouts: list[FragmentLayout] = []
         self._kept: list[object] = []
@@ -121,6 +130,7 @@ class TorchProcesses:
         return result
 
     def close(self) -> None:
+        _open_groups.remove(self._commands.group)
         dist.destroy_process_group(self._commands.group)
 
     def abandon(self) -> None:

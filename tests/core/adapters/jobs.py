@@ -2,18 +2,32 @@
 
 import json
 
+from gradientmail_core.adapters.data_loading.batch_source import Progress
+from gradientmail_core.protocol.step_sets import NO_STEPS
+
 
 class Steps:
     """The steps of one node. Nodes with the same ``orders`` share a run."""
 
     def __init__(self, steps, orders):
         self.steps, self.orders, self.current = list(steps), orders, 0
+        self.acts_as_one = self.compares_data = self.has_jumped = True
+        self.progress = Progress(NO_STEPS, NO_STEPS, 0, has_company=True)
 
     def upcoming(self):
         return iter(self.steps[self.current :])
 
     def agree(self, name, proposal):
         return json.loads(self.orders.setdefault(name, json.dumps(proposal)))
+
+    def agree_on_bytes(self, name, proposal):
+        return self.orders.setdefault(name, proposal)
+
+    def find_progress(self):
+        return self.progress
+
+    def rest(self):
+        return True
 
     def read(self, source):
         """Return the batches of each step."""

@@ -5,107 +5,132 @@ import itertools
 import logging
 import random
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Protocol, TypeAlias, cast
+from contextlib import nullcontext
+from typing import Final, cast
 
 import numpy as np
 
+from gradientmail_core.adapters.data_loading.batch_source import (
+    BatchSource,
+    JobSteps,
+    Json,
+    Progress,
+    Ranks,
+    StepBatches,
+    find_batches,
+)
+from gradientmail_core.adapters.data_loading.kept_data import KeptData
+from gradientmail_core.adapters.data_loading.random_states import OwnRandomState, list_data_generators
+from gradientmail_core.adapters.data_loading.same_samples import check_samples
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.step_sets import StepSet
 
 logger = logging.getLogger("gradientmail")
 
-Json: TypeAlias = "int | float | str | bool | Sequence[Json] | Mapping[str, Json] | None"
+CATCH_UP_SECONDS: Final = 1.0
+"""A late node reads so long before it looks where the job is now. If it gets there sooner, it has caught up."""
 
 
-@dataclass(frozen=True, slots=True)
-class Ranks:
-    """A process's number in its node, and a collective function that returns the values of all processes."""
-
-    rank: int = 0
-    gather: Callable[[Json], list[Json]] = lambda value: [value]
-
-
-@dataclass(frozen=True, slots=True)
-class StepBatches:
-    """The ``count`` batches of an optimizer step. They are loaded when they are read."""
-
-    count: int
-    batches: Iterator[object]
-
-
-class JobSteps(Protocol):
-    """What a source of batches needs of the job. All processes of a node call the methods in the same order."""
-
-    def upcoming(self) -> Iterator[int]:
-        """Yield the step that is in training, and those that this node trains after it, as far as there are any."""
-        ...
-
-    def agree(self, name: str, proposal: Json) -> Json:
-        """Return the value that the first node has proposed under this name."""
-        ...
-
-
-class BatchSource(Protocol):
-    """Gives all nodes the same batches for the same step."""
-
-    def read(self, step: int, job: JobSteps) -> StepBatches:
-        """Return the batches of ``step``. Those of the step before must have been read."""
-        ...
-
-    def close(self) -> None:
-        """Release workers and files."""
-        ...
-
-
-class SequenceSource:
+class SequenceSource(BatchSource):
     """The items of a list or a range, ``accumulate`` in a step, epoch after epoch."""
 
-    def __init__(self, items: Sequence[object], accumulate: int) -> None:
-        self._items, self._accumulate = items, accumulate
+    def __init__(self, items: Sequence[object], accumulate: int, ranks: Ranks | None = None) -> None:
+        self._items, self._accumulate, self._ranks = items, accumulate, ranks or Ranks()
+
+    def check(self, described: Job, job: JobSteps) -> Job:
+        if not isinstance(self._items, range):
+            check_samples(self._items, job, self._ranks)
+        return described
 
     def read(self, step: int, job: JobSteps) -> StepBatches:
         places = find_batches(step, len(self._items), self._accumulate)
         return StepBatches(len(places), (self._items[place] for place in places))
 
-    def close(self) -> None:
-        pass
 
-
-def find_batches(step: int, batches: int, accumulate: int) -> range:
-    """Return the places of a step's batches in an epoch of so many ``batches``. Its last step may have fewer."""
-    first = step % -(-batches // accumulate) * accumulate
-    return range(first, min(first + accumulate, batches))
-
-
-class StreamSource:
-    """Data that can only be read in order. Every node reads all of it, and skips the batches of the others.
+class StreamSource(BatchSource):
+    """Data that can only be read in order. Every node reads all of it, and keeps batches until they are merged.
 
     ``open_pass(n)`` returns the batches of the n-th pass. Before that, the global random generators are set to the same
     state on all nodes. A step has ``accumulate`` batches; at the end of a pass fewer, unless steps ``span_passes``.
+    If the batches are made of the samples of a ``dataset``, the nodes compare that.
 
     If the first batch differs from that of the first node, nothing is skipped, because no step means the same on both.
     """
 
     def __init__(
-        self, open_pass: Callable[[int], Iterator[object]], accumulate: int, ranks: Ranks, *, span_passes: bool = False
+        self,
+        open_pass: Callable[[int], Iterator[object]],
+        accumulate: int,
+        ranks: Ranks,
+        *,
+        span_passes: bool = False,
+        dataset: Sequence[object] = (),
     ) -> None:
         self._open_pass, self._accumulate, self._ranks = open_pass, accumulate, ranks
-        self._span_passes = span_passes
-        self._groups: Iterator[list[object]] = iter(())
-        self._next_step = sys.maxsize
+        self._span_passes, self._dataset = span_passes, dataset
+        self._groups: Iterator[list[object]] | None = None
+        self._next_step = 0
         self._is_common = True
+        self._kept = KeptData[int]()
+        self._random: OwnRandomState | None = None
+
+    def check(self, described: Job, job: JobSteps) -> Job:
+        check_samples(self._dataset, job, self._ranks)
+        return described
+
+    def catch_up(self, job: JobSteps) -> None:
+        while (progress := job.find_progress()).has_company and self._next_step < progress.front and job.rest():
+            if self._read_until(job.find_progress().front, job, CATCH_UP_SECONDS):
+                return
 
     def read(self, step: int, job: JobSteps) -> StepBatches:
         if self._is_common and step < self._next_step:
-            self._groups, self._next_step = self._read_groups(job), 0
+            if all(self._ranks.gather(step in self._kept)):
+                group = self._kept.get(step)
+                return StepBatches(len(group), iter(group))
+            self._rewind()
+        progress = self._follow(job)
         while True:
-            group, self._next_step = next(self._groups), self._next_step + 1
+            group = self._read_group(job, progress)
             if self._next_step > step or not self._is_common:
                 return StepBatches(len(group), iter(group))
 
     def close(self) -> None:
-        self._groups = iter(())
+        self._rewind()
+        self._kept = KeptData()
+
+    def _rewind(self) -> None:
+        self._groups, self._next_step = None, 0
+
+    def _read_until(self, step: int, job: JobSteps, seconds: float) -> bool:
+        """Pass the batches before ``step``. Return False if that takes more than so many seconds."""
+        progress, end = self._follow(job), time.monotonic() + seconds
+        while self._is_common and self._next_step < step:
+            if any(self._ranks.gather(time.monotonic() > end)):
+                return False
+            group = self._read_group(job, progress)
+            if not self._is_common and self._groups is not None:
+                self._groups = itertools.chain([group], self._groups)
+        return True
+
+    def _follow(self, job: JobSteps) -> Progress:
+        progress = job.find_progress()
+        self._kept.keep_only(lambda step: StepSet.between(step, step + 1) - progress.done)
+        if self._random is None and (job.has_jumped or progress.has_company):
+            # Nodes train different steps, so what these draw must not change the stream.
+            self._random = OwnRandomState(list_data_generators())
+        return progress
+
+    def _read_group(self, job: JobSteps, progress: Progress) -> list[object]:
+        self._groups, step = self._groups or self._read_groups(job), self._next_step
+        with self._random or nullcontext():
+            group, self._next_step = next(self._groups), step + 1
+        if self._random is not None and self._is_common and StepSet.between(step, step + 1) - progress.done:
+            self._kept.add(step, group)
+        return group
 
     def _read_groups(self, job: JobSteps) -> Iterator[list[object]]:
         passes = (self._read_pass(number, job) for number in itertools.count())
@@ -125,17 +150,23 @@ class StreamSource:
                 f"Pass {number + 1} over the data has no batch, but the job has more steps.",
                 "Use data that can be read again, such as a DataLoader and not a generator, or train fewer steps.",
             ) from None
-        own = self._ranks.gather(fingerprint(first))
-        if job.agree(f"first-batch-{number}", own) != own and self._is_common:
-            self._is_common = False
-            if self._ranks.rank == 0:
-                logger.warning(
-                    "GradientMail: this node's stream begins with another batch than that of the first one. They "
-                    "still share the steps, but some samples may be trained twice, and others never. To avoid that, "
-                    "give the stream the same seed, workers and batch size on every machine."
-                )
+        self._compare_first(first, number, job)
         yield first
         yield from batches
+
+    def _compare_first(self, batch: object, number: int, job: JobSteps) -> None:
+        own = self._ranks.gather(fingerprint(batch))
+        if job.agree(f"first-batch-{number}", own) != own and self._is_common:
+            self._use_own_stream(job)
+
+    def _use_own_stream(self, job: JobSteps) -> None:
+        self._is_common = False
+        if self._ranks.rank == 0 and (job.compares_data or not job.acts_as_one):
+            logger.warning(
+                "GradientMail: this node's stream differs from that of the first one. They still share the steps, "
+                "but some samples may be trained twice, and others never. To avoid that, give the stream the same "
+                "files, seed, workers and batch size on every machine. If each has its own data, pass own_order=False."
+            )
 
 
 def fingerprint(batch: object) -> str:

@@ -6,43 +6,63 @@ any sampler, seeded or not, and a node alone reads its data as it would without 
 
 import itertools
 import logging
-from collections.abc import Iterable, Iterator, Sized
-from typing import Final, cast
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence, Sized
+from dataclasses import replace
+from functools import partial
+from typing import Final, TypeVar, cast
 
 import torch.distributed as dist
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQueueDataset
-from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import (
-    BatchSource,
-    JobSteps,
-    Json,
-    Ranks,
-    StepBatches,
-    StreamSource,
-    find_batches,
+from gradientmail_core.adapters.data_loading.batch_source import BatchSource, JobSteps, Ranks, StepBatches, find_batches
+from gradientmail_core.adapters.data_loading.epoch_order import (
+    EpochOrder,
+    decode_orders,
+    encode_orders,
+    parse_old_orders,
+    to_json,
 )
-from gradientmail_core.adapters.data_loading.torch_loader_copies import with_batches, with_sampler
+from gradientmail_core.adapters.data_loading.same_samples import check_samples
+from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQueueDataset
+from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource
+from gradientmail_core.adapters.data_loading.torch_loader_copies import (
+    rewrap,
+    set_epoch,
+    unwrap,
+    with_batches,
+    with_sampler,
+)
+from gradientmail_core.adapters.data_loading.torch_worker_calls import call_in_worker
+from gradientmail_core.adapters.torch_distributed import find_node_group
 from gradientmail_core.adapters.torch_parameter_names import is_a
-from gradientmail_core.errors import ConfigurationError, RunMismatch
+from gradientmail_core.errors import ConfigurationError, GradientMailError, RunMismatch
+from gradientmail_core.protocol.job_records import Job
+
+T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
 
 _ORDERS_KEPT: Final = 2
 """Around the end of an epoch, a node may get steps of both."""
+PACKING_SPREAD: Final = 0.1
+"""Random packings of the same samples differ by a few percent in length. Another batch size differs by more."""
+
+
+class _TorchRanks(Ranks):
+    def __init__(self) -> None:
+        self.rank, self.size = dist.get_rank(), dist.get_world_size()
+
+    def gather(self, value: T) -> list[T]:
+        values = [value] * self.size
+        # With NCCL, the default group would use the current GPU, which a script needn't have set.
+        dist.all_gather_object(values, value, group=find_node_group())
+        return values
 
 
 def find_ranks(processes: int) -> Ranks:
     """Return this process's place in a node of so many processes."""
-    if processes == 1:
-        return Ranks()
-
-    def gather(value: Json) -> list[Json]:
-        values: list[Json] = [None] * dist.get_world_size()
-        dist.all_gather_object(values, value)
-        return values
-
-    return Ranks(dist.get_rank(), gather)
+    return _TorchRanks() if processes > 1 and dist.is_initialized() else Ranks()
 
 
 def count_dataset(loader: object) -> int:
@@ -74,13 +94,15 @@ def open_loader(
         return LoaderSource(loader, batches, accumulate, steps, ranks, reads_ahead=reads_ahead)
 
     def open_pass(number: int) -> Iterator[object]:
-        _set_epoch(loader, number)
+        set_epoch(loader, number)
         return itertools.islice(loader, batches)
 
-    return StreamSource(open_pass, accumulate, ranks)
+    dataset = getattr(loader, "dataset", None) if isinstance(unwrap(loader), DataLoader) else None
+    is_indexed = isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset)
+    return StreamSource(open_pass, accumulate, ranks, dataset=cast("Sequence[object]", dataset) if is_indexed else ())
 
 
-class LoaderSource:
+class LoaderSource(BatchSource):
     """Reads the steps of this node with a copy of the loader, so that its workers prefetch as usual."""
 
     def __init__(
@@ -90,11 +112,22 @@ class LoaderSource:
         self._batches, self._accumulate, self._steps, self._ranks = batches, accumulate, steps, ranks
         self._epoch_steps = -(-batches // accumulate)
         self._reads_ahead = reads_ahead or self._stock.num_workers > 0
+        self.depth = -(-self._stock.num_workers * (self._stock.prefetch_factor or 0) // accumulate)
         self._indices = _Indices(batches)
-        self._loader = _with_indices(loader, self._stock, self._indices)
+        self._copy = (with_sampler if self._stock.batch_sampler is None else with_batches)(self._stock, self._indices)
+        vars(self._copy)["in_order"] = True  # otherwise a batch could count for another step
+        self._loader = rewrap(loader, self._copy)
         self._iterator: Iterator[object] = iter(())
-        self._processes = 1
-        self._orders: dict[int, tuple[int, list[list[Json]], bool]] = {}
+        self._drawn: deque[int] = deque()
+        """The step of each batch that the loader has asked for and not yet delivered."""
+        self._orders: dict[int, tuple[int, int, list[EpochOrder]]] = {}
+        self._has_warned = False
+
+    def check(self, described: Job, job: JobSteps) -> Job:
+        if isinstance(dataset := self._stock.dataset, Sized):
+            run = partial(call_in_worker, self._stock) if self._stock.num_workers else None
+            check_samples(cast("Sequence[object]", dataset), job, self._ranks, run)
+        return self._agree_on_length(described, job) if _packs(self._stock) and described.steps else described
 
     def read(self, step: int, job: JobSteps) -> StepBatches:
         count = len(find_batches(step, self._batches, self._accumulate))
@@ -102,70 +135,112 @@ class LoaderSource:
 
     def close(self) -> None:
         self._iterator = iter(())
-        vars(_unwrap(self._loader))["_iterator"] = None  # it holds persistent workers
+        self._drawn.clear()
+        vars(self._copy)["_iterator"] = None  # it holds persistent workers
+
+    def _agree_on_length(self, own: Job, job: JobSteps) -> Job:
+        """Take the first node's epochs, if this node's sampler has packed the samples into about as many batches."""
+
+        def is_near(first: int, second: int) -> bool:
+            return first > 0 and abs(first - second) <= max(PACKING_SPREAD * second, 1)
+
+        match job.agree(f"length-{own.samples}", [own.steps, self._batches, self._accumulate]):
+            case [int(steps), int(batches), self._accumulate] if is_near(batches, self._batches):
+                self._batches, self._epoch_steps = batches, -(-batches // self._accumulate)
+                epochs, rest = divmod(own.steps, own.epoch_steps)
+                if self._epoch_steps != own.epoch_steps and steps != own.steps:
+                    scaled = round(own.steps * self._epoch_steps / own.epoch_steps)
+                    self._steps = (
+                        steps if abs(steps - scaled) <= 1 else own.steps if rest else epochs * self._epoch_steps
+                    )
+        return replace(own, steps=self._steps, epoch_steps=self._epoch_steps)
 
     def _read_batch(self, step: int, job: JobSteps) -> object:
-        try:
-            return next(self._iterator)
-        except StopIteration:  # another epoch begins, or there was no further step when the loader asked
-            epoch = step // self._epoch_steps
-            if hasattr(self._loader, "set_epoch"):
-                self._loader.set_epoch(epoch)
-            self._indices.items = self._list_indices(epoch, job)
-            self._iterator = iter(self._loader)
-            return next(self._iterator)
+        if not self._drawn or step in self._drawn:
+            while (batch := next(self._iterator, self)) is not self:
+                if self._drawn.popleft() == step:  # another node has taken the steps before it
+                    return batch
+                if step not in self._drawn:
+                    break
+        # Another epoch begins, or the node didn't have this step when the loader asked.
+        epoch = step // self._epoch_steps
+        if hasattr(self._loader, "set_epoch"):
+            self._loader.set_epoch(epoch)
+        if job.has_jumped and job.compares_data:
+            self._copy.generator = None  # it would give the workers of all nodes the same seeds
+        self._drawn.clear()
+        self._indices.items = self._list_indices(epoch, job)
+        self._iterator = iter(self._loader)
+        batch = next(self._iterator)
+        self._drawn.popleft()
+        return batch
 
     def _list_indices(self, epoch: int, job: JobSteps) -> Iterator[object]:
         for step in itertools.takewhile(lambda step: step // self._epoch_steps == epoch, job.upcoming()):
-            if epoch not in self._orders:
-                self._orders = dict(list(self._orders.items())[1 - _ORDERS_KEPT :])
-                self._orders[epoch] = self._agree_on_order(epoch, job)
-            yield from map(_restore_tuples, self._select(step, *self._orders[epoch]))
-
-    def _agree_on_order(self, epoch: int, job: JobSteps) -> tuple[int, list[list[Json]], bool]:
-        """Return the first node's batches in a step, its batches by process, and whether this node has as many."""
-        own = self._ranks.gather(self._draw_order(epoch))
-        match job.agree(f"epoch-{epoch}", [self._accumulate, own]):
-            case [int(accumulate), [_, *_] as orders] if accumulate > 0 and all(type(one) is list for one in orders):
-                self._processes = len(own)
-                is_alike = (accumulate, len(orders)) == (self._accumulate, len(own))
-                return accumulate, cast("list[list[Json]]", orders), is_alike
-            case _:
+            own = None if epoch in self._orders else self._ranks.gather(self._draw_order(epoch))
+            try:
+                if own is not None:
+                    self._orders = dict(list(self._orders.items())[1 - _ORDERS_KEPT :])
+                    self._orders[epoch], own = self._agree_on_order(epoch, own, job), None
+                batches = self._select(step, *self._orders[epoch])
+            except (ValueError, LookupError, TypeError, RecursionError) as error:
+                if isinstance(error, GradientMailError):
+                    raise
                 raise RunMismatch(
                     f"The run's order of the data for epoch {epoch} can't be read.",
                     "Start the same script on every machine. For a new run, use another mailbox.",
-                )
+                ) from error
+            self._drawn += [step] * len(batches)
+            yield from batches
 
-    def _draw_order(self, epoch: int) -> list[Json]:
-        stock = self._stock
+    def _agree_on_order(self, epoch: int, own: list[EpochOrder], job: JobSteps) -> tuple[int, int, list[EpochOrder]]:
+        """Return the first node's batches in a step and in the epoch, and the order of each of its processes."""
+        name, needed = f"epoch-{epoch}", self._count_needed(epoch)
+        if not job.acts_as_one:
+            lists = [[to_json(order.get(place), marks_tuples=False) for place in range(needed)] for order in own]
+            return parse_old_orders(job.agree(name, [self._accumulate, lists]))
+        # A job that ends within an epoch stores only a part of it, which is too short if the job is continued.
+        name += f"-until-{self._steps}" if self._steps < (epoch + 1) * self._epoch_steps else ""
+        agreed = job.agree_on_bytes(name, encode_orders(self._accumulate, needed, own))
+        return decode_orders(self._ranks.gather(agreed)[0])
+
+    def _count_needed(self, epoch: int) -> int:
+        return min(self._batches, (self._steps - epoch * self._epoch_steps) * self._accumulate)
+
+    def _draw_order(self, epoch: int) -> EpochOrder:
+        stock, needed = self._stock, self._count_needed(epoch)
         sampler = stock.sampler if stock.batch_sampler is None else stock.batch_sampler
-        _set_epoch(sampler, epoch)
-        needed = min(self._batches, (self._steps - epoch * self._epoch_steps) * self._accumulate)
-        order = [_to_json(item) for item in itertools.islice(sampler, needed + self._reads_ahead)]
-        if len(order) < needed:
-            logger.warning(
-                "GradientMail: the sampler promises %d batches, but has %d in epoch %d. Its first ones are repeated.",
-                self._batches,
-                len(order),
-                epoch,
+        set_epoch(sampler, epoch)
+        order = EpochOrder.of(itertools.islice(sampler, needed + self._reads_ahead))
+        if not order:
+            raise ConfigurationError(
+                f"The sampler has no batch in epoch {epoch}.", "Use one that can be read again, and not a generator."
             )
-        return list(itertools.islice(itertools.cycle(order), needed))
+        if not needed <= len(order) <= self._batches and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "GradientMail: the job's epochs have %d batches, but the sampler has %s in epoch %d. %s",
+                self._batches,
+                len(order) if len(order) < needed else "more",
+                epoch,
+                "Its first ones are repeated." if len(order) < needed else "Its last ones are left out.",
+            )
+        return order
 
-    def _select(self, step: int, accumulate: int, orders: list[list[Json]], is_alike: bool) -> list[Json]:
+    def _select(self, step: int, accumulate: int, batches: int, orders: list[EpochOrder]) -> list[object]:
         """Return this process's batches of a step. If the first node has other batch sizes, they are cut again."""
-        first = step % self._epoch_steps * accumulate
-        parts = [order[first : first + accumulate] for order in orders]
-        if is_alike:
-            return parts[self._ranks.rank]
+        if (accumulate, len(orders)) == (self._accumulate, self._ranks.size):
+            return [orders[self._ranks.rank].get(place) for place in find_batches(step, self._batches, accumulate)]
         if self._stock.batch_sampler is None:
             raise RunMismatch(
                 "This machine has other numbers of processes or accumulated batches than the first one, and its "
                 "dataset creates the batches itself.",
                 "Use the same numbers on every machine.",
             )
-        samples = [sample for part in parts for batch in part for sample in cast("list[Json]", batch)]
+        places = find_batches(step % self._epoch_steps, batches, accumulate)
+        samples = [one for order in orders for place in places for one in cast("list[object]", order.get(place))]
         count = len(find_batches(step, self._batches, self._accumulate))
-        pieces = count * self._processes
+        pieces = count * self._ranks.size
         samples = list(itertools.islice(itertools.cycle(samples), max(len(samples), pieces)))  # no batch may be empty
         own = range(self._ranks.rank * count, (self._ranks.rank + 1) * count)
         return [samples[piece * len(samples) // pieces : (piece + 1) * len(samples) // pieces] for piece in own]
@@ -185,58 +260,14 @@ class _Indices:
         return self._length
 
 
-def _unwrap(loader: object) -> object:
-    """Return the PyTorch loader inside Accelerate's or Fabric's."""
-    return vars(loader)[name] if (name := _find_wrapped_name(loader)) else loader
-
-
-def _find_wrapped_name(loader: object) -> str | None:
-    return next((name for name in ("base_dataloader", "_dataloader") if name in getattr(loader, "__dict__", ())), None)
-
-
 def _find_indexed(loader: object) -> "DataLoader[object] | None":
     """Return the PyTorch loader if each process reads its dataset by index."""
-    stock = _unwrap(loader)
+    stock = unwrap(loader)
     is_indexed = isinstance(stock, DataLoader) and not isinstance(stock.dataset, IterableDataset)
     return cast("DataLoader[object]", stock) if is_indexed and not is_a(loader, "DataLoaderDispatcher") else None
 
 
-def _with_indices(loader: Iterable[object], stock: "DataLoader[object]", indices: _Indices) -> Iterable[object]:
-    """Return a copy of ``loader`` that reads the batches with these ``indices``."""
-    copy = with_sampler(stock, indices) if stock.batch_sampler is None else with_batches(stock, indices)
-    vars(copy)["in_order"] = True  # otherwise a batch could count for another step
-    name = _find_wrapped_name(loader)
-    if name is None:
-        return copy
-    wrapper = object.__new__(type(loader))  # Accelerate's loaders pretend to have another class
-    vars(wrapper).update(vars(loader) | {name: copy})
-    return wrapper
-
-
-def _set_epoch(part: object, epoch: int) -> None:
-    """Tell a loader or a sampler, and the samplers inside it, which epoch begins."""
-    if callable(set_epoch := getattr(part, "set_epoch", None)):
-        set_epoch(epoch)
-    for name in ("batch_sampler", "sampler"):
-        if (inner := getattr(part, name, None)) is not None and inner is not part:
-            _set_epoch(inner, epoch)
-
-
-def _to_json(index: object) -> Json:
-    index = index.tolist() if hasattr(index, "tolist") else index
-    if isinstance(index, list | tuple | range):
-        return [item if type(item) is int else _to_json(item) for item in index]
-    if isinstance(index, int | float | str):
-        return index
-    raise ConfigurationError(
-        f"The sampler yields a {type(index).__name__}, which can't be sent to the other nodes.",
-        "With split_work, use numbers, texts or tuples of them as indices.",
-    )
-
-
-def _restore_tuples(batch: Json, *, is_index: bool = False) -> object:
-    """Return a batch of indices from JSON, which has turned tuples into lists."""
-    if not isinstance(batch, list):
-        return batch
-    items = [_restore_tuples(item, is_index=True) for item in batch]
-    return tuple(items) if is_index else items
+def _packs(loader: "DataLoader[object]") -> bool:
+    """Return whether a sampler of the script decides how many batches there are."""
+    sampler = getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)  # inside Accelerate's
+    return sampler is not None and type(sampler) is not BatchSampler

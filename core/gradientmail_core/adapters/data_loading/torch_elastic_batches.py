@@ -16,7 +16,7 @@ from typing import TypeAlias, TypeVar, cast
 import torch
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
-from gradientmail_core.adapters.data_loading.torch_loader_copies import _copy_loader, with_batches
+from gradientmail_core.adapters.data_loading.torch_loader_copies import with_batches, with_parts
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 
@@ -269,13 +269,13 @@ def make_elastic(
         return _make_one_pass(loader, share)
     if not isinstance(loader.dataset, IterableDataset):
         stream = ElasticBatchSampler(batches.sampler, share, batches=len(batches), rank=rank, world=world)
-        return _copy_loader(loader, {"batch_sampler": stream}), stream
+        return with_parts(loader, {"batch_sampler": stream}), stream
     stream = ElasticBatchSampler(batches.sampler, share)
     try:
         length = len(loader)
     except TypeError:
-        return _copy_loader(loader, {"batch_sampler": stream}), stream
-    endless = _copy_loader(loader, {"batch_sampler": stream, "dataset": _RepeatedDataset(loader.dataset)})
+        return with_parts(loader, {"batch_sampler": stream}), stream
+    endless = with_parts(loader, {"batch_sampler": stream, "dataset": _RepeatedDataset(loader.dataset)})
     endless._IterableDataset_len_called = None
     return ContinuousLoader(endless, length), stream
 
@@ -284,7 +284,7 @@ def _make_one_pass(loader: DataLoader[T], share: BatchSizeFn) -> tuple[DataLoade
     batches = cast(BatchSampler, loader.batch_sampler)
     if isinstance(loader.dataset, IterableDataset):
         stream = ElasticBatchSampler(batches.sampler, share)
-        return _copy_loader(loader, {"batch_sampler": stream, "dataset": _UnsizedDataset(loader.dataset)}), stream
+        return with_parts(loader, {"batch_sampler": stream, "dataset": _UnsizedDataset(loader.dataset)}), stream
     stream = ElasticBatchSampler(batches.sampler, share, one_pass=True, drop_last=loader.drop_last)
     return with_batches(loader, stream), stream
 

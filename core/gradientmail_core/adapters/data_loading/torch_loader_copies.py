@@ -1,7 +1,7 @@
 """Copies of a ``DataLoader`` with another sampler. The original loader is never changed."""
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
 from torch.utils.data import DataLoader
@@ -16,15 +16,44 @@ def with_sampler(loader: DataLoader[T], sampler: object) -> DataLoader[T]:
         batches = copy.copy(loader.batch_sampler)
         vars(batches)["sampler"] = sampler
         parts["batch_sampler"] = batches
-    return _copy_loader(loader, parts)
+    return with_parts(loader, parts)
 
 
 def with_batches(loader: DataLoader[T], batches: object) -> DataLoader[T]:
     """Return a copy of ``loader`` that uses the batch sampler ``batches``."""
-    return _copy_loader(loader, {"batch_sampler": batches})
+    return with_parts(loader, {"batch_sampler": batches})
 
 
-def _copy_loader(loader: DataLoader[T], parts: Mapping[str, object]) -> DataLoader[T]:
+def unwrap(loader: object) -> object:
+    """Return the PyTorch loader inside Accelerate's or Fabric's."""
+    return vars(loader)[name] if (name := _find_wrapped_name(loader)) else loader
+
+
+def _find_wrapped_name(loader: object) -> str | None:
+    return next((name for name in ("base_dataloader", "_dataloader") if name in getattr(loader, "__dict__", ())), None)
+
+
+def rewrap(loader: Iterable[object], inner: Iterable[object]) -> Iterable[object]:
+    """Return ``inner`` in a copy of the wrapper that ``loader`` is, if it is one."""
+    name = _find_wrapped_name(loader)
+    if name is None:
+        return inner
+    wrapper = object.__new__(type(loader))  # Accelerate's loaders pretend to have another class
+    vars(wrapper).update(vars(loader) | {name: inner})
+    return wrapper
+
+
+def set_epoch(part: object, epoch: int) -> None:
+    """Tell a loader or a sampler, and the samplers inside it, which epoch begins."""
+    if callable(tell := getattr(part, "set_epoch", None)):
+        tell(epoch)
+    for name in ("batch_sampler", "sampler"):
+        if (inner := getattr(part, name, None)) is not None and inner is not part:
+            set_epoch(inner, epoch)
+
+
+def with_parts(loader: DataLoader[T], parts: Mapping[str, object]) -> DataLoader[T]:
+    """Return a copy of ``loader`` with other attributes."""
     clone = copy.copy(loader)
     clone._iterator = None
     for name, part in parts.items():

@@ -1,0 +1,140 @@
+"""Checks that an index means the same sample on all nodes, because they exchange only indices.
+
+The first node publishes digests of some samples. A node with others searches its dataset for them. If it has none of
+them, it was given data of its own. Otherwise some samples would be trained twice, and others never.
+"""
+
+import itertools
+import logging
+import math
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, TypeAlias, cast
+
+from gradientmail_core.adapters.data_loading.batch_source import JobSteps, Json, Ranks
+from gradientmail_core.adapters.data_loading.random_states import find_own_generators, list_data_generators, preserved
+from gradientmail_core.adapters.data_loading.sample_digests import ROUNDED, Digests, digest_fields, find_changed
+from gradientmail_core.errors import RunMismatch
+
+logger = logging.getLogger("gradientmail")
+
+MIN_PROBES, MAX_PROBES, PROBE_SECONDS = 16, 2048, 0.5
+"""A few samples show another order. More show a few changed rows, as long as that hardly delays the start."""
+SEARCH_SECONDS: Final = 20.0
+"""A node with other samples looks so long for the run's. It stays well below the timeouts of the other nodes."""
+EXPECTED_FINDS, COMMON_SHARE = 20, 0.1
+"""The search ends when the same data would have shown so many probes. Separate data has a few duplicates, too."""
+ROUNDING_SHARE: Final = 0.02
+"""So many samples with fractions may differ, which is many times what rounding explains."""
+
+Run: TypeAlias = Callable[[Callable[[Sequence[object]], Any]], Any]
+"""Calls a function with the dataset, in a process in which the script reads it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Probes:
+    """Digests of the first ``samples`` in the order of the check. ``random`` fields change from read to read."""
+
+    samples: list[Digests]
+    random: list[str]
+
+
+def check_samples(dataset: Sequence[object], job: JobSteps, ranks: Ranks, run: Run | None = None) -> None:
+    """Raise :class:`RunMismatch` if ``dataset`` has the run's samples at other indices, or only a part of them."""
+    if not job.compares_data or not len(dataset):
+        return
+    call: Run = run or (lambda work: work(dataset))
+    own: Probes = ranks.ask_first(lambda: call(take_probes))
+    # The job's own check refuses other lengths.
+    first = _parse(job.agree(f"samples-{len(dataset)}", {"samples": own.samples, "random": own.random}))
+    random = {*own.random, *first.random}
+    mine, theirs = ([_select(sample, random) for sample in probes.samples] for probes in (own, first))
+    pairs = list(zip(_list_places(len(dataset)), mine, theirs, strict=False))
+    changed = {place: set(one) ^ set(other) for place, one, other in pairs if one != other}
+    is_rounding = all(digest.startswith(ROUNDED) for fields in changed.values() for _, digest in fields)
+    if len(changed) <= is_rounding * (ROUNDING_SHARE * len(pairs) + (len(pairs) >= MIN_PROBES)):
+        if ranks.rank == 0 and own != first and not (any(mine) and any(theirs)):
+            logger.warning(
+                "GradientMail: this node's samples can't be compared with the run's, because they are random or "
+                "can't be read by number. Make sure that each machine has the same samples in the same order."
+            )
+        return
+    share: float | None = ranks.ask_first(lambda: call(partial(_find_common_share, theirs, random)))
+    if share is None or share > COMMON_SHARE:
+        raise RunMismatch(
+            f"This machine's dataset differs from the run's in {len(changed):,} of {len(pairs):,} compared samples, "
+            f"such as number {min(changed):,}. The machines exchange only indices, so some samples would be trained "
+            "twice, and others never.",
+            "Build it in the same way everywhere: sort lists of files, and give shuffle() and train_test_split() a "
+            "seed. If each machine has its own data on purpose, pass own_order=False.",
+        )
+    if ranks.rank == 0:
+        logger.warning(
+            "GradientMail: this node's dataset differs from the first node's in all samples. The nodes share the "
+            "steps, so each trains a part of its own data. If that is intended, hide this with own_order=False. "
+            "Otherwise stop this node, and give it the same files and preprocessing."
+        )
+
+
+def take_probes(dataset: Sequence[object]) -> Probes:
+    """Read some samples twice, and leave all random generators as they were."""
+    samples, random, end = list[Digests](), set[str](), time.monotonic() + PROBE_SECONDS
+    twice = (place for place in itertools.islice(_list_places(len(dataset)), MAX_PROBES) for _ in range(2))
+    with preserved(list_data_generators() + find_own_generators(dataset)):
+        reads = _read(dataset, twice)
+        for sample, again in zip(reads, reads, strict=False):
+            samples.append(sample)
+            random |= find_changed(sample, again)
+            if len(samples) >= MIN_PROBES and time.monotonic() > end:
+                break
+    return Probes(samples, sorted(random))
+
+
+def _find_common_share(probes: Sequence[object], random: set[str], dataset: Sequence[object]) -> float | None:
+    """Return about which share of the ``probes`` is in ``dataset``; None if that can't be told in time."""
+    missing = {probe for probe, count in Counter(probes).items() if count == 1}  # empty lines are in any text
+    if not (wanted := len(missing)):
+        return None
+    count, end = 0, time.monotonic() + SEARCH_SECONDS
+    places = itertools.islice(_list_places(len(dataset)), max(EXPECTED_FINDS * len(dataset) // wanted, len(probes)))
+    with preserved(list_data_generators() + find_own_generators(dataset)):
+        for sample in _read(dataset, places):
+            missing.discard(_select(sample, random))
+            count += 1
+            if time.monotonic() > end:
+                return None
+    return (1 - len(missing) / wanted) * len(dataset) / count if count else None
+
+
+def _read(dataset: Sequence[object], places: Iterable[int]) -> Iterator[Digests]:
+    generators = list_data_generators()
+    for place in places:
+        for generator in generators:
+            generator.seed(0)  # so that all nodes augment a sample alike
+        try:
+            yield digest_fields(dataset[place])
+        except Exception:  # its sampler may have other kinds of indices; training reports real errors
+            logger.debug("Sample %d can't be compared.", place, exc_info=True)
+            return
+
+
+def _list_places(length: int) -> Iterator[int]:
+    """Yield each index once. The golden ratio spreads the first ones evenly, however many are read."""
+    stride = next(one for one in itertools.count(length * 618_034 // 10**6) if math.gcd(one, length) == 1)
+    return (number * stride % length for number in range(length))
+
+
+def _select(sample: Digests, random: set[str]) -> tuple[tuple[str, str], ...]:
+    return tuple(sorted(item for item in sample.items() if item[0] not in random))
+
+
+def _parse(stored: Json) -> Probes:
+    match stored:
+        case {"samples": list(samples), "random": list(random)} if all(type(one) is dict for one in samples):
+            probes = Probes(cast("list[Digests]", samples), cast("list[str]", random))
+            if all(type(text) is str for part in (random, *(one.values() for one in probes.samples)) for text in part):
+                return probes
+    raise RunMismatch("The run's digests of its samples can't be read.", "For a new run, use another mailbox.")

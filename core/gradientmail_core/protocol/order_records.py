@@ -1,0 +1,66 @@
+"""Values on which the nodes of a job agree, such as the order of an epoch. The first proposal counts.
+
+Created once and never changed::
+
+    job/orders/{name}-{slot}        the digest of the value
+
+Written with a plain put::
+
+    job/orders/{sha256}             the value, in zlib's format
+"""
+
+import zlib
+
+from gradientmail_core.clock import Clock
+from gradientmail_core.errors import ConfigurationError, RunMismatch
+from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.protocol.keys import JOB
+from gradientmail_core.protocol.records import digest
+from gradientmail_core.protocol.strict_json import SHA256
+
+MAX_ORDER_BYTES = 2**31
+"""The indices of about 400 million samples."""
+ORDER_READS, ORDER_RETRY_SECONDS = 8, 0.1
+"""An order is written before its digest. With pauses that double, a store that is late gets 25 s to show it."""
+
+
+async def agree_on_bytes(
+    mailbox: Mailbox, clock: Clock, name: str, proposal: bytes, *, compresses: bool = True
+) -> bytes:
+    """Return what the first node has proposed under this ``name``. An empty ``proposal`` only looks it up.
+
+    Raises :class:`RunMismatch` if the store has lost it.
+    """
+    if len(proposal) > 0.99 * MAX_ORDER_BYTES:  # zlib adds a little
+        raise ConfigurationError("The order of an epoch needs more than 2 GB.", "Use a stream, or shorter epochs.")
+    own, slot = await clock.compute(lambda: digest(proposal)), 0
+    while True:
+        key = f"{JOB}orders/{name}-{slot}"
+        agreed = await bounded_get(mailbox, key, len(own))
+        if agreed is None:
+            if not proposal:
+                return proposal
+            await mailbox.put(f"{JOB}orders/{own}", await clock.compute(lambda: zlib.compress(proposal, compresses)))
+            outcome = await create_once(mailbox, clock, key, own.encode())
+            agreed = own.encode() if isinstance(outcome, Created) else outcome.body
+        if SHA256.match(sha256 := agreed.decode("ascii", "replace")):
+            return proposal if sha256 == own else await _read_order(mailbox, clock, sha256)
+        slot += 1
+
+
+async def _read_order(mailbox: Mailbox, clock: Clock, sha256: str) -> bytes:
+    key = f"{JOB}orders/{sha256}"
+    for attempt in range(ORDER_READS):
+        body = await bounded_get(mailbox, key, MAX_ORDER_BYTES) or b""
+        try:
+            plain = zlib.decompressobj().decompress(body, MAX_ORDER_BYTES)
+        except zlib.error:
+            plain = b""
+        if digest(plain) == sha256:
+            return plain
+        await clock.sleep(ORDER_RETRY_SECONDS * 2**attempt)
+    raise RunMismatch(
+        f"The order of the data, {key}, is missing or damaged at {mailbox.url}.",
+        "Export the model, and continue from it with another mailbox.",
+    )

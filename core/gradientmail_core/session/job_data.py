@@ -1,0 +1,148 @@
+"""Connects a source of batches with the shared job, and gives each step its own random numbers."""
+
+import json
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from typing import Any, cast
+
+from gradientmail_core.adapters.data_loading.batch_source import BatchSource, Json, Progress, StepBatches
+from gradientmail_core.adapters.data_loading.random_states import (
+    OwnRandomState,
+    list_model_generators,
+    list_python_generators,
+)
+from gradientmail_core.diloco.node import Node
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.job.share import JobShare
+from gradientmail_core.polling import PAID
+from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.order_records import agree_on_bytes
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+from gradientmail_core.session.training_thread import Waiting
+
+
+class NodeData:
+    """The part of :class:`JobData` that only a node's first process has. ``wait_for`` runs work on the node's loop."""
+
+    def __init__(
+        self,
+        engine: Node,
+        share: JobShare,
+        claims: JobClaims,
+        waiting: Waiting,
+        wait_for: Callable[[Coroutine[object, None, Any]], Any],
+        wait_for_news: Callable[[], None],
+    ) -> None:
+        self._engine, self._host, self._share, self._claims = engine, engine.host, share, claims
+        self._waiting, self._wait_for, self._wait_for_news = waiting, wait_for, wait_for_news
+        self.acts_as_one = claims._run.manifest.acts_as_one
+
+    def agree(self, name: str, proposal: bytes, *, compresses: bool = True) -> bytes:
+        work = agree_on_bytes(self._host.mailbox, self._host.clock, name, proposal, compresses=compresses)
+        return cast(bytes, self._wait_for(work))
+
+    def describe_progress(self) -> Json:
+        async def describe() -> Json:
+            assignment, elsewhere = self._claims._assignment, NO_STEPS
+            for holder in self._claims.find_capacity().training:
+                elsewhere |= holder.steps
+            steps, free = assignment.job.steps, assignment.free.ranges
+            front = free[-1][0] if free and free[-1][1] == steps else steps
+            nodes = {*self._engine.run_view.nodes.live_trainers(), *(one.node for one in assignment.holders)}
+            return self._share.done.ranges, elsewhere.ranges, front, bool(nodes - {self._host.node})
+
+        return cast(Json, self._wait_for(describe()))
+
+    def rest(self) -> bool:
+        if not self._waiting.update_model(self._share.rest):
+            return False
+        self._wait_for_news()
+        self._wait_for(self._claims.refresh(PAID.floor))
+        return True
+
+
+class JobData:
+    """The data of a job whose trainer begins at ``position``. All processes call the methods in the same order.
+
+    As long as the node trains one step after the other, it uses the script's random numbers, as one machine does.
+    Without ``own_order``, it always does, and its data isn't compared.
+    """
+
+    def __init__(
+        self,
+        on_leader: Callable[[Callable[[NodeData], Any]], Any],
+        source: BatchSource,
+        upcoming: Callable[[], Iterator[int]],
+        position: int,
+        *,
+        own_order: bool,
+    ) -> None:
+        self._on_leader, self._source, self._upcoming, self._next_step = on_leader, source, upcoming, position
+        self.acts_as_one: bool = on_leader(lambda node: node.acts_as_one)
+        self.compares_data = self._seeds_steps = own_order and self.acts_as_one
+        self.has_jumped = self._has_caught_up = False
+        self._model_noise = ExitStack()
+        self.noise: AbstractContextManager[None] = nullcontext()
+        """Within it, Python and NumPy draw the step's own numbers too. Outside, callbacks draw alike on all nodes."""
+
+    def check(self, described: Job) -> Job:
+        """Return the job to take part in. Raises :class:`RunMismatch` if the run has other data."""
+        return self._source.check(described, self) if self.acts_as_one else described
+
+    def catch_up(self) -> None:
+        """Call this before the node claims steps."""
+        if not self._has_caught_up:
+            self._has_caught_up = True
+            self._source.catch_up(self)
+
+    def begin_step(self, step: int) -> StepBatches:
+        self.finish_step()
+        self.has_jumped |= step != self._next_step
+        self._next_step = step + 1
+        read = self._source.read(step, self)
+        if self.has_jumped and self._seeds_steps:
+            self._model_noise.enter_context(OwnRandomState(list_model_generators(), step))
+            self.noise = OwnRandomState(list_python_generators(), step)
+        return StepBatches(read.count, (self._read_batch(read.batches) for _ in range(read.count)))
+
+    def finish_step(self) -> None:
+        self._model_noise.close()
+        self.noise = nullcontext()
+
+    def close(self) -> None:
+        self.finish_step()
+        self._source.close()
+
+    def _read_batch(self, batches: Iterator[object]) -> object:
+        with self.noise:
+            return next(batches)
+
+    # -- for the source ------------------------------------------------------------------------------------
+
+    def upcoming(self) -> Iterator[int]:
+        return self._upcoming()
+
+    def agree(self, name: str, proposal: Json) -> Json:
+        text = json.dumps(proposal, separators=(",", ":")).encode()
+        return _parse(name, self._on_leader(lambda node: node.agree(name, text).decode(errors="replace")))
+
+    def agree_on_bytes(self, name: str, proposal: bytes) -> bytes:
+        agreed = [b""]
+        self._on_leader(lambda node: agreed.append(node.agree(name, proposal, compresses=False)))
+        return agreed[-1]
+
+    def find_progress(self) -> Progress:
+        *ranges, front, has_company = self._on_leader(NodeData.describe_progress)
+        done, elsewhere = (StepSet(tuple((start, stop) for start, stop in part)) for part in ranges)
+        return Progress(done, elsewhere, front, has_company)
+
+    def rest(self) -> bool:
+        return bool(self._on_leader(NodeData.rest))
+
+
+def _parse(name: str, text: str) -> Json:
+    try:
+        return cast(Json, json.loads(text))
+    except (ValueError, RecursionError):
+        raise RunMismatch(f"The run's order {name} can't be read.", "Use another mailbox.") from None
