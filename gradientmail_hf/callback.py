@@ -156,7 +156,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
                 self._training.node.add_samples((self._tokens or count_samples)(inputs))
             if self._remote_checkpoint is not None:
                 self._remote_checkpoint.restore_random_state()
-            with nullcontext() if self._job is None else self._job.steps.showing(self._job.steps.shown):
+            counter = nullcontext() if self._job is None else self._job.steps.showing(self._job.steps.shown)
+            with counter, self._training.step_noise():
                 loss = stock(model, inputs, *args, **kwargs)
             if self._batches is not None:
                 self._batches.mark_trained()

@@ -47,6 +47,8 @@ class TrainerJob(JobLoop):
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
+        self._job = self.shared.job  # with packing, the first node may have a few steps more or fewer
+        self._trainer.state.max_steps = self._job.steps
         self.shared.wait_for_step()
         self._move_to(self.shared.position)
         start_averages_at(self._trainer, self.shared.position)

@@ -78,6 +78,16 @@ def set_batches(trainer: "Trainer", in_epoch: int, total: int) -> None:
     _add(progress.total, total - progress.total.ready)
 
 
+def set_epoch_length(trainer: "Trainer", batches: int) -> None:
+    """Change the number of batches in an epoch. A validation at its end stays there."""
+    if trainer.val_check_batch == trainer.num_training_batches:
+        trainer.val_check_batch = batches
+    trainer.fit_loop.max_batches = _get_fetcher(trainer).length = batches
+    if (combined := trainer.fit_loop._combined_loader) is not None:
+        combined.limits = batches
+        restart_loaders(trainer)
+
+
 def continue_epoch(trainer: "Trainer") -> None:
     """Take back that the current batch is the epoch's last one."""
     trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = _get_fetcher(trainer).done = False

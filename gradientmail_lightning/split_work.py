@@ -36,7 +36,7 @@ class JobLoader:
         self.loader = loader
         self.job_batches: Iterator[object] | None = None
         try:
-            self.has_epochs, self._length = True, len(cast(Sized, loader))
+            self.has_epochs, self.length = True, len(cast(Sized, loader))
         except TypeError:
             self.has_epochs = isinstance(trainer.limit_train_batches, int)
             if not self.has_epochs and (trainer.max_steps < 0 or (trainer.max_epochs or -1) > 0):
@@ -45,7 +45,7 @@ class JobLoader:
                     "Set max_steps instead of max_epochs, or give the batches of an epoch as limit_train_batches.",
                 ) from None
             whole = trainer.max_steps * trainer.accumulate_grad_batches
-            self._length = int(trainer.limit_train_batches) if self.has_epochs else whole
+            self.length = int(trainer.limit_train_batches) if self.has_epochs else whole
 
     def __getattr__(self, name: str) -> object:
         # The run knows which batches are left, so the loader's own position isn't saved.
@@ -63,7 +63,7 @@ class JobLoader:
         vars(self.loader)["worker_init_fn"] = function
 
     def __len__(self) -> int:
-        return self._length
+        return self.length
 
     def __iter__(self) -> Iterator[object]:
         # Unlike `yield from`, this leaves the job's iterator open when Lightning drops that of an epoch.
@@ -116,6 +116,10 @@ class TrainerJob(JobLoop):
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
+        if self.shared.job != self._job:  # with packing, the first node may have a few steps more or fewer
+            self._job, self._epoch_steps = self.shared.job, self.shared.job.epoch_steps
+            self._batches = self._loader.length = self._epoch_steps * self._accumulate
+            internals.set_epoch_length(self._trainer, self._batches)
         self._loader.job_batches = self._read_batches()
         if self._is_automatic:
             # The last step of an epoch may have fewer batches, and a node may train it anywhere in its own epoch.

@@ -50,6 +50,7 @@ from gradientmail_lightning.split_work import JobLoader, TrainerJob
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.utilities.types import STEP_OUTPUT
 
 TokenCounter: TypeAlias = Callable[[Any], int]
 """Returns the size of a batch, in tokens or samples."""
@@ -194,6 +195,11 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         super().on_train_batch_start(batch, batch_idx)
         if self._job is not None:
             self._job.steps.show(self._job.steps.shown)
+
+    def training_step(self, *args: object, **kwargs: object) -> "STEP_OUTPUT":
+        """Run the module's step, with random numbers that no other step of a shared job has."""
+        with self._training.step_noise():
+            return super().training_step(*args, **kwargs)
 
     def process_dataloader(self, dataloader: object) -> object:
         """The stock loader; for training, in the node's own order and with batches that follow its share."""

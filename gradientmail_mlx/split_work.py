@@ -1,7 +1,7 @@
 """Lets mlx-lm's ``train`` train its share of a job (``split_work``)."""
 
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence, Sized
 from typing import cast
 
 from mlx_lm.tuner import trainer as stock
@@ -12,7 +12,7 @@ from gradientmail_mlx.internals import Schedules, copy_train
 
 
 class TrainerJob(JobLoop):
-    """The job of ``args`` on so many ``samples``. ``open_batches`` returns the endless batches of one machine.
+    """The job of ``args`` on ``dataset``. ``open_batches`` returns the endless batches of one machine.
 
     mlx-lm drops iterations at the end that are too few for a step, so the job leaves them out.
     """
@@ -22,14 +22,14 @@ class TrainerJob(JobLoop):
         training: Training,
         args: stock.TrainingArgs,
         schedules: Schedules,
-        samples: int,
+        dataset: Sized,
         open_batches: Callable[[], Iterator[Batch]],
     ) -> None:
         self._training, self._schedules, self._open_batches = training, schedules, open_batches
         self._accumulate = args.grad_accumulation_steps
-        self._epoch_batches = max(samples // args.batch_size, 1)
+        self._epoch_batches = max(len(dataset) // args.batch_size, 1)
         self._endless: Iterator[Batch] = iter(())
-        self._args, self._samples, self.is_restored = args, samples, False
+        self._args, self._dataset, self.is_restored = args, cast("Sequence[object]", dataset), False
         self._batches: Iterator[object] = iter(())
         self._iteration = 0
         self._is_in_step = False
@@ -38,8 +38,8 @@ class TrainerJob(JobLoop):
         args, accumulate = self._args, self._accumulate
         intervals = args.steps_per_report, args.steps_per_eval, args.steps_per_save
         return JobPlan(
-            Job(args.iters // accumulate, 0, self._samples),
-            StreamSource(self._open_pass, accumulate, Ranks(), span_passes=True),
+            Job(args.iters // accumulate, 0, len(self._dataset)),
+            StreamSource(self._open_pass, accumulate, Ranks(), span_passes=True, dataset=self._dataset),
             [Interval(every / accumulate) for every in intervals],
             is_restored=self.is_restored,
         )

@@ -115,7 +115,7 @@ def train(
             loop=True,
             comm_group=mx.distributed.init(),
         )
-        access.job = job = TrainerJob(training, args, access.schedules, len(train_dataset), open_batches)
+        access.job = job = TrainerJob(training, args, access.schedules, train_dataset, open_batches)
         args = replace(args, iters=args.iters - args.iters % args.grad_accumulation_steps)
     run_loop = stock.train if job is None else job.make_train()
     try:

@@ -35,7 +35,9 @@ class MergeWarnings:
 
     def check_data(self, host: Host, record: RoundRecord) -> None:
         """Warn if the participants of a round read the same batches, or count them in different units."""
-        if record.cosine is not None and record.cosine > IDENTICAL_COSINE and not self._has_reported_data:
+        # The nodes of a job train different steps. Its merges are so frequent that a tiny model's deltas agree anyway.
+        is_identical = record.cosine is not None and record.cosine > IDENTICAL_COSINE and record.job_steps is None
+        if is_identical and not self._has_reported_data:
             self._has_reported_data = True
             host.emit(IdenticalData(tuple(participant.node for participant in record.participants)))
         mixed = find_mixed_units(record.participants)

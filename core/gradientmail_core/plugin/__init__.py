@@ -4,7 +4,8 @@ It implements :class:`TrainerAccess` and :class:`JobLoop`, and forwards its trai
 needs a framework is in ``plugin.torch`` and ``plugin.mlx``.
 """
 
-from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import Ranks, StreamSource, fingerprint
+from gradientmail_core.adapters.data_loading.batch_source import Ranks
+from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource, fingerprint
 from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
 from gradientmail_core.adapters.step_counters.skipped_steps import Hook, SkippedSteps
 from gradientmail_core.adapters.step_counters.step_condition import find_conditions

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
-from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import BatchSource
+from gradientmail_core.adapters.data_loading.batch_source import BatchSource
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.position import Interval
 from gradientmail_core.plugin.stages import TrainerStages

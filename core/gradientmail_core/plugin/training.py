@@ -66,8 +66,8 @@ class Training:
             job = trainer.make_job()
             plan = job.describe()
             with trainer.waiting():
-                job.shared, self.job = _share(node, plan, StepSet.between(0, plan.position)), job
-                self._check_steps_left(job.shared.position, plan.position or plan.is_restored, plan.job.steps)
+                job.shared, self.job = _share(node, self._options, plan, StepSet.between(0, plan.position)), job
+                self._check_steps_left(job.shared.position, plan.position or plan.is_restored, job.shared.job.steps)
                 job.begin()
         return node
 
@@ -119,11 +119,15 @@ class Training:
         trainer.tell(describe_next_stage(unfrozen))
         node = self._join_stage(trainer, None)
         if job is not None:
-            job.shared = _share(node, job.describe(), done)
+            job.shared = _share(node, self._options, job.describe(), done)
 
     def evaluation(self) -> AbstractContextManager[object]:
         """Within this context no node waits for this one, and the model is the one that ``evaluate`` asks for."""
         return nullcontext() if self.node is None else self.node.evaluation(committed=self._options.evaluates_committed)
+
+    def step_noise(self) -> AbstractContextManager[object]:
+        """Use this around the forward pass: Python and NumPy then draw other numbers in each step of a job."""
+        return nullcontext() if self.job is None else self.job.shared.data.noise
 
     def get_batch_part(self) -> BatchPart | None:
         """Return which samples of the next global batch are this node's, if the run has one."""
@@ -195,7 +199,7 @@ class Training:
             sigterm.restore_default_sigterm()  # any sooner, the signal would end the process while it leaves
 
 
-def _share(node: NodeSession, plan: JobPlan, earlier: StepSet) -> SharedJob:
+def _share(node: NodeSession, options: TrainerOptions, plan: JobPlan, earlier: StepSet) -> SharedJob:
     return SharedJob(
         lambda work: node.run_on_leader(lambda session: work(session._get_job())),
         plan.job,
@@ -203,6 +207,7 @@ def _share(node: NodeSession, plan: JobPlan, earlier: StepSet) -> SharedJob:
         earlier=earlier,
         position=plan.position,
         intervals=plan.intervals,
+        own_order=options.own_order,
     )
 
 

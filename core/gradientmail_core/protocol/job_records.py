@@ -5,20 +5,12 @@ A *job* is the training that a script describes for one machine: optimizer steps
 Created once and never changed::
 
     job/assignments/{n:010d}        who is to train which steps; the valid one with the highest n counts
-    job/orders/{name}-{slot}        the digest of an order of the data, such as that of an epoch
-
-Written with a plain put::
-
-    job/orders/{sha256}             that order, compressed
 """
 
-import zlib
 from dataclasses import dataclass
 
-from gradientmail_core.clock import Clock
-from gradientmail_core.errors import RunMismatch
 from gradientmail_core.mailbox.base import Mailbox
-from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import (
     JOB_FORMAT,
@@ -26,12 +18,10 @@ from gradientmail_core.protocol.records import (
     MAX_RECORD_BYTES,
     MAX_SECONDS,
     SCALED_JOB_FORMAT,
-    digest,
 )
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet, parse_steps
 from gradientmail_core.protocol.strict_json import (
     HEX,
-    SHA256,
     Fields,
     InvalidField,
     Rejected,
@@ -39,11 +29,6 @@ from gradientmail_core.protocol.strict_json import (
     parse_object,
     parse_or_reject,
 )
-
-MAX_ORDER_BYTES = 2**31
-"""The indices of about 200 million samples."""
-ORDER_READS, ORDER_RETRY_SECONDS = 8, 0.1
-"""An order is written before its digest. With pauses that double, a store that is late gets 25 s to show it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,38 +163,3 @@ async def find_newer_assignment(mailbox: Mailbox, run: str, count: int) -> tuple
                 return count, assignment
             body = None
     return count, None
-
-
-async def agree_on_order(mailbox: Mailbox, clock: Clock, name: str, proposal: str) -> str:
-    """Return the order that the first node has proposed under this ``name``. That may be the ``proposal``.
-
-    Raises :class:`RunMismatch` if the store has lost it.
-    """
-    own, slot = digest(proposal), 0
-    while True:
-        key = f"{JOB}orders/{name}-{slot}"
-        agreed = await bounded_get(mailbox, key, len(own))
-        if agreed is None:
-            await mailbox.put(f"{JOB}orders/{own}", await clock.compute(lambda: zlib.compress(proposal.encode(), 1)))
-            outcome = await create_once(mailbox, clock, key, own.encode())
-            agreed = own.encode() if isinstance(outcome, Created) else outcome.body
-        if SHA256.match(sha256 := agreed.decode("ascii", "replace")):
-            return proposal if sha256 == own else await _read_order(mailbox, clock, sha256)
-        slot += 1
-
-
-async def _read_order(mailbox: Mailbox, clock: Clock, sha256: str) -> str:
-    key = f"{JOB}orders/{sha256}"
-    for attempt in range(ORDER_READS):
-        body = await bounded_get(mailbox, key, MAX_ORDER_BYTES) or b""
-        try:
-            plain = zlib.decompressobj().decompress(body, MAX_ORDER_BYTES)
-        except zlib.error:
-            plain = b""
-        if digest(plain) == sha256:
-            return plain.decode(errors="replace")
-        await clock.sleep(ORDER_RETRY_SECONDS * 2**attempt)
-    raise RunMismatch(
-        f"The order of the data, {key}, is missing or damaged at {mailbox.url}.",
-        "Export the model, and continue from it with another mailbox.",
-    )

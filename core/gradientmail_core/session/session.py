@@ -475,6 +475,7 @@ class Session:
             steps=steps,
             accumulate=accumulate,
             processes=self._process_count,
+            own_order=self._own_order,
             use_own_seeds=self._use_own_seeds,
             url=self.mailbox_url,
             abort=self.abort,

@@ -1,23 +1,23 @@
 """A shared job as a trainer sees it: the batches of its next step, and what its step counter shows after that."""
 
 import itertools
-import json
 import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import TYPE_CHECKING, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Protocol, TypeVar
 
-from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import BatchSource, Json, StepBatches
+from gradientmail_core.adapters.data_loading.batch_source import BatchSource, StepBatches
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.errors import ConfigurationError, RunMismatch
+from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.share import JobShare, Step, Work
-from gradientmail_core.protocol.job_records import Job, agree_on_order
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+from gradientmail_core.session.job_data import JobData, NodeData
 from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.step_rates import find_rate, watch_rates
@@ -47,8 +47,10 @@ class SessionJob:
     ) -> None:
         engine, learner = parts.engine, joined.learner
         assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
-        self.share = JobShare(JobWorker(engine, learner, joined.waiting.loop.call_soon))
+        worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
+        self.share = JobShare(worker)
         self._rates = learner.rates
+        self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
         self.timer = JobTimer(parts, self.share, started_at)
         self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
 
@@ -97,10 +99,6 @@ class SessionJob:
             return await self.timer.read_background_clock()
 
         self.timer.times.add(seconds, self._run(finish()))
-
-    def agree(self, name: str, proposal: str) -> str:
-        """Return what the first node has proposed under this name."""
-        return self.wait_for(agree_on_order(self._host.mailbox, self._host.clock, name, proposal))
 
     def _report_wait(self, seconds: float) -> None:
         if self.share.is_held_back:
@@ -151,12 +149,20 @@ class SharedJob:
         earlier: StepSet = NO_STEPS,
         position: int = 0,
         intervals: Sequence[Interval] = (),
+        own_order: bool = True,
     ) -> None:
         if job.steps < 1:
             raise ConfigurationError("The job has no steps to share.", "Train on at least one batch.")
-        self.job = job
+        self.data = JobData(
+            lambda work: on_leader(lambda leader: work(leader.data)),
+            source,
+            self.upcoming,
+            position,
+            own_order=own_order,
+        )
+        self.job = job = self.data.check(job)
         self._mlx: ScaledOptimizers | None = None
-        self._on_leader, self._source = on_leader, source
+        self._on_leader = on_leader
         self._upcoming: Sequence[int] = ()
         self._work: Work | None = None
         self._finished_steps = self.position = 0
@@ -164,6 +170,7 @@ class SharedJob:
 
     def wait_for_step(self) -> bool:
         """Return True if there is a step to train, and False once the model holds the result of the whole job."""
+        self.data.catch_up()
         if self._work is None:
             self._work = Work(self._ask(SessionJob.wait_for_work))
             if self._work is Work.FINISH:
@@ -175,13 +182,14 @@ class SharedJob:
         step = Step(*self._ask(lambda leader: leader.wait_for(leader.share.begin_step())))
         self.scale_steps(Scaling(*step.scaling))  # other processes get a list
         watch_rates(self._mlx)
-        return self._source.read(step.number, self)
+        return self.data.begin_step(step.number)
 
     def finish_step(self) -> None:
         """Note that the step has ended, and that the session has counted it unless the optimizer skipped it."""
         self.scale_steps()
         self._work = None
         self._finished_steps += 1
+        self.data.finish_step()
         self._ask(SessionJob.finish_step)
 
     def scale_steps(self, scaling: Scaling = UNSCALED) -> None:
@@ -202,7 +210,7 @@ class SharedJob:
     def close(self) -> None:
         """Release the loader's workers."""
         self.scale_steps()
-        self._source.close()
+        self.data.close()
 
     # -- for the source of batches -------------------------------------------------------------------------
 
@@ -214,13 +222,6 @@ class SharedJob:
             if index >= len(self._upcoming):
                 return
             yield self._upcoming[index]
-
-    def agree(self, name: str, proposal: Json) -> Json:
-        agreed = self._on_leader(lambda leader: leader.agree(name, json.dumps(proposal, separators=(",", ":"))))
-        try:
-            return cast(Json, json.loads(agreed))
-        except (ValueError, RecursionError):
-            raise RunMismatch(f"The run's order {name} can't be read.", "Use another mailbox.") from None
 
     def _ask(self, work: Callable[[SessionJob], T]) -> T:
         """Run ``work`` on the leader, and tell all processes where the node is after it."""

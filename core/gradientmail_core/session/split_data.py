@@ -5,9 +5,8 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
+from gradientmail_core.adapters.data_loading.batch_source import BatchSource, Ranks
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import (
-    BatchSource,
-    Ranks,
     SequenceSource,
     StreamSource,
 )
@@ -41,6 +40,7 @@ class SplitData(Generic[T]):
         steps: int | None,
         accumulate: int,
         processes: int,
+        own_order: bool,
         use_own_seeds: Callable[[], None],
         url: str,
         abort: Callable[[str], None],
@@ -54,8 +54,10 @@ class SplitData(Generic[T]):
         self._loop = ScriptLoop()
         awaited = AwaitedSteps(is_awaited=lambda position: self._loop.is_awaited(position))
         try:
-            self._shared = SharedJob(on_leader, Job(steps, epoch_steps, samples), source, intervals=[awaited])
-            check_steps_left(url, run_step=self._shared.position, trained_steps=0, last_step=steps)
+            self._shared = SharedJob(
+                on_leader, Job(steps, epoch_steps, samples), source, own_order=own_order, intervals=[awaited]
+            )
+            check_steps_left(url, run_step=self._shared.position, trained_steps=0, last_step=self.steps)
         except (RunMismatch, RunFinished) as error:
             abort(f"{type(error).__name__} while joining")  # otherwise the run's rounds would wait for this node
             raise
@@ -102,7 +104,8 @@ class SplitData(Generic[T]):
                 self._schedules.begin_step(shared.position)
             try:
                 for batch in self._unfinished:
-                    yield cast(T, batch)
+                    with shared.data.noise:
+                        yield cast(T, batch)
             finally:  # the loop may be left, and go on with another training
                 shared.scale_steps()
             self._finish_step()
@@ -161,11 +164,13 @@ def _open_source(
     data: Iterable[object], batches: int | None, accumulate: int, steps: int, processes: int
 ) -> tuple[BatchSource, int]:
     """Return the source of the batches, and the number of samples if that is known."""
-    if isinstance(data, Sequence):
-        return SequenceSource(data, accumulate), 0
     if "torch" not in sys.modules:  # the core has to work without PyTorch
+        if isinstance(data, Sequence):
+            return SequenceSource(data, accumulate), 0
         return StreamSource(lambda _: itertools.islice(data, batches), accumulate, Ranks()), 0
     from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
 
+    if isinstance(data, Sequence):
+        return SequenceSource(data, accumulate, find_ranks(processes)), 0
     source = open_loader(data, batches=batches, accumulate=accumulate, steps=steps, ranks=find_ranks(processes))
     return source, count_dataset(data)

@@ -1,19 +1,14 @@
 from dataclasses import replace
 
-import pytest
-
-from gradientmail_core.errors import RunMismatch
 from gradientmail_core.mailbox import MemoryMailbox, MeteredMailbox
 from gradientmail_core.protocol.job_records import (
     Assignment,
     Holder,
     Job,
-    agree_on_order,
     assignment_key,
     find_newer_assignment,
     parse_assignment,
 )
-from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import Rejected
 
@@ -50,20 +45,3 @@ async def test_any_number_of_new_assignments_is_found_and_one_takes_two_requests
         assert await find_newer_assignment(mailbox, "abc", 40 - new) == (40, replace(ASSIGNMENT, nonce="39"))
         requests.append(mailbox.usage.gets - before)
     assert requests[:3] == [2, 4, 4] and max(requests) <= 12
-
-
-async def test_first_proposal_is_the_order(clock):
-    mailbox = MemoryMailbox()
-    await mailbox.put("job/orders/epoch-0-0", b"garbage")
-
-    assert [await agree_on_order(mailbox, clock, "epoch-0", order) for order in ("[1,0]", "[0,1]")] == ["[1,0]"] * 2
-    assert await agree_on_order(mailbox, clock, "epoch-1", "[0,1]") == "[0,1]"
-
-
-async def test_damaged_order_is_an_error(clock):
-    mailbox = MemoryMailbox()
-    await agree_on_order(mailbox, clock, "epoch-0", "[1,0]")
-    await mailbox.put(f"job/orders/{digest('[1,0]')}", b"garbage")
-
-    with pytest.raises(RunMismatch, match="missing or damaged"):
-        await agree_on_order(mailbox, clock, "epoch-0", "[0,1]")
