@@ -2,6 +2,7 @@
 
 import gc
 import sys
+from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
@@ -79,6 +80,25 @@ def test_reading_calls_nothing_and_a_hook_in_doubt_sees_every_step():
     skipped = SkippedSteps([Hook(hook, find_conditions(hook))], [], [], pytest.fail, 0)
     assert [step for step, _ in skipped.begin_step(5)] == [0, 1, 2, 3, 4]
     assert list(steps) == [4]
+
+
+def test_reading_changes_nothing():
+    class Logging:
+        def __init__(self):
+            self.metrics = defaultdict(list)
+
+        @property
+        def experiment(self):
+            return self.metrics["opened"]
+
+        def hook(self, state):
+            if state.global_step in self.metrics["steps"]:
+                self.metrics["loss"].append(state.global_step)
+                self.experiment.append(state.global_step)
+
+    script = Logging()
+    assert [one.holds(1) for one in find_conditions(script.hook)] == [False]
+    assert not script.metrics
 
 
 def test_threshold_needs_nothing_and_code_without_a_source_is_in_doubt():

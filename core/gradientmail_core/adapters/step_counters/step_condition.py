@@ -13,6 +13,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Final
@@ -118,6 +119,9 @@ class ConditionReader(ast.NodeTransformer):
     def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
         return _name(STEP) if node.attr == self._counter else self.generic_visit(node)
 
+    def visit_Subscript(self, node: ast.Subscript) -> ast.expr:
+        return ast.Call(self.bind(_get_item), [self._expand(node.value), self._expand(node.slice)], [])
+
     def visit_NamedExpr(self, node: ast.NamedExpr) -> ast.expr:
         return self._expand(node.value)
 
@@ -152,18 +156,23 @@ class ConditionReader(ast.NodeTransformer):
             text = f"`{ast.unparse(node)}` ({Path(self._code.co_filename).name}:{vars(node)['lineno']})"
             yield StepCondition(text, self._compile(expanded), is_periodic, is_periodic and has_else, BATCH in names)
 
-    def _follow(self, call: ast.Call) -> Iterator[StepCondition]:
-        if len(self._callers) > MAX_DEPTH or (find := self._compile(self._expand(call.func))) is None:
-            return
+    def _follow(self, call: ast.Call) -> list[StepCondition]:
         arguments = [self._expand(one) for one in call.args]
         named = {one.arg: self._expand(one.value) for one in call.keywords if one.arg}
         given = {name for one in (*arguments, *named.values()) for name in _list_names(one)} - {UNKNOWN}
-        if given or ast.unparse(call.func).startswith(("self", "super")):
-            found = []
+        if len(self._callers) <= MAX_DEPTH and (given or ast.unparse(call.func).startswith(("self", "super"))):
             with suppress(Exception), warnings.catch_warnings(action="ignore"):  # it may exist only later
-                function = find(0)
-                found = list(self.read_function(getattr(function, "forward", function), arguments, **named))
-            yield from found
+                function = self._look_up(self._expand(call.func))
+                return list(self.read_function(getattr(function, "forward", function), arguments, **named))
+        return []
+
+    def _look_up(self, expanded: ast.expr) -> object:
+        """Return what is called, unless that takes a property, which could open a logger's connection."""
+        if not isinstance(expanded, ast.Attribute):
+            return None if (compute := self._compile(expanded)) is None else compute(0)
+        owner = self._look_up(expanded.value)
+        is_computed = isinstance(getattr(type(owner), expanded.attr, None), property | cached_property)
+        return None if is_computed else getattr(owner, expanded.attr)
 
 
 def find_conditions(method: object, *arguments: object) -> list[StepCondition]:
@@ -195,6 +204,11 @@ def _list_assignments(node: ast.AST) -> list[tuple[str, ast.expr]]:
         ):
             return [(name, value)]
     return []
+
+
+def _get_item(items: Mapping[object, object], key: object) -> object:
+    """Return ``items[key]`` without adding it to a ``defaultdict``."""
+    return items.get(key) if isinstance(items, dict) else items[key]
 
 
 def _name(name: str) -> ast.Name:
