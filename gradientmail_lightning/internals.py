@@ -30,6 +30,13 @@ _NAMES: Final = (
 )
 
 
+def replace_strategy(trainer: "Trainer", strategy: object) -> None:
+    """Give the trainer a ``strategy`` that has all attributes of its current one."""
+    if hasattr(trainer.strategy.launcher, "_strategy"):
+        vars(trainer.strategy.launcher)["_strategy"] = strategy
+    vars(trainer._accelerator_connector)["strategy"] = strategy
+
+
 def find_trainer(module: "LightningModule") -> "Trainer | None":
     """Return the module's trainer, if any. Raises :class:`ConfigurationError` if it lacks a name that is used here."""
     check_internals(module, ["_trainer"], "lightning", VERSIONS)
