@@ -5,6 +5,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from gradientmail_core import ConfigurationError
+from gradientmail_lightning.internals import replace_strategy
 from gradientmail_lightning.strategy import GradientMailMixin
 
 if TYPE_CHECKING:
@@ -23,12 +24,12 @@ STRATEGIES: Final = {
 def train(stock: Callable[..., object], trainer: "Trainer", /, *args: object, **kwargs: object) -> object:
     """Stands for ``Trainer.fit``."""
     if not isinstance(trainer.strategy, GradientMailMixin):
-        convert_strategy(trainer.strategy)
+        replace_strategy(trainer, convert_strategy(trainer.strategy))
     return stock(trainer, *args, **kwargs)
 
 
-def convert_strategy(strategy: object) -> None:
-    """Change the object's class, so that it keeps its settings, and all that refers to it stays valid.
+def convert_strategy(strategy: object) -> object:
+    """Return the GradientMail strategy with the settings and the methods of a stock one, or of a subclass.
 
     Raises :class:`ConfigurationError` if there is no such GradientMail strategy.
     """
@@ -40,12 +41,12 @@ def convert_strategy(strategy: object) -> None:
         )
     module = import_module(f"gradientmail_lightning.{MODULES[_get_package(stock)]}")
     ours: Any = getattr(module, STRATEGIES[stock.__name__])
-    settings = dict(vars(strategy))
-    strategy.__class__ = ours
-    ours.__init__(strategy)
-    vars(strategy).update(settings)
+    converted = ours()
+    vars(converted).update(vars(strategy))
+    strategy.__dict__ = vars(converted)  # the script may still use its own object
     if given is not stock:  # only now, because the constructor of the script's own class must not run again
-        strategy.__class__ = type(given.__name__, (ours, given), {})
+        converted.__class__ = type(given.__name__, (ours, given), {})
+    return converted
 
 
 def _get_package(kind: type) -> str:

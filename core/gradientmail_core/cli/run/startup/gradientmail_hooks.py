@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
+import itertools
 import os
 import sys
 import weakref
@@ -186,11 +187,12 @@ def _seed_numpy_in(owner: object, *names: str) -> None:
 
 def _seed_random_split(module: Any) -> None:
     """The same for PyTorch's ``random_split``."""
-    unseeded, common = module.default_generator.initial_seed(), module.Generator().manual_seed(0)
+    torch = sys.modules["torch"]  # it is still being imported, and can't make a generator yet
+    unseeded, seeds = torch.default_generator.initial_seed(), itertools.count()
 
     def split(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-        if len(args) < 3 and module.default_generator.initial_seed() == unseeded:
-            kwargs.setdefault("generator", common)
+        if len(args) < 3 and torch.initial_seed() == unseeded:
+            kwargs.setdefault("generator", torch.Generator().manual_seed(next(seeds)))
         return stock(*args, **kwargs)
 
     _wrap(module, "random_split", split)
