@@ -44,4 +44,4 @@ def test_documented_program_trains(text, tmp_path, monkeypatch):
 
 
 def test_every_document_has_programs():
-    assert {program.id.partition("-")[0] for program in programs()} == {"separate-steps.md", "mlx.md"}
+    assert {program.id.rpartition("-")[0] for program in programs()} == {"separate-steps.md", "mlx.md"}

@@ -1,0 +1,74 @@
+"""Whether several machines were worth it for a job.
+
+Each node measures other times, and sees another part of the job. So the first one that ends stores its verdict, and
+all report that one. It is created once, for each length that the job has had::
+
+    job/verdicts/{steps:010d}
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
+from gradientmail_core.clock import Clock, DeadlineExceeded
+from gradientmail_core.errors import MailboxError
+from gradientmail_core.events import count_of
+from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.protocol.create_once import Created, create_once
+from gradientmail_core.protocol.keys import JOB
+from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES
+from gradientmail_core.protocol.strict_json import InvalidField, canonical_json, parse_object, parse_or_reject
+
+TIMEOUT_SECONDS: Final = 5.0
+"""The model is finished, so a store that is down mustn't keep the script from saving it."""
+HEAD_START_SECONDS: Final = 1.0
+"""A node that saw little of the job lets the others go first. Nodes end about a request apart."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The job ran ``speed_up`` times as fast as on its fastest machine, from the first step on.
+
+    One machine would probably have reached its loss in ``equivalent_steps`` of the job's ``steps``.
+    """
+
+    steps: int
+    equivalent_steps: int
+    speed_up: float
+
+    @property
+    def key(self) -> str:
+        return f"{JOB}verdicts/{self.steps:010d}"
+
+    @property
+    def is_worth_it(self) -> bool:
+        return self.speed_up * self.equivalent_steps >= LEAST_SPEED_UP * self.steps
+
+    def __str__(self) -> str:
+        text = f"Together, the machines trained about {self.speed_up:.1f} times as fast as the fastest one"
+        if self.is_worth_it:
+            return text
+        if self.speed_up >= LEAST_SPEED_UP:
+            text += f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone"
+        return f"{text}, so they saved little or no time. `gradientmail plan` shows when they do"
+
+
+async def agree_on_verdict(mailbox: Mailbox, clock: Clock, own: Verdict, seen_steps: int) -> Verdict | None:
+    """Return the job's verdict, or None if the store doesn't give it. The ``own`` one rests on ``seen_steps``."""
+    if 2 * seen_steps < own.steps:
+        await clock.sleep(HEAD_START_SECONDS)
+    try:
+        outcome = await clock.within(TIMEOUT_SECONDS, create_once(mailbox, clock, own.key, canonical_json(own)))
+    except (DeadlineExceeded, MailboxError):
+        return None
+    body = canonical_json(own) if isinstance(outcome, Created) else outcome.body
+    verdict = parse_or_reject(lambda: _parse(body, own.steps))
+    return verdict if isinstance(verdict, Verdict) else None
+
+
+def _parse(body: bytes, steps: int) -> Verdict:
+    fields = parse_object(body, MAX_RECORD_BYTES)
+    verdict = Verdict(fields.count("steps"), fields.count("equivalent_steps", steps), fields.number("speed_up"))
+    if verdict.steps != steps or not 0 <= verdict.speed_up <= MAX_PARTICIPANTS:
+        raise InvalidField("it doesn't describe this job")
+    return verdict
