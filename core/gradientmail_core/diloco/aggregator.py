@@ -28,8 +28,10 @@ from gradientmail_core.diloco.early_uploads import PublishPrompter
 from gradientmail_core.diloco.estimates import estimate_newest_step, median_step_seconds, update_estimates
 from gradientmail_core.diloco.fragment_state import FragmentState
 from gradientmail_core.diloco.full_copy_upload import FullCopies
+from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.rejected_updates import refuse_all
+from gradientmail_core.diloco.repeated_steps import without_repeats
 from gradientmail_core.diloco.round_polling import Lookout
 from gradientmail_core.engine.aggregator_election import choose_next_aggregator, choose_single_aggregator
 from gradientmail_core.engine.lost_objects import read_until_lost
@@ -102,6 +104,8 @@ class Aggregator:
         if (replacing := await self._find_replacing_commit()) is not None:
             return RoundOutcome(replacing, clock.now())
         collected = collector.judge()
+        if self._run.manifest.acts_as_one:
+            collected = without_repeats(collected, read_merged_steps(latest))
         result = await self._merge(collected)
         if isinstance(result, CommittedRound):
             return RoundOutcome(result, clock.now())

@@ -2,9 +2,12 @@
 
 A step is done when every fragment has merged it. A step that the node has trained is *lost* if some fragment has
 neither merged it nor still holds it. The node then trains it again.
+
+From format 6 on, no fragment merges a step twice. A node undoes a step in the fragments that had it before, and drops
+its unmerged training of a fragment if another node was first with one of these steps.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
 from statistics import median
@@ -13,7 +16,7 @@ from gradientmail_core.diloco import keeping_in_step
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.job.claims import MayMerge
+from gradientmail_core.job.other_holders import MayMerge
 from gradientmail_core.protocol.commit_log import find_latest_commit
 from gradientmail_core.protocol.records import JobMeasures
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
@@ -30,6 +33,11 @@ class FragmentSteps:
     published: StepSet = NO_STEPS
     unpublished: StepSet = NO_STEPS
     has_published: bool = True
+
+    @property
+    def held(self) -> StepSet:
+        """The steps that the fragment has merged, or may still merge from this node."""
+        return self.merged | self.published | self.unpublished
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +57,7 @@ class JobLedger:
 
     @property
     def lost(self) -> StepSet:
-        return self.trained - intersect(one.merged | one.published | one.unpublished for one in self.fragments)
+        return self.trained - intersect(one.held for one in self.fragments)
 
     def is_complete(self, fragment: int) -> bool:
         """Return whether the fragment has merged the whole job. Then no node publishes it, so its commit is final."""
@@ -72,9 +80,14 @@ def read_merged_steps(latest: LatestCommit) -> StepSet:
     return (latest.record.job_steps if latest.record is not None else None) or NO_STEPS
 
 
-def add_trained(ledger: JobLedger, steps: StepSet) -> JobLedger:
-    """Record that the model was trained on ``steps``."""
-    fragments = tuple(replace(one, unpublished=one.unpublished | steps) for one in ledger.fragments)
+def add_trained(ledger: JobLedger, steps: StepSet, undone: Collection[int] = ()) -> JobLedger:
+    """Record that the model was trained on ``steps``, except for the fragments in which that was ``undone``."""
+    fragments = tuple(
+        one
+        if number in undone
+        else replace(one, unpublished=one.unpublished | (steps - one.held if ledger.counts_once else steps))
+        for number, one in enumerate(ledger.fragments)
+    )
     return replace(ledger, fragments=fragments, trained=(ledger.trained - ledger.merged) | steps)
 
 
@@ -89,6 +102,8 @@ def add_commit(ledger: JobLedger, latest: LatestCommit, *, keeps_published: bool
     steps = ledger.fragments[latest.fragment]
     keeps_published = keeps_published and steps.has_published
     kept = (steps.published if keeps_published else NO_STEPS) | (steps.unpublished if keeps_rest else NO_STEPS)
+    if ledger.counts_once:  # an alignment that overwrites steps on purpose still names them
+        kept -= read_merged_steps(latest)
     return _replace_fragment(ledger, latest.fragment, FragmentSteps(read_merged_steps(latest), unpublished=kept))
 
 
@@ -148,6 +163,9 @@ class CommittedSteps:
 
     def count_seconds_until_step(self) -> float:
         return keeping_in_step.count_seconds_until_step(self._get_commits()[0], self._run_view.host.clock.now())
+
+    def is_merging(self, node: str) -> bool:
+        return any(node in self._run_view.snapshot_nodes.get(one.next_round, ()) for one in self._get_commits())
 
     async def watch_open_rounds(self) -> MayMerge:
         host, count = self._run_view.host, self._run.fragment_count

@@ -2,11 +2,13 @@
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import reduce
+from operator import or_
 
-from gradientmail_core.diloco.job_ledger import JobLedger, add_trained
+from gradientmail_core.diloco.job_ledger import JobLedger, add_trained, intersect, read_merged_steps
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 
 class JobWorker:
@@ -17,9 +19,14 @@ class JobWorker:
         self.pace = node.open_job()
         self.evaluations = node.open_evaluations(self.pace.claims)
         self._is_resting = False
+        self._undo: dict[int, Callable[[], bool]] = {}
+        self._prepared = NO_STEPS
 
     def begin(self, wanted: StepSet) -> None:
         self._learner.begin_job(wanted)
+        if (claims := self.pace.claims).takes_over:
+            self._learner.job = replace(self._ledger, counts_once=True)
+            self._node.add_background_task(claims.watch_training(lambda: self._learner.blocked, self._find_sent))
 
     @property
     def is_all_merged(self) -> bool:
@@ -29,12 +36,22 @@ class JobWorker:
         return self._ledger.wanted - self._ledger.merged
 
     def take_lost(self) -> StepSet:
-        if lost := self._ledger.lost:
+        lost = self._ledger.lost
+        if lost and self._ledger.counts_once:  # the next commits say in which fragments these are missing
+            lost -= self._find_sent() | intersect(self._list_held())
+        if lost:
             self._learner.job = replace(self._ledger, trained=self._ledger.trained - lost)
         return lost
 
+    def prepare_step(self, step: int) -> None:
+        if self._ledger.counts_once:
+            self._prepared = StepSet.of([step])
+            repeating = [number for number, held in enumerate(self._list_held()) if self._prepared & held]
+            self._undo = {fragment: self._learner.back_up(fragment) for fragment in repeating}
+
     def add_trained(self, steps: StepSet) -> None:
-        self._learner.job = add_trained(self._ledger, steps)
+        undo, self._undo = self._undo if steps == self._prepared else {}, {}
+        self._learner.job = add_trained(self._ledger, steps, [fragment for fragment in undo if undo[fragment]()])
 
     def expect_steps(self, count: int) -> None:
         self._learner.steps_left = count
@@ -54,6 +71,16 @@ class JobWorker:
             self._is_resting = False
             self._learner.resume()
             self._node.end_rest()
+
+    def _list_held(self) -> list[StepSet]:
+        """Return the steps that each fragment has, with those of commits that the model hasn't received yet."""
+        pairs = zip(self._ledger.fragments, self._node.fragments, strict=True)
+        return [steps.held | read_merged_steps(fragment.state.latest) for steps, fragment in pairs]
+
+    def _find_sent(self) -> StepSet:
+        """Return the steps in snapshots whose rounds are open."""
+        pairs = zip(self._ledger.fragments, self._node.fragments, strict=True)
+        return reduce(or_, (steps.published for steps, one in pairs if one.state.round.snapshot_taken), NO_STEPS)
 
     @property
     def _ledger(self) -> JobLedger:

@@ -27,6 +27,10 @@ from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
 LEASE_RETENTION_TIMEOUTS = 10  # a node that restarts meanwhile finds its heartbeats, and knows of its crash
 
 
+def _without(nodes: tuple[str, ...], others: Collection[str]) -> tuple[str, ...]:
+    return tuple(node for node in nodes if node not in others) if others else nodes
+
+
 class Membership:
     """Knows which nodes are up, train, or may aggregate, from their heartbeats and other objects they publish.
 
@@ -41,6 +45,8 @@ class Membership:
         self.lost_at = -math.inf
         """When this node last noticed that another one has crashed."""
         self.listed_heartbeats: list[HeartbeatKey] = []
+        self.silent = self.late = frozenset[str]()
+        """The nodes of a shared job whose pulse has stopped, and those whose training stands still."""
         self._announced: set[str] = set()
         self._live_learners: LiveLearners | None = None
         self._leaving: tuple[Mapping[str, HeartbeatKey], set[str]] | None = None
@@ -96,7 +102,11 @@ class Membership:
         now = self._host.clock.now()
         if self._live_learners is None or not self._live_learners.is_current(self.known, now):
             self._live_learners = collect_live_learners(self.known, now, self._host.timeouts)
-        return self._live_learners.learners
+        return _without(self._live_learners.learners, self.silent | self.late)
+
+    def makes_progress(self, node: str) -> bool:
+        """Return whether ``node`` trains or waits, and neither its lease nor its time for progress has run out."""
+        return node in self.live_learners() or (self._live_learners is not None and node in self._live_learners.members)
 
     @property
     def is_alone(self) -> bool:
@@ -133,7 +143,7 @@ class Membership:
 
     def live_aggregators(self) -> tuple[str, ...]:
         """Return the nodes that may aggregate: only the syncers, if there are any."""
-        return live_aggregators(self.known, self._host.clock.now(), self._host.timeouts)
+        return _without(live_aggregators(self.known, self._host.clock.now(), self._host.timeouts), self.silent)
 
     def aggregator_candidates(self, run: Run, fragment: int) -> tuple[str, ...]:
         """Return the nodes that may aggregate ``fragment``, the first choice first."""
@@ -183,7 +193,7 @@ class Membership:
             return "it left"
         if presence is not None and presence.heartbeat.state in NON_AGGREGATING_STATES:
             return "it does not aggregate"
-        return None if self.may_be_alive(node, unseen_since) else "no sign of life"
+        return None if self.may_be_alive(node, unseen_since) and node not in self.silent else "no sign of life"
 
     def expired_leases(self) -> list[HeartbeatKey]:
         """Return heartbeats that may be deleted, because their nodes left or have been silent for long."""

@@ -60,6 +60,8 @@ class RunView:
         """The steps of a shared job that the run has to merge."""
         self.resting_nodes: dict[str, StepSet] = {}
         """The nodes that a shared job doesn't need now, with their steps. All but one of these are trained."""
+        self.pulse_seconds = host.timeouts.heartbeat_interval
+        """The time between two heartbeats."""
         self.new_data = NO_STEPS
         """The steps of a shared job that are known to repeat no sample."""
         self.get_global_step: Callable[[], int] = lambda: 0
@@ -196,6 +198,14 @@ class RunView:
     def is_spare(self) -> bool:
         """Whether this node rests while others train, possibly for hours. Nothing is urgent for it then."""
         return self.host.node in self.resting_nodes
+
+    def set_stalled(self, *, silent: frozenset[str] | None = None, late: frozenset[str] | None = None) -> None:
+        """Note which nodes of a shared job are ``silent`` or ``late``. Rounds stop waiting for them at once."""
+        nodes, before = self.nodes, self.nodes.silent | self.nodes.late
+        nodes.silent, nodes.late = nodes.silent if silent is None else silent, nodes.late if late is None else late
+        if (nodes.silent | nodes.late) - before:
+            nodes.lost_at = self.host.clock.now()
+            self.wake_all()
 
     def leaving_nodes(self) -> set[str]:
         """Return the nodes that are leaving or have left, this one included as soon as it knows."""

@@ -9,8 +9,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from statistics import fmean, median
 
+from gradientmail_core.clock import smooth
 from gradientmail_core.protocol.job_records import Assignment, Holder
-from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 CLAIM_SECONDS = 20.0
 """Training in one claim. So a claim costs as many requests as a heartbeat, and outlasts short outages."""
@@ -22,6 +23,20 @@ WARM_UP_FACTOR = 1.5
 """A step that is so many times quicker than the usual one casts doubt on that. A wrong doubt costs one more step."""
 LATENCY_MARGIN = 2.0
 """A node claims so many times as early as a claim usually takes, because it may lose the race to another node."""
+FIRST_CLAIM_SECONDS = 2.0
+"""A claim counts with at most so long, or twice the usual time. More is an outage, which says nothing of the next."""
+SURPLUS_FACTOR, SURPLUS_STEPS = 1.15, 2
+"""A node returns steps once it holds so much more than its share of the rest. Less is the error of that estimate."""
+
+
+def update_claim_seconds(usual: float | None, seconds: float) -> float:
+    """Return how long a claim usually takes, after one of so many ``seconds``."""
+    return smooth(usual, min(seconds, max(2 * (usual or 0.0), FIRST_CLAIM_SECONDS)))
+
+
+def count_surplus(untrained: int, fair: float) -> int:
+    """Return how many of its ``untrained`` steps a node gives back, if it will have the time for ``fair`` ones."""
+    return untrained - max(math.floor(fair), 1) if untrained > SURPLUS_FACTOR * fair + SURPLUS_STEPS else 0
 
 
 def count_steps_ahead(step_seconds: float, claim_seconds: float) -> int:
@@ -49,7 +64,7 @@ def count_nodes(holders: Sequence[Holder]) -> float:
 
 def count_untrained(free: int, others: Sequence[Holder]) -> float:
     """Return how many steps are ``free`` or left to the ``others``, which are on average halfway through a claim."""
-    return free + sum(min(one.untrained, len(one.steps)) for one in others) / 2
+    return free + sum(min(count, len(one.steps)) for one in others for count in (one.untrained, one.prefetched)) / 2
 
 
 def choose_claim_size(
@@ -96,11 +111,17 @@ def release(assignment: Assignment, merged: StepSet, gone: Collection[tuple[str,
     return replace(assignment, free=free - merged, holders=tuple(holders))
 
 
-def claim(assignment: Assignment, own: Holder, count: int) -> Assignment:
-    """Return the assignment in which ``own`` also holds the lowest ``count`` free steps."""
-    steps = assignment.free.first(count)
-    holder = replace(own, steps=own.steps | steps, untrained=own.untrained + len(steps))
-    others = (one for one in assignment.holders if one.process != own.process)
+def claim(assignment: Assignment, own: Holder, count: int, offered: Sequence[StepSet] = ()) -> Assignment:
+    """Return the assignment in which ``own`` also holds ``count`` of the ``offered`` steps, by default the free ones.
+
+    These are the lowest ones of the first set, then those of the next. A holder that had them loses them.
+    """
+    steps = NO_STEPS
+    for part in offered or [assignment.free]:
+        steps |= part.first(count - len(steps))
+    untrained = own.untrained + len(steps)
+    holder = replace(own, steps=own.steps | steps, untrained=untrained, prefetched=min(own.prefetched, untrained))
+    others = (replace(one, steps=one.steps - steps) for one in assignment.holders if one.process != own.process)
     return replace(assignment, free=assignment.free - steps, holders=(*others, holder))
 
 

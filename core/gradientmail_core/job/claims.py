@@ -1,29 +1,28 @@
-"""Claims steps of a shared job for this node, and frees those of nodes that are gone.
+"""Claims steps of a shared job for this node, also those of nodes that are gone or stalled.
 
 Each change writes the whole assignment under the next number, which only one node can create. So no two nodes hold the
 same step. An assignment only divides the work: the commits alone say which steps are done.
 """
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 from statistics import median
-from typing import Protocol
 
-from gradientmail_core.clock import smooth
 from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT
-from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.events import JobStepsFreed
+from gradientmail_core.events import JobStepsFreed, join_names
 from gradientmail_core.job import claim_sizes
 from gradientmail_core.job.capacity import Capacity
 from gradientmail_core.job.checks import check_continues
+from gradientmail_core.job.lateness import choose_patience, follow_slowdown
+from gradientmail_core.job.other_holders import Merges, OtherHolders, Process
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.create_once import Created, create_once
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import PAUSED_STATES
 from gradientmail_core.protocol.job_records import (
     Assignment,
     Holder,
@@ -32,41 +31,11 @@ from gradientmail_core.protocol.job_records import (
     find_newer_assignment,
     parse_assignment,
 )
-from gradientmail_core.protocol.keys import HeartbeatKey
-from gradientmail_core.protocol.records import JOB_FORMAT, SCALED_JOB_FORMAT, JobMeasures
+from gradientmail_core.protocol.records import JOB_FORMAT, SCALED_JOB_FORMAT, UNITED_JOB_FORMAT
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
-LATE_COMMIT_SECONDS = 15.0
-"""A commit that was on its way when its process died has landed after so long, if at all. A restart under the same
-name has to wait for that, because it takes the steps of the earlier process without waiting for its lease."""
-
-Process = tuple[str, str]
-Absence = tuple[Process, HeartbeatKey | None]
-"""A process that is gone, with its last heartbeat. If it comes back and goes again, that is another absence."""
-
-
-MayMerge = Callable[[StepSet], bool]
-"""Given this node's steps, returns whether something of a process that is gone may still be merged."""
-
-
-class Merges(Protocol):
-    """What the claims know of the algorithm that merges the steps."""
-
-    def find_merged(self) -> StepSet:
-        """Return the steps that are done."""
-        ...
-
-    def find_measures(self) -> JobMeasures:
-        """Return what the last merges have shown."""
-        ...
-
-    def count_seconds_until_step(self) -> float:
-        """Return when the other nodes begin their next step, if they keep in step; otherwise 0."""
-        ...
-
-    async def watch_open_rounds(self) -> MayMerge:
-        """Follow the merges that are under way, for the processes that were just found gone."""
-        ...
+SECOND_OPINION_PULSES = 10
+"""If no other node has claimed this one's refused steps while it was idle for so long, none will."""
 
 
 class JobClaims:
@@ -86,18 +55,24 @@ class JobClaims:
         follows_crash: bool = False,
     ) -> None:
         self._run, self._run_view, self._host = run, run_view, run_view.host
-        self._merges, self._list_nodes, self._start_task = merges, list_nodes, start_task
+        self._merges, self._start_task = merges, start_task
         self._process: Process = self._host.node, self._host.incarnation
         number = SCALED_JOB_FORMAT if run.manifest.scales_with_nodes else JOB_FORMAT
+        number = UNITED_JOB_FORMAT if run.manifest.acts_as_one else number
         self._assignment = Assignment(run.id, "", Job(0), NO_STEPS, NO_STEPS, format=number)
         self.may_rest = run.has_job_rhythm and run.settings.prefer == "quality"
         self._since: int | None = None if self.may_rest else 0
         self._assignments = 0
-        self._read_at = self._connected_at = self._host.clock.now()
-        self._settled_at = self._read_at + (LATE_COMMIT_SECONDS if follows_crash else 0.0)
-        self._first_seen: dict[Process, float] = {}
-        self._replaced_at: dict[Process, float] = {}
-        self._last_rounds: dict[Absence, MayMerge] = {}
+        self._others = OtherHolders(self._assignment, run_view, merges, list_nodes, follows_crash=follows_crash)
+        self._read_at = self._asked_at = self._stepped_at = self._host.clock.now()
+        self._turn = asyncio.Lock()  # for reading or writing assignments
+        self._named: set[Process] = set()
+        self._refused = NO_STEPS
+        self._sent: StepSet | None = None  # None unless this node is late
+        self.takes_over = run.manifest.acts_as_one
+        """Whether the nodes take overdue steps from each other."""
+        self.depth = 0
+        """How many steps the node's loader draws in advance."""
         self._claiming: asyncio.Task[None] | None = None
         self._claim_seconds: float | None = None
         self._reserve = NO_STEPS
@@ -112,10 +87,10 @@ class JobClaims:
         A longer job continues a shorter one on which no node works. Raises :class:`RunMismatch` for any other job.
         """
         clock, is_creator = self._host.clock, self._run.manifest.node == self._host.node
-        self._start_task(self._watch_connection())
+        self._start_task(self._others.watch_connection())
         await self._read()
-        if any(one.node == self._host.node for one in self._split_holders(self._assignment)[1]):
-            await clock.sleep(max(self._settled_at - clock.now(), 0.0))
+        if any(one.node == self._host.node for one in self._others.split(self._assignment)[1]):
+            await clock.sleep(max(self._others.settled_at - clock.now(), 0.0))
             await self._read()
         # The run began with the parameters of its creator, so only that node knows which steps they contain.
         give_up_at = clock.now() + self._host.timeouts.lease
@@ -124,7 +99,7 @@ class JobClaims:
             await self._read()
         while (found := self._assignment).job != job or not found.nonce:
             if found.nonce:
-                check_continues(found.job, job, self._host.mailbox.url, is_trained=bool(self._split_holders(found)[0]))
+                check_continues(found.job, job, self._host.mailbox.url, is_trained=bool(self._others.split(found)[0]))
             known = found.earlier if found.nonce else earlier & StepSet.between(0, job.steps)
             added = StepSet.between(found.job.steps, job.steps) - known
             await self._write(replace(found, job=job, earlier=known, free=found.free | added))
@@ -134,13 +109,20 @@ class JobClaims:
     # -- steps -----------------------------------------------------------------------------------------------
 
     async def take(self, lost: StepSet = NO_STEPS) -> int | None:
-        """Return the next step to train, or None if there is none for this node now. ``lost`` steps come again."""
+        """Return the next step to train, or None if there is none for this node now.
+
+        ``lost`` steps come again. If the node's training was ever refused, they go to another node.
+        """
         self._reserve |= lost
+        if lost and self.takes_over and self._run_view.rollbacks and self._others.find_working_nodes():
+            self._refused |= lost
+            await self._give_back(lost)
         self._is_asking = True
         if not self._keep_own() and (claiming := self._claim_if_useful()) is not None:
             await asyncio.wait([claiming])
         step = next(iter(self._keep_own()), None)
-        self._has_run_out, self._is_asking = step is None, False
+        self._has_run_out = step is None and (self._taken - self.trained <= 1 or not self.takes_over)
+        self._is_asking, self._asked_at = False, self._host.clock.now()
         if step is not None:
             self._reserve -= StepSet.between(step, step + 1)
             self._taken += 1
@@ -148,12 +130,49 @@ class JobClaims:
                 self._claim_if_useful()
         return step
 
+    async def review(self, upcoming: tuple[int, ...]) -> tuple[int, ...]:
+        """Return which of the steps that were taken the node still trains. Call it between steps, and while resting.
+
+        Other nodes may have taken some while it was late. It gives back those that it has no time or no place for.
+        """
+        if not self.takes_over:
+            return upcoming
+        self._asked_at = self._host.clock.now()
+        if self._sent is not None:
+            self._sent = None
+            await self._give_back(NO_STEPS)
+        if surplus := self._count_surplus():
+            untrained = [*upcoming, *self._reserve]
+            kept = upcoming[: max(len(untrained) - surplus, 1)]
+            self._reserve |= StepSet.of(upcoming[len(kept) :])
+            self._taken, upcoming = self.trained + len(kept), kept
+            await self._give_back(StepSet.of(untrained[1:][-surplus:]))
+        taken = StepSet.of(upcoming)
+        dropped = {*(taken - (self._describe_own(self._assignment).steps - self._merges.find_merged()))}
+        upcoming = tuple(step for step in upcoming if step not in dropped)
+        self._reserve, self._taken = self._reserve - taken, self.trained + len(upcoming)
+        return upcoming
+
     def finish_step(self, seconds: float) -> None:
         """Count a step that was taken as trained, in so many seconds."""
         self.trained += 1
+        self._asked_at = self._stepped_at = self._host.clock.now()
         self._times_since_read.append(seconds)
-        if not self._has_run_out:  # a quick last step mustn't bring more steps, for which the schedule is over
+        # A quick last step mustn't bring more steps, for which the schedule is over.
+        if not self._has_run_out or (self.takes_over and seconds > self.step_seconds > 0):
             self._step_times.append(seconds)
+            if self.takes_over:
+                self._step_times = deque(follow_slowdown(self._step_times), maxlen=STEP_TIMES_KEPT)
+
+    @property
+    def assignment(self) -> Assignment:
+        """The newest assignment that this node knows."""
+        return self._assignment
+
+    @property
+    def reserve(self) -> StepSet:
+        """The steps that this node has claimed and not taken yet."""
+        return self._keep_own()
 
     @property
     def step_seconds(self) -> float:
@@ -163,7 +182,8 @@ class JobClaims:
     def estimate_rest(self) -> tuple[int, float]:
         """Return how many steps all nodes still have to train, and this node's share of them."""
         assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), ())
-        own, gone = self._describe_own(assignment), self._split_holders(assignment)[1]
+        own, (present, gone) = self._describe_own(assignment), self._others.split(assignment)
+        gone += filter(self._others.is_stalled, present)
         active = self._find_others(assignment)
         training = [one for one in active if not one.is_resting]
         idle = len(assignment.free) + sum(len(one.steps) for one in gone) + len(active) - len(training)
@@ -188,9 +208,60 @@ class JobClaims:
 
     def _describe_own(self, assignment: Assignment) -> Holder:
         steps = next((one.steps for one in assignment.holders if one.process == self._process), NO_STEPS)
+        untrained = len(self._reserve) + self._taken - self.trained
+        depth, sent = self.depth if self.takes_over else 0, (self._sent or NO_STEPS) & steps
         return Holder(
-            *self._process, steps, len(self._reserve) + self._taken - self.trained, self.step_seconds, self._since
+            *self._process, steps, untrained, self.step_seconds, self._since, depth, self._sent is not None, sent
         )
+
+    def _count_fair_steps(self) -> float:
+        """Return this node's share of the remaining steps. Nodes that have found none to claim count, too."""
+        (rest, share), holders = self.estimate_rest(), self._assignment.holders
+        idle = self._others.find_working_nodes() - {one.node for one in holders}
+        return rest / (1 / share + len(idle))
+
+    def _count_surplus(self) -> int:
+        untrained = len(self._keep_own()) + self._taken - self.trained
+        if untrained <= claim_sizes.SURPLUS_STEPS:
+            return 0
+        if self.depth and self.may_rest and not (capacity := self.find_capacity()).has_place and not capacity.is_ending:
+            return untrained - 1
+        if claim_sizes.is_warming_up(self._step_times):
+            return 0
+        # Steps that end before another node could claim them stay.
+        ahead = claim_sizes.count_steps_ahead(self.step_seconds, self._claim_seconds or 0.0)
+        return claim_sizes.count_surplus(untrained, self._count_fair_steps() + ahead)
+
+    # -- being late ------------------------------------------------------------------------------------------
+
+    async def watch_training(self, is_blocked: Callable[[], bool], find_sent: Callable[[], StepSet]) -> None:
+        """Keep reading the assignment, and say there if this node is late. It isn't while a merge blocks it."""
+        clock, pulse = self._host.clock, self._run_view.pulse_seconds
+        while not self._run_view.leaving:
+            await clock.sleep(pulse)
+            if not self._others.find_working_nodes() and self._sent is None:
+                continue
+            await self.refresh(pulse / 2)
+            if is_blocked() or self._is_asking:
+                self._asked_at = clock.now()
+            if clock.now() - self._asked_at > self.patience and self._taken and self._sent != (sent := find_sent()):
+                self._sent = sent
+                await self._give_back(NO_STEPS)
+
+    @property
+    def patience(self) -> float:
+        """After how many seconds without a step this node is late."""
+        own, others = self._describe_own(self._assignment), self._find_others(self._assignment)
+        parameters = self._host.scale * sum(layout.size for layout in self._run.layouts)
+        return choose_patience(own, others, self.trained, parameters, self._host.timeouts)
+
+    def describe_wait(self) -> str:
+        """Return which other nodes hold unmerged steps, and what is wrong with them, if anything."""
+        active, gone = self._others.split(self._assignment)
+        notes = {one.node: " (its training stands still)" if one.is_late else "" for one in active}
+        notes |= {one.node: " (gone)" for one in gone}
+        notes |= {one.node: " (no sign of life)" for one in active if self._others.is_silent(one)}
+        return join_names([node + note for node, note in sorted(notes.items())]) if notes else ""
 
     # -- resting ---------------------------------------------------------------------------------------------
 
@@ -205,36 +276,52 @@ class JobClaims:
 
     def _describe_capacity(self, assignment: Assignment) -> Capacity:
         own, others = self._describe_own(assignment), self._find_others(assignment)
-        return Capacity(assignment.job.steps, len(assignment.free), self._merges.find_measures(), own, others)
+        free = len(assignment.free) + len(self._others.find_overdue(assignment))
+        return Capacity(assignment.job.steps, free, self._merges.find_measures(), own, others)
 
     def _find_others(self, assignment: Assignment) -> list[Holder]:
         """Return the other nodes of the job. If the known steps of one are merged, it has claimed free ones since."""
         others, holding = (
-            self._split_holders(assignment)[0],
+            self._others.split(assignment)[0],
             {self._host.node, *(one.node for one in assignment.holders)},
         )
         if assignment.free and self._run.manifest.scales_with_nodes:
             done = {one.node: one for one in self._assignment.holders if one.node not in holding}.values()
-            others += (replace(one, steps=NO_STEPS) for one in done if not one.is_resting and self._is_active(one))
-        return others
+            others += (
+                replace(one, steps=NO_STEPS) for one in done if not one.is_resting and self._others.is_active(one)
+            )
+        return [one for one in others if not self._others.is_stalled(one)]
 
     async def refresh(self, seconds: float) -> None:
         """Read the newest assignment, unless that was done within so many seconds."""
         await self._finish_claim()
-        if self._host.clock.now() - self._read_at >= seconds:
-            await self._read()
+        async with self._turn:
+            if self._host.clock.now() - self._read_at >= seconds:
+                await self._read()
 
     async def change_place(self) -> None:
         """Begin to rest and return the steps in reserve, or begin to train, if the newest assignment calls for it."""
         await self.refresh(PAID.floor)
-        while (capacity := self.find_capacity()).calls_for_change:
-            assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), ())
-            if self.is_resting:
-                own = replace(capacity.own, since=self._assignments)
-                planned = claim_sizes.claim(assignment, own, self._choose_claim_size(replace(capacity, own=own)))
-            else:
-                planned = claim_sizes.give_back(assignment, replace(capacity.own, since=None), self._keep_own())
-            await self._write_own(planned)
+        async with self._turn:
+            while (capacity := self.find_capacity()).calls_for_change:
+                assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), ())
+                if self.is_resting:
+                    own = replace(capacity.own, since=self._assignments)
+                    count = self._choose_claim_size(replace(capacity, own=own))
+                    planned = claim_sizes.claim(assignment, own, count, self._find_offered(assignment))
+                else:
+                    planned = claim_sizes.give_back(assignment, replace(capacity.own, since=None), self._keep_own())
+                await self._write_own(planned)
+        self._asked_at = self._host.clock.now()
+
+    async def _give_back(self, steps: StepSet) -> None:
+        """Write an assignment that describes this node as it is now, without these steps of its reserve."""
+        async with self._turn:
+            while True:
+                assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), ())
+                steps &= self._keep_own()
+                if await self._write_own(claim_sizes.give_back(assignment, self._describe_own(assignment), steps)):
+                    return
 
     async def _finish_claim(self) -> None:
         if self._claiming is not None and not self._claiming.done():
@@ -246,18 +333,20 @@ class JobClaims:
         """Return the running claim. One starts if it can succeed, or if the assignment wasn't read for long."""
         if self._claiming is None or self._claiming.done():
             is_old = self._host.clock.now() - self._read_at >= self._host.timeouts.heartbeat_interval
-            is_useful = is_old or self._find_newly_gone() or self._plan_claim() is not None
+            is_useful = is_old or self._others.find_newly_gone() or self._plan_claim() is not None
             self._claiming = self._start_task(self._claim()) if is_useful else None
         return self._claiming
 
     async def _claim(self) -> None:
-        started_at = self._host.clock.now()
-        await self._read()
-        await self._find_last_rounds()
-        while self._needs_steps and (planned := self._plan_claim()) is not None:
-            if await self._write_own(planned):
-                self._claim_seconds = smooth(self._claim_seconds, self._host.clock.now() - started_at)
-                return
+        async with self._turn:
+            started_at = self._host.clock.now()
+            await self._read()
+            await self._others.find_last_rounds()
+            while self._needs_steps and (planned := self._plan_claim()) is not None:
+                if await self._write_own(planned):
+                    seconds = self._host.clock.now() - started_at
+                    self._claim_seconds = claim_sizes.update_claim_seconds(self._claim_seconds, seconds)
+                    return
 
     async def _write_own(self, planned: Assignment) -> bool:
         """Write an assignment in which this node's steps or place have changed. Return whether it counts."""
@@ -272,23 +361,25 @@ class JobClaims:
 
     def _plan_claim(self) -> Assignment | None:
         """Return the assignment after a claim of this node; None if it shouldn't claim anything."""
-        own_steps = self._describe_own(self._assignment).steps
-        freed = [
-            holder.process
-            for holder in self._split_holders(self._assignment)[1]
-            if (may_merge := self._last_rounds.get(self._name_absence(holder))) is not None and not may_merge(own_steps)
-        ]
+        freed = self._others.find_freed(self._describe_own(self._assignment).steps)
         assignment = claim_sizes.release(self._assignment, self._merges.find_merged(), freed)
         capacity = self._describe_capacity(assignment)
         if self.is_resting and capacity.has_place:
             capacity = replace(capacity, own=replace(capacity.own, since=self._assignments))
-        count = self._choose_claim_size(capacity)
-        return claim_sizes.claim(assignment, capacity.own, count) if count else None
+        count, offered = self._choose_claim_size(capacity), self._find_offered(assignment)
+        return claim_sizes.claim(assignment, capacity.own, count, offered) if count and any(offered) else None
+
+    def _find_offered(self, assignment: Assignment) -> tuple[StepSet, StepSet]:
+        """Return the free steps that this node may claim, and the overdue ones that it takes after them."""
+        is_idle = self._host.clock.now() - self._stepped_at > SECOND_OPINION_PULSES * self._run_view.pulse_seconds
+        if self._refused and ((is_idle and self._has_run_out) or not self._others.find_working_nodes()):
+            self._refused = NO_STEPS
+        return assignment.free - self._refused, self._others.find_overdue(assignment) - self._refused
 
     def _choose_claim_size(self, capacity: Capacity) -> int:
         if capacity.own.is_resting:
             return 0 if capacity.is_ending or self._has_run_out else 1
-        return claim_sizes.choose_claim_size(
+        count = claim_sizes.choose_claim_size(
             capacity.own,
             capacity.training,
             free=capacity.free,
@@ -298,6 +389,12 @@ class JobClaims:
             is_warming_up=claim_sizes.is_warming_up(self._step_times),
             has_run_out=self._has_run_out,
         )
+        own = capacity.own
+        if not count or not own.prefetched:
+            return count
+        # A loader gets all that it draws in advance at once, but never the steps that other nodes would be done with.
+        most = max(math.ceil(self._count_fair_steps()), claim_sizes.SURPLUS_STEPS) - own.untrained
+        return max(min(count + max(own.prefetched - own.untrained, 0), most), 0)
 
     async def _read(self) -> None:
         self._assignments, found = await find_newer_assignment(self._host.mailbox, self._run.id, self._assignments)
@@ -327,72 +424,15 @@ class JobClaims:
                 f"Another node has changed the job of this run from {self._assignment.job} to {assignment.job}.",
                 "Start the same script on every machine.",
             )
-        now, seen = self._host.clock.now(), self._first_seen
         self._assignment, self._times_since_read = assignment, []
-        resting = (one for one in assignment.holders if one.is_resting and assignment.free)
-        self._run_view.resting_nodes = {one.node: one.steps for one in resting}
-        self._first_seen = {one.process: seen.get(one.process, now) for one in assignment.holders}
-
-    # -- nodes that are gone ---------------------------------------------------------------------------------
-
-    def _split_holders(self, assignment: Assignment) -> tuple[list[Holder], list[Holder]]:
-        """Return the other holders of unmerged steps that will train them, and those that won't."""
-        merged, active, gone = self._merges.find_merged(), list[Holder](), list[Holder]()
-        newest = {one.node: one.incarnation for one in assignment.holders} | dict([self._process])
-        for holder in assignment.holders:
-            if holder.process != self._process and holder.steps - merged:
-                is_active = newest[holder.node] == holder.incarnation and self._is_active(holder)
-                (active if is_active else gone).append(holder)
-        return active, gone
-
-    def _is_active(self, holder: Holder) -> bool:
-        nodes, now, timeouts = self._run_view.nodes, self._host.clock.now(), self._host.timeouts
-        heartbeat = nodes.known.heartbeats.get(holder.node)
-        if heartbeat is not None and (heartbeat.incarnation, heartbeat.state) == (holder.incarnation, "x"):
-            return False
-        # After an outage, other nodes get the time to show that they are up before they lose steps.
-        if now - self._note_connection() < MAX_LATE_HEARTBEATS * timeouts.heartbeat_interval:
-            return True
-        if heartbeat is None or heartbeat.incarnation != holder.incarnation:
-            is_settled = now - self._replaced_at.setdefault(holder.process, now) >= LATE_COMMIT_SECONDS
-            return now - self._first_seen.get(holder.process, now) < timeouts.lease or not is_settled
-        self._replaced_at.pop(holder.process, None)
-        if heartbeat.state in PAUSED_STATES or heartbeat.state in ("j", "d"):
-            return nodes.may_be_alive(holder.node, now)
-        return holder.node in nodes.live_learners()
-
-    async def _watch_connection(self) -> None:
-        while True:
-            await self._host.clock.sleep(self._host.timeouts.heartbeat_interval)
-            self._note_connection()
-
-    def _note_connection(self) -> float:
-        """Return since when this node has listed the others without a long break."""
-        now = self._host.clock.now()
-        if now - self._run_view.nodes.listed_at > self._host.timeouts.lease / 2:
-            self._connected_at = now
-        return self._connected_at
-
-    def _name_absence(self, holder: Holder) -> Absence:
-        heartbeat = self._run_view.nodes.known.heartbeats.get(holder.node)
-        return holder.process, heartbeat if heartbeat and heartbeat.incarnation == holder.incarnation else None
-
-    def _find_newly_gone(self) -> list[Absence]:
-        gone = {self._name_absence(holder): holder.node for holder in self._split_holders(self._assignment)[1]}
-        self._last_rounds = {absence: rounds for absence, rounds in self._last_rounds.items() if absence in gone}
-        unsettled = self._host.node if self._host.clock.now() < self._settled_at else None  # a read may have missed it
-        return [absence for absence, node in gone.items() if absence not in self._last_rounds and node != unsettled]
-
-    async def _find_last_rounds(self) -> None:
-        """Find out which rounds must end before the steps of a node that is gone are known to be unmerged."""
-        if not self._find_newly_gone():
-            return
-        await self._list_nodes()
-        if gone := self._find_newly_gone():
-            self._last_rounds.update(dict.fromkeys(gone, await self._merges.watch_open_rounds()))
+        self._others.adopt(assignment)
 
     def _report_freed(self, before: Assignment, after: Assignment) -> None:
-        merged, remaining = self._merges.find_merged(), {one.process for one in after.holders}
+        """Name the nodes that have lost steps. One that is stalled loses a few at a time, and is named once."""
+        merged, kept = self._merges.find_merged(), {one.process: one.steps for one in after.holders}
+        self._named &= {one.process for one in before.holders if self._others.is_stalled(one)}
         for holder in before.holders:
-            if holder.process not in remaining and (steps := holder.steps - merged):
+            steps = holder.steps - merged
+            if holder.process not in (self._process, *self._named) and steps - kept.get(holder.process, NO_STEPS):
+                self._named.add(holder.process)
                 self._host.emit(JobStepsFreed(holder.node, len(steps)))

@@ -8,7 +8,8 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import TooManyNodes
 from gradientmail_core.job.capacity import Capacity, count_busy_nodes
 from gradientmail_core.job.claim_sizes import count_nodes
-from gradientmail_core.job.claims import JobClaims, Merges
+from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.job.other_holders import Merges
 from gradientmail_core.polling import PAID
 
 OLD_MAX_STRIDE: Final = 4

@@ -18,6 +18,7 @@ from gradientmail_core.protocol.records import (
     MAX_RECORD_BYTES,
     MAX_SECONDS,
     SCALED_JOB_FORMAT,
+    UNITED_JOB_FORMAT,
 )
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet, parse_steps
 from gradientmail_core.protocol.strict_json import (
@@ -29,6 +30,9 @@ from gradientmail_core.protocol.strict_json import (
     parse_object,
     parse_or_reject,
 )
+
+_FORMATS = JOB_FORMAT, SCALED_JOB_FORMAT, UNITED_JOB_FORMAT
+_FIRST_FORMATS = {"since": SCALED_JOB_FORMAT} | dict.fromkeys(("prefetched", "is_late", "sent"), UNITED_JOB_FORMAT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +59,9 @@ class Holder:
 
     At its last claim, ``untrained`` of them were left, and one took ``step_seconds``; 0 if it hadn't measured that.
     It trains ``since`` the assignment with this number; None while it rests. Format 3 lacks that.
+
+    From format 6 on: its loader keeps ``prefetched`` steps ready. While it ``is_late``, its training stands still, and
+    other nodes may take its steps, except those that it has ``sent`` to a merge.
     """
 
     node: str
@@ -63,6 +70,9 @@ class Holder:
     untrained: int = 0
     step_seconds: float = 0.0
     since: int | None = 0
+    prefetched: int = 0
+    is_late: bool = False
+    sent: StepSet = NO_STEPS
 
     @property
     def is_resting(self) -> bool:
@@ -95,9 +105,8 @@ class Assignment:
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
-        if self.format != JOB_FORMAT:
-            return canonical_json(self)
-        holders = [{name: getattr(one, name) for name in one.__slots__ if name != "since"} for one in self.holders]
+        names = [name for name in Holder.__slots__ if _FIRST_FORMATS.get(name, JOB_FORMAT) <= self.format]
+        holders = [{name: getattr(one, name) for name in names} for one in self.holders]
         return canonical_json({name: getattr(self, name) for name in self.__slots__} | {"holders": holders})
 
 
@@ -111,7 +120,7 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
 
     def parse() -> Assignment:
         fields = parse_object(body, MAX_RECORD_BYTES)
-        if (number := fields.count("format")) not in (JOB_FORMAT, SCALED_JOB_FORMAT) or fields.text("run", HEX) != run:
+        if (number := fields.count("format")) not in _FORMATS or fields.text("run", HEX) != run:
             raise InvalidField("it belongs to another run")
         job = fields.object("job")
         assignment = Assignment(
@@ -131,6 +140,7 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
 
 
 def _parse_holder(fields: Fields, format: int) -> Holder:
+    is_united = format >= UNITED_JOB_FORMAT
     return Holder(
         node=fields.text("node", longest=64),
         incarnation=fields.text("incarnation", HEX),
@@ -138,6 +148,9 @@ def _parse_holder(fields: Fields, format: int) -> Holder:
         untrained=fields.count("untrained"),
         step_seconds=min(max(fields.number("step_seconds"), 0.0), MAX_SECONDS),
         since=0 if format == JOB_FORMAT else fields.optional_count("since"),
+        prefetched=fields.count("prefetched") if is_united else 0,
+        is_late=is_united and fields.flag("is_late"),
+        sent=parse_steps(fields, "sent") if is_united else NO_STEPS,
     )
 
 

@@ -1,6 +1,6 @@
 """Sets of a job's steps, stored as ranges."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from gradientmail_core.protocol.strict_json import MAX_COUNT, Fields, InvalidField
@@ -19,6 +19,11 @@ class StepSet:
     def between(cls, start: int, stop: int) -> "StepSet":
         """Return the steps from ``start`` to ``stop`` - 1."""
         return cls(((start, stop),) if start < stop else ())
+
+    @classmethod
+    def of(cls, steps: Iterable[int]) -> "StepSet":
+        """Return these steps, which may come in any order."""
+        return cls() | cls(tuple((step, step + 1) for step in steps))
 
     def __len__(self) -> int:
         return sum(stop - start for start, stop in self.ranges)

@@ -1,0 +1,183 @@
+"""Which of a job's other nodes will train their steps, and whose steps this node may take.
+
+The steps of a process that is *gone* become free. Those of one that is *stalled*, which means silent or late, are
+*overdue*: it keeps them until another node has nothing else to train.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
+from gradientmail_core.engine.pulse import SILENT_PULSES
+from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import PAUSED_STATES
+from gradientmail_core.protocol.job_records import Assignment, Holder
+from gradientmail_core.protocol.keys import HeartbeatKey
+from gradientmail_core.protocol.records import UNITED_JOB_FORMAT, JobMeasures
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+
+LATE_COMMIT_SECONDS = 15.0
+"""A commit that was on its way when its process died has landed after so long, if at all. Before format 6, a restart
+under the same name has to wait for that, because it takes the steps of the earlier process before its lease ends."""
+
+Process = tuple[str, str]
+Absence = tuple[Process, HeartbeatKey | None]
+"""A process that is gone, with its last heartbeat. If it comes back and goes again, that is another absence."""
+
+
+MayMerge = Callable[[StepSet], bool]
+"""Given this node's steps, returns whether something of a process that is gone may still be merged."""
+
+
+class Merges(Protocol):
+    """What the claims know of the algorithm that merges the steps."""
+
+    def find_merged(self) -> StepSet:
+        """Return the steps that are done."""
+        ...
+
+    def find_measures(self) -> JobMeasures:
+        """Return what the last merges have shown."""
+        ...
+
+    def count_seconds_until_step(self) -> float:
+        """Return when the other nodes begin their next step, if they keep in step; otherwise 0."""
+        ...
+
+    def is_merging(self, node: str) -> bool:
+        """Return whether something that ``node`` has published is known to wait for its merge."""
+        ...
+
+    async def watch_open_rounds(self) -> MayMerge:
+        """Follow the merges that are under way, for the processes that were just found gone."""
+        ...
+
+
+class OtherHolders:
+    """The holders of the newest ``assignment`` as this node sees them. ``list_nodes`` updates the ``run_view``."""
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        run_view: RunView,
+        merges: Merges,
+        list_nodes: Callable[[], Awaitable[None]],
+        *,
+        follows_crash: bool,
+    ) -> None:
+        self._assignment, self._run_view, self._host = assignment, run_view, run_view.host
+        self._merges, self._list_nodes = merges, list_nodes
+        self._process: Process = self._host.node, self._host.incarnation
+        self._has_pulse = assignment.format >= UNITED_JOB_FORMAT
+        self._connected_at = self._host.clock.now()
+        self.settled_at = self._connected_at + (LATE_COMMIT_SECONDS if follows_crash and not self._has_pulse else 0.0)
+        self._first_seen: dict[Process, float] = {}
+        self._replaced_at: dict[Process, float] = {}
+        self._last_rounds: dict[Absence, MayMerge] = {}
+
+    def adopt(self, assignment: Assignment) -> None:
+        """Continue from a newer assignment, and tell the rounds whom not to wait for."""
+        now, seen, run_view = self._host.clock.now(), self._first_seen, self._run_view
+        self._assignment = assignment
+        self._first_seen = {one.process: seen.get(one.process, now) for one in assignment.holders}
+        run_view.resting_nodes = {
+            one.node: one.steps for one in assignment.holders if one.is_resting and assignment.free
+        }
+        # A late node that has lost all its steps is no holder any more.
+        is_late = dict.fromkeys(run_view.nodes.late, True) | {one.node: one.is_late for one in assignment.holders}
+        run_view.set_stalled(late=frozenset(node for node in is_late if is_late[node]))
+
+    def find_working_nodes(self) -> set[str]:
+        """Return the other nodes that would train a free step, even if they hold none."""
+        nodes = self._run_view.nodes
+        return {*nodes.live_trainers()} - nodes.silent - nodes.late - {self._host.node}
+
+    # -- nodes that are stalled ------------------------------------------------------------------------------
+
+    def is_silent(self, holder: Holder) -> bool:
+        """Return whether the pulse of a process has stopped, or another one has its name."""
+        nodes, now = self._run_view.nodes, self._host.clock.now()
+        heartbeat = nodes.known.heartbeats.get(holder.node)
+        if heartbeat is not None and heartbeat.incarnation == holder.incarnation:
+            return holder.node in nodes.silent
+        unseen = nodes.listed_at - self._first_seen.get(holder.process, now)
+        return self._has_pulse and heartbeat is not None and unseen > SILENT_PULSES * self._run_view.pulse_seconds
+
+    def is_stalled(self, holder: Holder) -> bool:
+        return holder.process != self._process and (holder.is_late or self.is_silent(holder))
+
+    def find_overdue(self, assignment: Assignment) -> StepSet:
+        """Return the steps of stalled nodes, without those that may be merged anyway."""
+        overdue = NO_STEPS
+        for holder in filter(self.is_stalled, assignment.holders):
+            if not self.is_silent(holder):
+                overdue |= holder.steps - holder.sent
+            elif not self._merges.is_merging(holder.node):
+                overdue |= holder.steps
+        return overdue
+
+    # -- nodes that are gone ---------------------------------------------------------------------------------
+
+    def find_freed(self, own_steps: StepSet) -> list[Process]:
+        """Return the processes that are gone, and of which nothing more will be merged."""
+        return [
+            holder.process
+            for holder in self.split(self._assignment)[1]
+            if (may_merge := self._last_rounds.get(self._name_absence(holder))) is not None and not may_merge(own_steps)
+        ]
+
+    def split(self, assignment: Assignment) -> tuple[list[Holder], list[Holder]]:
+        """Return the other holders of unmerged steps that will train them, and those that won't."""
+        merged, active, gone = self._merges.find_merged(), list[Holder](), list[Holder]()
+        newest = {one.node: one.incarnation for one in assignment.holders} | dict([self._process])
+        for holder in assignment.holders:
+            if holder.process != self._process and holder.steps - merged:
+                is_active = newest[holder.node] == holder.incarnation and self.is_active(holder)
+                (active if is_active else gone).append(holder)
+        return active, gone
+
+    def is_active(self, holder: Holder) -> bool:
+        nodes, now, timeouts = self._run_view.nodes, self._host.clock.now(), self._host.timeouts
+        heartbeat = nodes.known.heartbeats.get(holder.node)
+        if heartbeat is not None and (heartbeat.incarnation, heartbeat.state) == (holder.incarnation, "x"):
+            return False
+        # After an outage, other nodes get the time to show that they are up before they lose steps.
+        if now - self._note_connection() < MAX_LATE_HEARTBEATS * timeouts.heartbeat_interval:
+            return True
+        if heartbeat is None or heartbeat.incarnation != holder.incarnation:
+            is_settled = now - self._replaced_at.setdefault(holder.process, now) >= LATE_COMMIT_SECONDS
+            return now - self._first_seen.get(holder.process, now) < timeouts.lease or not is_settled
+        self._replaced_at.pop(holder.process, None)
+        if heartbeat.state in PAUSED_STATES or heartbeat.state in ("j", "d"):
+            return nodes.may_be_alive(holder.node, now)
+        return nodes.makes_progress(holder.node)
+
+    async def watch_connection(self) -> None:
+        while True:
+            await self._host.clock.sleep(self._host.timeouts.heartbeat_interval)
+            self._note_connection()
+
+    def _note_connection(self) -> float:
+        """Return since when this node has listed the others without a long break."""
+        now = self._host.clock.now()
+        if now - self._run_view.nodes.listed_at > self._host.timeouts.lease / 2:
+            self._connected_at = now
+        return self._connected_at
+
+    def _name_absence(self, holder: Holder) -> Absence:
+        heartbeat = self._run_view.nodes.known.heartbeats.get(holder.node)
+        return holder.process, heartbeat if heartbeat and heartbeat.incarnation == holder.incarnation else None
+
+    def find_newly_gone(self) -> list[Absence]:
+        gone = {self._name_absence(holder): holder.node for holder in self.split(self._assignment)[1]}
+        self._last_rounds = {absence: rounds for absence, rounds in self._last_rounds.items() if absence in gone}
+        unsettled = self._host.node if self._host.clock.now() < self.settled_at else None  # a read may have missed it
+        return [absence for absence, node in gone.items() if absence not in self._last_rounds and node != unsettled]
+
+    async def find_last_rounds(self) -> None:
+        """Find out which rounds must end before the steps of a node that is gone are known to be unmerged."""
+        if not self.find_newly_gone():
+            return
+        await self._list_nodes()
+        if gone := self.find_newly_gone():
+            self._last_rounds.update(dict.fromkeys(gone, await self._merges.watch_open_rounds()))
