@@ -2,6 +2,7 @@
 
 import logging
 import math
+import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
@@ -20,6 +21,7 @@ from gradientmail_core.session.shared_job import set_scaling
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
 from gradientmail_core.session.stages.notebook_reruns import note_finished
 from gradientmail_core.session.state import SessionState
+from gradientmail_core.session.stopping.loader_workers import comes_from_loader
 from gradientmail_core.session.stopping.program_end import (
     INTERRUPTED_LEAVE_SECONDS,
     can_close_at_exit,
@@ -202,6 +204,8 @@ class Exit:
         leaving = choose_for_abort(self._clock.now(), can_publish=self._can_publish, is_interrupted=is_interrupted)
         if leaving.mode == "preempted":
             self._leave(leaving)
+            if comes_from_loader(sys.exception()):  # the signal has ended its workers
+                TERMINATION.exit()
         elif leaving.mode == "interrupted":
             # Whatever goes wrong now, the first KeyboardInterrupt ends the program.
             with suppress(Exception, KeyboardInterrupt), control_c_enabled():

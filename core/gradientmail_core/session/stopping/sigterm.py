@@ -24,6 +24,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from types import FrameType
 from typing import Final, Literal, NoReturn
 
+from gradientmail_core.session.stopping.loader_workers import exit_after_loader_error, tolerate_terminated_workers
 from gradientmail_core.units import parse_seconds
 
 GRACE_SECONDS: Final = 25.0
@@ -121,6 +122,7 @@ class Termination:
         if self._state == "leaving":
             self._state, self._ends_at = "running", None
         self._estimates.append(estimate_seconds)
+        tolerate_terminated_workers()
 
     def end_session(self, estimate_seconds: Callable[[], float]) -> None:
         """Count a session as ended. Safe to call twice."""
@@ -182,6 +184,7 @@ class Termination:
         raise SystemExit(128 + signal.SIGTERM)
 
     def _start_grace(self) -> None:
+        exit_after_loader_error(128 + signal.SIGTERM, lambda: self.is_requested)
         if self._ends_at is None or self._ends_at < time.monotonic():
             self.announce(self.grace)
         elif time.monotonic() < self._own_signal_at:  # from a launcher, which won't wait as long as the cloud does
