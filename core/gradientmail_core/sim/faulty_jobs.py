@@ -1,0 +1,96 @@
+"""Measures what a crash, a hang or a slow node costs a shared job, beyond the capacity that it takes away."""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, replace
+from typing import Final, Literal, TypeAlias
+
+from gradientmail_core.sim.fleet import Fleet
+from gradientmail_core.sim.job_timing import _JobRun
+from gradientmail_core.sim.node import SimulatedNode, TrainedStep
+from gradientmail_core.sim.virtual_time import VirtualLoop, run_virtually
+
+Trouble: TypeAlias = Literal["none", "crash", "hang", "slow"]
+SLOW_FACTOR: Final = 20
+POLL_SECONDS: Final = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class FaultyJob:
+    """The healthy nodes had left after so many ``seconds``, and all processes together ran for ``running_seconds``.
+
+    ``trained`` are the steps in the order of time. No fragment went more than ``longest_gap`` seconds without a commit.
+    """
+
+    seconds: float
+    running_seconds: float
+    trained: tuple[int, ...]
+    longest_gap: float
+
+
+def time_trouble(fleet: Fleet, steps: int, trouble: Trouble, progress: float = 0.0, node: int = 0) -> FaultyJob:
+    """Simulate a job in which a ``node`` gets into ``trouble`` for good once the share ``progress`` is trained."""
+
+    async def cause(run: _FaultyRun) -> None:
+        while len(run.trained) < progress * steps:
+            await asyncio.sleep(POLL_SECONDS)
+        victim = run.nodes[node]
+        run.victim = None if trouble == "none" else victim
+        victim.paused = trouble == "hang"
+        victim.step_seconds *= SLOW_FACTOR if trouble == "slow" else 1
+        if trouble == "crash":
+            await victim.kill()
+
+    return run_virtually(lambda loop: _FaultyRun(loop, fleet, steps).time_with(cause))
+
+
+def time_replacements(fleet: Fleet, steps: int, every: float) -> FaultyJob:
+    """Simulate a job in which a random node is killed ``every`` so many seconds, and one with a new name starts."""
+
+    async def cause(run: _FaultyRun) -> None:
+        await asyncio.sleep(every)
+        while len(run.live_nodes()) == fleet.nodes:
+            await run.replace_any_node()
+            await asyncio.sleep(every)
+
+    return run_virtually(lambda loop: _FaultyRun(loop, fleet, steps).time_with(cause))
+
+
+def explain_seconds(fleet: Fleet, steps: int, trouble: Trouble, progress: float) -> float:
+    """Return how much longer the job takes only because the node trains less."""
+    remaining = fleet.nodes - 1 + {"none": 1, "slow": 1 / SLOW_FACTOR}.get(trouble, 0)
+    return (1 - progress) * steps * fleet.step_seconds * (1 / remaining - 1 / fleet.nodes)
+
+
+class _FaultyRun(_JobRun):
+    def __init__(self, loop: VirtualLoop, fleet: Fleet, steps: int) -> None:
+        super().__init__(loop, replace(fleet, seconds=math.inf), steps)
+        self.trained: list[TrainedStep] = []
+        self.victim: SimulatedNode | None = None
+        self._committed_at: dict[int, float] = {}
+
+    def _start(self, node: SimulatedNode) -> SimulatedNode:
+        node.on_job_step = self.trained.append
+        return super()._start(node)
+
+    async def replace_any_node(self) -> None:
+        number = self._random.randrange(self._fleet.nodes)
+        self._replacements[number] += 1
+        await self._kill(number, 0.0)
+
+    async def time_with(self, cause: Callable[["_FaultyRun"], Awaitable[None]]) -> FaultyJob:
+        for number in range(self._fleet.nodes):
+            self.launch(number)
+        faults, running_seconds, times = asyncio.ensure_future(cause(self)), 0.0, self._committed_at
+        while any(node is not self.victim for node in self.live_nodes()):
+            running_seconds += POLL_SECONDS * len(self.live_nodes())
+            await asyncio.sleep(POLL_SECONDS)
+            times.update(dict.fromkeys(self._committed - times.keys(), self.loop.time()))
+        faults.cancel()
+        for node in self._launched:
+            if node.failure is not None:
+                raise node.failure
+            await node.kill()
+        gap = max(at - times.get(round - self._fragments, at) for round, at in times.items())
+        return FaultyJob(self.loop.time(), running_seconds, tuple(one.step for one in self.trained), gap)
