@@ -64,7 +64,7 @@ class JobClaims:
         self._since: int | None = None if self.may_rest else 0
         self._assignments = 0
         self._others = OtherHolders(self._assignment, run_view, merges, list_nodes, follows_crash=follows_crash)
-        self._read_at = self._asked_at = self._stepped_at = self._host.clock.now()
+        self._read_at = self._adopted_at = self._asked_at = self._stepped_at = self._host.clock.now()
         self._turn = asyncio.Lock()  # for reading or writing assignments
         self._named: set[Process] = set()
         self._refused = NO_STEPS
@@ -157,7 +157,8 @@ class JobClaims:
         """Count a step that was taken as trained, in so many seconds."""
         self.trained += 1
         self._asked_at = self._stepped_at = self._host.clock.now()
-        self._times_since_read.append(seconds)
+        since_read = self._stepped_at - self._adopted_at if self.takes_over else seconds  # it also reads during steps
+        self._times_since_read.append(min(seconds, since_read))
         # A quick last step mustn't bring more steps, for which the schedule is over.
         if not self._has_run_out or (self.takes_over and seconds > self.step_seconds > 0):
             self._step_times.append(seconds)
@@ -424,7 +425,7 @@ class JobClaims:
                 f"Another node has changed the job of this run from {self._assignment.job} to {assignment.job}.",
                 "Start the same script on every machine.",
             )
-        self._assignment, self._times_since_read = assignment, []
+        self._assignment, self._times_since_read, self._adopted_at = assignment, [], self._host.clock.now()
         self._others.adopt(assignment)
 
     def _report_freed(self, before: Assignment, after: Assignment) -> None:

@@ -52,7 +52,7 @@ async def test_merges_know_which_steps_have_new_samples(loop):
 
 
 async def test_steps_of_a_crashed_node_are_freed_after_its_lease(loop):
-    cluster = Cluster(loop, 100)
+    cluster = Cluster(loop, 220)
     survivor, crashed = cluster.start("a"), cluster.start("b")
     await asyncio.sleep(23)
     await crashed.kill()
@@ -61,8 +61,8 @@ async def test_steps_of_a_crashed_node_are_freed_after_its_lease(loop):
     [(freed_at, freed)] = [(at, event) for at, event in survivor.events if isinstance(event, JobStepsFreed)]
     assert freed.node == "b"
     assert 120 < freed_at < 170
-    assert set(cluster.steps) == set(range(100))
-    assert len(cluster.steps) - 100 < freed.steps < 10
+    assert set(cluster.steps) == set(range(220))
+    assert len(cluster.steps) - 220 < freed.steps < 10
 
 
 async def test_restarted_node_does_not_wait_for_its_own_lease(loop):
