@@ -3,15 +3,14 @@
 Each fragment of the model has one value for each step, which only that step changes. Besides the final checks of
 :mod:`gradientmail_core.sim.invariants`:
 
-1. The job ends, and all nodes that are up then leave with the same parameters.
+1. The job ends, and all nodes that are up then leave with the same parameters. One that hangs holds up no other.
 2. These parameters contain every step in every fragment.
-3. A step is trained again only if the training before wasn't merged, or if its node was wrongly considered gone.
+3. No fragment merges a step twice. A step is trained again only if the training before wasn't merged, or was overdue.
 4. The position that trainers show never goes back by more than a step, and ends at the job's last step.
 """
 
 import asyncio
 import random
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from itertools import pairwise
@@ -23,20 +22,22 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD
 from gradientmail_core.diloco.messages import Snapshot
-from gradientmail_core.events import Event, JobStepsFreed
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.job_records import Assignment, Job, assignment_key, parse_assignment
 from gradientmail_core.protocol.records import RoundRecord
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.sim import random_runs, scenario
 from gradientmail_core.sim.node import NodeProcess, SimulatedNode, ToyModel, TrainedStep
 from gradientmail_core.sim.random_runs import DEADLINE_SECONDS, RandomRun, RunResult
-from gradientmail_core.sim.scenario import FAULT_SECONDS, Scenario
+from gradientmail_core.sim.scenario import FAULT_SECONDS, Fault, HangTrainer, Scenario, SlowTrainer
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualLoop
 
 JOB_SHARES = (0.3, 0.7, 1.2)
 """Lengths of a job, as parts of the time with faults: so that these also hit its last steps and merges."""
+PREFETCHED = (0, 0, 3, 16)
+"""Steps that the loaders of a scenario draw in advance."""
 
 
 def draw_scenario(seed: int) -> Scenario:
@@ -61,7 +62,16 @@ def draw_scenario(seed: int) -> Scenario:
         settings = replace(
             settings, in_flight=default.in_flight, overlap_steps=default.overlap_steps, grace_seconds=None
         )
-    return replace(drawn, settings=settings, roles=())
+    faults = sorted((*drawn.faults, *_draw_stragglers(drawn)), key=lambda fault: fault.at)
+    return replace(drawn, settings=settings, roles=(), faults=tuple(faults))
+
+
+def _draw_stragglers(drawn: Scenario) -> Iterator[Fault]:
+    """Yield faults that last long enough for steps to be taken over, and end while these are trained again."""
+    rng = random.Random(f"stragglers {drawn.seed}")
+    for _ in range(rng.randrange(3)):
+        at, node, seconds = rng.uniform(1, FAULT_SECONDS), rng.randrange(len(drawn.step_seconds)), rng.uniform(8, 20)
+        yield HangTrainer(at, node, seconds) if rng.random() < 1 / 2 else SlowTrainer(at, node, seconds, 20.0)
 
 
 def run_scenario(drawn: Scenario, print_line: Callable[[str], None] = lambda line: None) -> RunResult:
@@ -86,8 +96,7 @@ class RandomJob(RandomRun):
         self._job = Job(round(random.Random(f"job {drawn.seed}").choice(JOB_SHARES) * FAULT_SECONDS * speed))
         self._processes: list[SimulatedNode] = []
         self._trainings: list[tuple[NodeProcess, TrainedStep]] = []
-        self._snapshots: dict[tuple[NodeProcess, int], range] = {}
-        self._wrongly_gone: set[NodeProcess] = set()
+        self._snapshots: dict[tuple[NodeProcess, int], StepSet] = {}
         self._invariants.may_leave = True
 
     def _make_node(self, number: int) -> SimulatedNode:
@@ -95,6 +104,7 @@ class RandomJob(RandomRun):
         node.job, node.model = self._job, MarkedModel(tensors=4, elements=self._job.steps)
         node.scale = self._scenario.parameters / node.model.schema.elements or 1.0
         node.on_job_step = lambda step: self._trainings.append((node.process, step))
+        node.prefetched = random.Random(f"loader {self._scenario.seed}").choice(PREFETCHED)
         self._processes.append(node)
         return node
 
@@ -105,19 +115,15 @@ class RandomJob(RandomRun):
         def note_snapshot(snapshot: Snapshot) -> None:
             check(snapshot)
             round = (snapshot.version + 1) * self._fragments + snapshot.fragment
-            self._snapshots[node.process, round] = range(snapshot.local_step - snapshot.steps, snapshot.local_step)
+            self._snapshots[node.process, round] = snapshot.job_steps or NO_STEPS
+            for violation in _check_snapshot(snapshot, self._job.steps):
+                self._invariants.report_violation(f"{node.name} {violation}")
 
         node.on_snapshot = note_snapshot
 
-    def _on_event(self, node: SimulatedNode, event: Event) -> None:
-        super()._on_event(node, event)
-        if isinstance(event, JobStepsFreed):
-            # A node that was silent for its lease may be up. After a crash, a write may land later than that.
-            has_late_writes = self._scenario.network.write_delayed > 0
-            suspects = self._processes if has_late_writes else self.live_nodes()
-            self._wrongly_gone.update(one.process for one in suspects if one.name == event.node and one is not node)
-
     async def _finish(self) -> None:
+        if self._scenario.seed % 3 == 0:
+            await self._hang_until_the_end()
         await self._shut_down()
         finished = [node for node in self._processes if node.has_left and node.ends_at is None]
         if not finished:  # the last node was preempted
@@ -125,14 +131,21 @@ class RandomJob(RandomRun):
             await self._shut_down()
             finished = [self.nodes[0]]
         records = await read_commit_log(self.shared)
-        if records:
-            self._wrongly_gone.update(_find_returned_holders(await _read_assignments(self.shared, records[0].run)))
+        assignments = await _read_assignments(self.shared, records[0].run) if records else []
         for violation in (
             *_check_models(finished),
-            *self._check_repetitions(records),
+            *self._check_repetitions(records, _find_moved_steps(assignments)),
             *self._check_positions(finished),
         ):
             self._invariants.report_violation(violation)
+
+    async def _hang_until_the_end(self) -> None:
+        """Let one node hang until the others have left."""
+        if len(nodes := self.live_nodes()) > 1:
+            nodes[0].paused = True
+            if (await asyncio.wait([one.task for one in nodes[1:] if one.task], timeout=DEADLINE_SECONDS))[1]:
+                self._invariants.report_violation(f"the job did not end while {nodes[0].name} hung")
+            nodes[0].paused = False
 
     async def _shut_down(self) -> None:
         tasks = [node.task for node in self.live_nodes() if node.task is not None]
@@ -141,20 +154,26 @@ class RandomJob(RandomRun):
             for node in self.live_nodes():
                 await node.kill()
 
-    def _check_repetitions(self, records: Sequence[RoundRecord]) -> Iterator[str]:
-        merged: defaultdict[tuple[NodeProcess, int], set[int]] = defaultdict(set)
-        for record in records:
-            for participant in record.participants:
-                process = NodeProcess(participant.node, participant.incarnation)
-                for local_step in self._snapshots.get((process, record.round), ()):
-                    merged[process, local_step].add(record.round % self._fragments)
-        merged_by: dict[int, NodeProcess] = {}
+    def _check_repetitions(self, records: Sequence[RoundRecord], moved: StepSet) -> Iterator[str]:
+        merged = [NO_STEPS] * self._fragments
+        for record in sorted(records, key=lambda record: record.round):
+            fragment = record.round % self._fragments
+            for one in record.participants:
+                steps = self._snapshots.get((NodeProcess(one.node, one.incarnation), record.round), NO_STEPS)
+                if twice := steps & merged[fragment]:
+                    yield f"round {record.round} merged the steps {list(twice)} of {one.node} a second time"
+                merged[fragment] |= steps
+        trained_by: dict[int, NodeProcess] = {}
+        dropping = {
+            node.process
+            for node in self._processes
+            if node.learner is not None and any(tokens.dropped_tokens for tokens in node.learner.fragment_tokens)
+        }
         for process, trained in self._trainings:
-            earlier = merged_by.get(trained.step)
-            if earlier is not None and not {earlier, process} & self._wrongly_gone:
-                yield f"{process.node} repeated step {trained.step}, although that of {earlier.node} was merged"
-            if len(merged[process, trained.local_step]) == self._fragments:
-                merged_by[trained.step] = process
+            earlier, trained_by[trained.step] = trained_by.get(trained.step), process
+            has_reason = moved & StepSet.of([trained.step]) or (earlier == process and process in dropping)
+            if earlier is not None and not has_reason:
+                yield f"{process.node} repeated step {trained.step}, which {earlier.node} had neither dropped nor lost"
 
     def _check_positions(self, finished: Sequence[SimulatedNode]) -> Iterator[str]:
         for node in self._processes:
@@ -175,18 +194,24 @@ async def _read_assignments(mailbox: Mailbox, run: str) -> list[Assignment]:
     return [one for one in found if isinstance(one, Assignment)]
 
 
-def _find_returned_holders(assignments: Sequence[Assignment]) -> Iterator[NodeProcess]:
-    """Yield the processes that have claimed again after their steps were given away.
-
-    No event tells of that if the node that gave them away was killed during its write.
-    """
-    freed: set[tuple[str, str]] = set()
+def _find_moved_steps(assignments: Sequence[Assignment]) -> StepSet:
+    """Return the steps that a process has given back, or that were taken from it."""
+    moved = NO_STEPS
     for before, after in pairwise(assignments):
-        holders = {one.process for one in after.holders}
-        yield from (NodeProcess(*process) for process in freed & holders)
-        offered = [after.free, *(one.steps for one in after.holders)]
-        gone = (one for one in before.holders if one.process not in holders)
-        freed.update(one.process for one in gone if any(one.steps & steps for steps in offered))
+        for holder in before.holders:
+            for steps in (after.free, *(one.steps for one in after.holders if one.process != holder.process)):
+                moved |= holder.steps & steps
+    return moved
+
+
+def _check_snapshot(snapshot: Snapshot, steps: int) -> Iterator[str]:
+    """Check that a snapshot has changed the values of its steps once, and no others, unless a fault has hit them."""
+    if snapshot.values.size % steps or not np.abs([snapshot.base, snapshot.values]).max() < steps:
+        return
+    delta, named = (snapshot.base - snapshot.values).reshape(-1, steps), np.zeros(steps)
+    named[list(snapshot.job_steps or ())] = 1
+    if np.abs(delta - delta.round()).max() < 1e-3 and (wrong := (delta.round() != named).any(axis=0)).any():
+        yield f"published fragment {snapshot.fragment} with a wrong count of the steps {np.flatnonzero(wrong).tolist()}"
 
 
 def _check_models(finished: Sequence[SimulatedNode]) -> Iterator[str]:
