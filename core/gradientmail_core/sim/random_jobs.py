@@ -131,11 +131,11 @@ class RandomJob(RandomRun):
             await self._shut_down()
             finished = [self.nodes[0]]
         records = await read_commit_log(self.shared)
-        assignments = await _read_assignments(self.shared, records[0].run) if records else []
+        moved = _find_moved_steps(await _read_assignments(self.shared, records[0].run)) if records else NO_STEPS
         for violation in (
             *_check_models(finished),
-            *self._check_repetitions(records, _find_moved_steps(assignments)),
-            *self._check_positions(finished),
+            *self._check_repetitions(records, moved),
+            *self._check_positions(finished, moved),
         ):
             self._invariants.report_violation(violation)
 
@@ -175,7 +175,7 @@ class RandomJob(RandomRun):
             if earlier is not None and not has_reason:
                 yield f"{process.node} repeated step {trained.step}, which {earlier.node} had neither dropped nor lost"
 
-    def _check_positions(self, finished: Sequence[SimulatedNode]) -> Iterator[str]:
+    def _check_positions(self, finished: Sequence[SimulatedNode], moved: StepSet) -> Iterator[str]:
         for node in self._processes:
             positions = [trained.position for process, trained in self._trainings if process == node.process]
             if any(after < min(before, self._job.steps - 1) for before, after in pairwise(positions)):
@@ -183,7 +183,12 @@ class RandomJob(RandomRun):
             if max(positions, default=0) > self._job.steps:
                 yield f"the position of {node.name} went past the job's end"
         last_process, last = self._trainings[-1]
-        if last.position != self._job.steps and last_process in {node.process for node in finished}:
+        is_overtaken = bool(moved & StepSet.of([last.step]))  # a straggler ends the step that it began long ago
+        if (
+            last.position != self._job.steps
+            and not is_overtaken
+            and last_process in {node.process for node in finished}
+        ):
             yield f"the last step was trained at position {last.position} of {self._job.steps}"
 
 
