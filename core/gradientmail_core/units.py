@@ -9,6 +9,7 @@ import unicodedata
 from collections.abc import Mapping
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.limits import MAX_DURATION, MAX_WHOLE
 from gradientmail_core.user_text import clean_text
 
 
@@ -48,7 +49,7 @@ def parse_seconds(value: float | str, name: str = "", *, allow_zero: bool = Fals
         seconds = sum(float(count) * SECONDS_PER_UNIT.get(unit, math.nan) for count, unit in re.findall(_TERM, text))
     if allow_zero and seconds == 0:
         return 0.0
-    return _check(seconds, value, name, "a duration such as 25s, 2min or 1h30min")
+    return _check(seconds, value, name, "a duration such as 25s, 2min or 1h30min", MAX_DURATION)
 
 
 def parse_budget(value: float | str, name: str = "") -> float:
@@ -90,11 +91,13 @@ def _normalize(value: float | str, name: str) -> str:
     return text
 
 
-def _check(number: float, value: float | str, name: str, expected: str) -> float:
+def _check(number: float, value: float | str, name: str, expected: str, most: int = MAX_WHOLE) -> float:
     if number == 0:
         raise ConfigurationError(f"{_show(value, name)} is not above 0.", f"Use {expected}.")
     if not math.isfinite(number):
         raise ConfigurationError(f"{_show(value, name)} is not {expected}.")
+    if number > most:
+        raise ConfigurationError(f"{_show(value, name)} is more than the limit of {most:,}.", f"Use {expected}.")
     return number
 
 

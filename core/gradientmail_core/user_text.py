@@ -19,6 +19,7 @@ _BYTE_ORDER_MARKS = {  # that of UTF-32 starts with that of UTF-16
 }
 
 ENV_PREFIX: Final = "GRADIENTMAIL_"
+MAX_TEXT_BYTES: Final = 16 * 2**20  # a config.json with the names of 21,000 classes has 2 MB
 
 
 def clean_text(text: str) -> str:
@@ -37,9 +38,12 @@ def read_variable(name: str, environment: Mapping[str, str] = os.environ) -> str
 def read_saved_text(path: Path, *, keep_mark: bool = False) -> str:
     """Return the text of a file in UTF-8, UTF-16 or UTF-32. Only with ``keep_mark``, UTF-8 keeps its byte order mark.
 
-    Raises :class:`OSError` if it can't be read, and :class:`ValueError` if it has another encoding.
+    Raises :class:`OSError` if it can't be read, and :class:`ValueError` if it has another encoding or is huge.
     """
-    content = path.read_bytes()
+    with path.open("rb") as file:
+        content = file.read(MAX_TEXT_BYTES + 1)
+    if len(content) > MAX_TEXT_BYTES:
+        raise ValueError(f"it is larger than the limit of {MAX_TEXT_BYTES // 2**20} MiB")
     encoding = next((name for mark, name in _BYTE_ORDER_MARKS.items() if content.startswith(mark)), "utf-8")
     if encoding == "utf-8" and b"\0\0" in (content[0:4:2], content[1:4:2]):  # UTF-16 without a mark
         encoding = "utf-16-be" if content[0] == 0 else "utf-16-le"

@@ -40,7 +40,6 @@ own choices where they leave something open: momentum uses the mixed gradient, w
 that answered, and each round draws new partners.
 """
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
@@ -57,6 +56,7 @@ from gradientmail_core.algorithms.partition import ByBytes, Partition, block_num
 from gradientmail_core.algorithms.setting_conflicts import adopt_settings, describe_conflicts
 from gradientmail_core.algorithms.settings_json import RemembersArguments, Settings
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.limits import check_fields
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Schema, TensorSpec
 
@@ -118,12 +118,10 @@ class FactoredGossip(RemembersArguments):
             value = getattr(self, name)
             is_mix = isinstance(value, All | Nothing | Pair | Peers)
             _check(is_mix, f"{name} is {value!r}", "Use All(), Peers(k), Pair() or Nothing().")
-        _check(0 < self.timeout < math.inf, f"timeout is {self.timeout!r}", "Use seconds above 0.")
+        check_fields(self, "timeout", "global_batch_size")
         _check(self.pull in ("base", "gradient"), f"pull is {self.pull!r}", 'Use "base" or "gradient".')
         are_patterns = all(isinstance(pattern, str) for pattern in self.mix2_on)
         _check(are_patterns, f"mix2_on is {self.mix2_on!r}", "Use a tuple of patterns.")
-        batch = self.global_batch_size
-        _check(batch is None or batch >= 1, f"global_batch_size is {batch!r}", "Use 1 or more, or None.")
         get_codec(self.delta_codec)
         get_codec(self.mean_codec)
 

@@ -6,6 +6,7 @@ settings compute the same results, up to rounding errors.
 
 import dataclasses
 import math
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol, Self, TypeAlias, TypeVar, cast
 
@@ -108,7 +109,9 @@ def store_setting(value: object) -> object:
 
 def check_range(name: str, value: float, low: float, high: float = math.inf) -> None:
     """Raise :class:`ConfigurationError` unless ``value`` is a finite number with ``low <= value <= high``."""
-    if type(value) not in (int, float) or not math.isfinite(value) or not low <= value <= high:
+    if isinstance(value, str):  # YAML reads 1e-3 as text
+        raise ConfigurationError(f"{name}={value!r} is text.", f"Use a number from {low:g} to {high:g}.")
+    if type(value) not in (int, float) or not low <= value <= min(high, sys.float_info.max):
         raise ConfigurationError(f"{name}={value!r} is not supported.", f"Use a number from {low:g} to {high:g}.")
 
 

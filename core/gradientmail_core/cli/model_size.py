@@ -4,6 +4,7 @@ import json
 import math
 import os
 import re
+import reprlib
 import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -16,12 +17,20 @@ from urllib.request import urlopen
 from gradientmail_core.cli.number_formatting import format_count
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.units import parse_count
-from gradientmail_core.user_text import clean_text, read_saved_text
+from gradientmail_core.user_text import MAX_TEXT_BYTES, clean_text, read_saved_text
 
 HUB_URL: Final = "https://huggingface.co"
 HUB_SECONDS: Final = 10.0
 MAX_HEADER_BYTES: Final = 100_000_000  # the limit of the safetensors format
 _SIZE_IN_NAME = re.compile(r"(?:^|[-_/ ])(\d+(?:\.\d+)?[bBmM])(?=$|[-_ ])")
+SIZE_LIMITS: Final = {
+    r"(\w+_)?(n|num|hidden|encoder|decoder)_layers?": 10_000,
+    r"(n|num)_\w*(experts|heads?)": 100_000,
+    r"num_labels": 1_000_000,
+    r"(\w*intermediate|hidden|vocab)_size|n_(embd|inner|positions)|d_(model|ff)|((head|hidden|encoder_ffn)_)?dim"
+    r"|max_position_embeddings": 2**31,
+}
+"""By the names of fields. transformers builds an object for each layer, expert and label, so more would take hours."""
 _STATISTICS = (".running_mean", ".running_var", ".inv_freq", ".masked_bias")
 
 Config = Mapping[str, object]
@@ -72,8 +81,8 @@ def count_parameters(path: Path) -> ModelSize:
             return ModelSize(adapters, is_whole_model=False)
         path /= "config.json"
     try:
-        config = json.loads(read_saved_text(path))
-    except (OSError, ValueError) as error:
+        config = json.loads(read_saved_text(path), object_hook=_read_sizes)
+    except (OSError, ValueError, RecursionError) as error:
         raise ConfigurationError(f"{path} is not a model configuration: {error}.", "Pass a config.json.") from None
     config = config if isinstance(config, dict) else {}
     weights = _find_weights(path.parent) if path.name == "config.json" else []
@@ -87,13 +96,29 @@ def count_parameters(path: Path) -> ModelSize:
     )
 
 
+def _read_sizes(fields: dict[str, object]) -> dict[str, object]:
+    """Return the fields with sizes such as 896.0 and "896" as integers. Raises :class:`ValueError` for invalid ones."""
+    for name, value in fields.items():
+        most = next((most for names, most in SIZE_LIMITS.items() if re.fullmatch(names, name[:100])), None)
+        if most is None or not isinstance(value, int | float | str) or isinstance(value, bool):
+            continue
+        if isinstance(value, str) and not re.search("[0-9]", value):  # such as "auto", or the name of a class
+            continue
+        is_digits = isinstance(value, str) and re.fullmatch(r"\s*[0-9]{1,99}(\.0)?\s*", value)
+        number = float(value) if is_digits else value
+        if isinstance(number, str) or not number <= most or number % 1 != 0:
+            raise ValueError(f"{name} is {reprlib.repr(value)}, and must be a whole number up to {most:,}")
+        fields[name] = int(number)
+    return fields
+
+
 def _look_up_size(model: str) -> ModelSize:
     """Return the size of a public model on the Hugging Face Hub."""
     url = f"{os.environ.get('HF_ENDPOINT', HUB_URL)}/{quote(model)}/resolve/main/config.json"
     try:
         with urlopen(url, timeout=HUB_SECONDS) as response, tempfile.TemporaryDirectory() as folder:
             config = Path(folder) / "config.json"
-            config.write_bytes(response.read())
+            config.write_bytes(response.read(MAX_TEXT_BYTES + 1))
             return count_parameters(config)
     except (OSError, ValueError, HTTPException):
         raise ConfigurationError(

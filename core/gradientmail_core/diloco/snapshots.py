@@ -20,6 +20,7 @@ from gradientmail_core.diloco.messages import Snapshot
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.records import SnapshotRecord, digest
+from gradientmail_core.protocol.strict_json import MAX_COUNT
 from gradientmail_core.tensors.codec_buffers import wire_codec
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.error_feedback import (
@@ -91,7 +92,7 @@ def encode_snapshot(
             data=data_digest,
             codec=codec.name,
             steps=snapshot.steps,
-            tokens=snapshot.tokens,
+            tokens=min(snapshot.tokens, MAX_COUNT),
             local_step=snapshot.local_step,
             step_seconds=snapshot.step_seconds,
             early=snapshot.early,

@@ -1,8 +1,13 @@
 """Checks the arguments of a session, so that mistakes are reported before the run is joined or a step is counted."""
 
 import operator
+import re
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.limits import check_limit
+from gradientmail_core.user_text import ENV_PREFIX, read_variable
+
+THREADS_VARIABLE = ENV_PREFIX + "THREADS"
 
 
 def parse_sample_count(samples: object) -> int:
@@ -26,10 +31,10 @@ def length_of(batch: object) -> int:
         return 1
 
 
-def check_numbers(min_nodes: int, lease_timeout: float, progress_timeout: float) -> None:
-    """Raise :class:`ConfigurationError` if one of these values can't work."""
-    if min_nodes < 1:
-        raise ConfigurationError(f"min_nodes is {min_nodes}.", "Use 1 or more.")
-    for name, seconds in (("lease_timeout", lease_timeout), ("progress_timeout", progress_timeout)):
-        if seconds <= 0:
-            raise ConfigurationError(f"{name} is {seconds}.", "Use a number of seconds above 0.")
+def check_numbers(min_nodes: int, lease_timeout: float, progress_timeout: float, **others: float | None) -> None:
+    """Raise :class:`ConfigurationError` if one of these values, or the environment's number of threads, can't work."""
+    given = {"min_nodes": min_nodes, "lease_timeout": lease_timeout, "progress_timeout": progress_timeout}
+    for name, value in (given | others).items():
+        check_limit(name, value)
+    if (threads := read_variable(THREADS_VARIABLE)) is not None:
+        check_limit(THREADS_VARIABLE, int(threads) if re.fullmatch(r"-?[0-9]{1,99}", threads) else threads)

@@ -13,6 +13,7 @@ from zlib import crc32
 from gradientmail_core.engine.node_base import NodeBase
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RankLost
+from gradientmail_core.limits import check_limit
 from gradientmail_core.patterns.barrier import wait_at_barrier
 from gradientmail_core.patterns.node_context import NodeContext
 from gradientmail_core.patterns.ranks import MAX_RANKS, Ranks
@@ -71,6 +72,7 @@ class SessionPatterns:
         self, units: int, load: Callable[[int], V], *, name: str, block: int, ahead: int
     ) -> SharedQueue[V]:
         """Return a queue of ``units`` that all nodes share; see :class:`SharedQueue`."""
+        units, block, ahead = check_limit("units", units), check_limit("block", block), check_limit("ahead", ahead)
         return self._create_queue(UnitClaims(self._context, name, units, block), load, ahead)
 
     def _create_queue(
@@ -82,6 +84,7 @@ class SessionPatterns:
 
     def shared_passes(self, units: int, *, name: str, block: int) -> SharedPasses:
         """Return ``units`` that all nodes share, pass after pass; see :class:`SharedPasses`."""
+        units, block = check_limit("units", units), check_limit("block", block)
         claims_of_pass: dict[int, UnitClaims] = {}
 
         def open_pass(number: int) -> SharedQueue[int]:
@@ -98,12 +101,13 @@ class SessionPatterns:
 
     def barrier(self, name: str, count: int, timeout: float | None) -> None:
         """Wait until ``count`` nodes are at barrier ``name``."""
+        count, timeout = check_limit("the barrier's count", count), check_limit("the barrier's timeout", timeout)
         self._run_paused(wait_at_barrier(self._context, name, count, timeout))
 
     def take_rank(self, count: int) -> int:
         """Take one of ``count`` ranks, wait for a free one if necessary, and keep watching that it stays ours."""
         is_watched = self._ranks is not None
-        self._ranks = self._ranks or Ranks(self._context, count)
+        self._ranks = self._ranks or Ranks(self._context, check_limit("ranks", count))
         key = self._run_paused(self._ranks.acquire())
         self._rank, self._lost_rank = key, None
         if not is_watched:

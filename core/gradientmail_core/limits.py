@@ -1,0 +1,108 @@
+"""The limits of the numbers that users give, and the check that names a value outside of them."""
+
+import contextlib
+import math
+import numbers
+import operator
+import reprlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final, SupportsIndex, TypeVar, cast
+
+from gradientmail_core.errors import ConfigurationError
+
+T = TypeVar("T")
+
+MAX_WHOLE: Final = 2**53
+"""JSON holds whole numbers exactly up to this one, so nodes reject records with larger ones."""
+MAX_DURATION: Final = 10**9
+"""Seconds. The timers of threads overflow at about ten times as many."""
+
+
+@dataclass(frozen=True, slots=True)
+class Limit:
+    """Whole numbers from ``least`` to ``most``, or any if the value ``is_seconds``. ``advice`` is for larger ones."""
+
+    least: float
+    most: float = math.inf
+    is_seconds: bool = False
+    is_optional: bool = False
+    advice: str = ""
+
+    def __str__(self) -> str:
+        least = f" from {self.least:,}" if self.least > -math.inf else ""
+        most = f" up to {self.most:,}" if self.most < math.inf else ""
+        return ("a number of seconds" if self.is_seconds else "a whole number") + least + most
+
+
+LIMITS: Final[Mapping[str, Limit]] = {
+    "the job's number of steps": Limit(0, MAX_WHOLE, advice="To train until you stop it, use 10**12 steps."),
+    "min_nodes": Limit(1, 4096),  # a commit lists no more
+    "ranks": Limit(1, 9999, is_optional=True),  # keys have four digits
+    "lease_timeout": Limit(0.001, MAX_DURATION, is_seconds=True),
+    "progress_timeout": Limit(0.001, is_seconds=True),
+    "close_timeout": Limit(0, is_seconds=True, is_optional=True),
+    "max_batch_size": Limit(1, is_optional=True),
+    "GRADIENTMAIL_THREADS": Limit(0, 1024),
+    # Programs compute these from a deadline, which may have passed.
+    "within": Limit(-math.inf, is_seconds=True, is_optional=True),
+    "the barrier's timeout": Limit(-math.inf, is_seconds=True, is_optional=True),
+    "the time until the preemption": Limit(-math.inf, MAX_DURATION, is_seconds=True),
+    "the barrier's count": Limit(1, 4096),
+    "the last step": Limit(-math.inf, is_optional=True),
+    "units": Limit(0, 10**8),  # keys have eight digits
+    "block": Limit(1),
+    "ahead": Limit(1),
+    "sync_every": Limit(0, 10**12),  # records name multiples of it
+    "fragments": Limit(0, 999),  # keys have three digits
+    "in_flight": Limit(1),
+    "quorum_size": Limit(1),
+    "grace_seconds": Limit(0, MAX_DURATION, is_seconds=True, is_optional=True),
+    "tokens_per_step_max": Limit(1),
+    "global_batch_size": Limit(1, 2**31, is_optional=True),  # the most that a commit gives one node
+    "timeout": Limit(0.001, MAX_DURATION, is_seconds=True),
+}
+
+
+def check_limit(name: str, value: T) -> T:
+    """Return the value as a plain Python number. Raises :class:`ConfigurationError` unless its limit allows it."""
+    return _check(value, LIMITS[name], f"{name} is {_show(value)}, which")
+
+
+def check_fields(settings: object, *names: str) -> None:
+    """Check these fields of a frozen dataclass, and replace them by plain numbers, which can be stored."""
+    for name in names:
+        value = getattr(settings, name)
+        object.__setattr__(settings, name, _check(value, LIMITS[name], f"{name}={_show(value)}"))
+
+
+def _check(value: T, limit: Limit, subject: str) -> T:
+    if value is None and limit.is_optional:
+        return value
+    if isinstance(value, str):
+        raise ConfigurationError(f"{subject} is text.", f"Use {limit}, without quotes.")
+    number = _read_number(value)
+    if limit.is_seconds and not number >= limit.least:
+        raise ConfigurationError(f"{subject} is not a duration that can work.", f"Use {limit}.")
+    if number > limit.most:
+        raise ConfigurationError(f"{subject} is too large.", f"Use {limit}. {limit.advice}".strip())
+    if number < limit.least:
+        raise ConfigurationError(f"{subject} is too small.", f"Use {limit}.")
+    if not limit.is_seconds and number % 1 != 0:
+        raise ConfigurationError(f"{subject} is not an integer.", f"Use {limit}.")
+    return cast(T, number if limit.is_seconds else int(number))
+
+
+def _read_number(value: object) -> float:
+    """Return NaN for what is no number, or one that no float holds. Those of numpy and integer tensors count."""
+    with contextlib.suppress(TypeError, OverflowError):
+        if isinstance(value, SupportsIndex) and math.isfinite(whole := operator.index(value)):
+            return whole
+        if isinstance(value, numbers.Real):
+            return float(value)
+    return math.nan
+
+
+def _show(value: object) -> str:
+    is_huge = isinstance(value, int) and value.bit_length() > 128  # Python refuses to print the largest ones
+    return "a number of over 38 digits" if is_huge else reprlib.repr(value)
