@@ -31,7 +31,7 @@ class Limit:
 
     def __str__(self) -> str:
         least = f" from {self.least:,}" if self.least > -math.inf else ""
-        most = f" up to {self.most:,}" if self.most < math.inf else ""
+        most = f", at most {self.most:,}" if self.most < math.inf else ""
         return ("a number of seconds" if self.is_seconds else "a whole number") + least + most
 
 
@@ -90,7 +90,7 @@ def _check(value: T, limit: Limit, subject: str) -> T:
         raise ConfigurationError(f"{subject} is too small.", f"Use {limit}.")
     if not limit.is_seconds and number % 1 != 0:
         raise ConfigurationError(f"{subject} is not an integer.", f"Use {limit}.")
-    return cast(T, number if limit.is_seconds else int(number))
+    return cast(T, min(number, MAX_DURATION) if limit.is_seconds else int(number))
 
 
 def _read_number(value: object) -> float:
