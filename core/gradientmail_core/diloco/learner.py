@@ -382,6 +382,21 @@ class Learner:
         """Follow the steps of a shared job from now on. Call it before the first step and before :meth:`align`."""
         self.job = JobLedger(wanted, tuple(map(FragmentSteps, self._merged_at_start)))
 
+    def back_up(self, fragment: int) -> Callable[[], bool]:
+        """Return a function that sets a fragment back to its values of now, and returns whether it still could."""
+        layout, counters = self._layouts[fragment], self.state.counters[fragment]
+        values = empty_bytes(layout.size * np.dtype(np.float32).itemsize).view(np.float32)
+        with requiring_disk():
+            self._model.read(layout, values)
+
+        def undo() -> bool:
+            if can_undo := self.state.counters[fragment] == counters and is_readable(values):
+                with requiring_disk(values):
+                    self._model.write(layout, values)
+            return can_undo
+
+        return undo
+
     def rest(self) -> None:
         """Publish as :meth:`finish` does, until :meth:`resume`. Load the result if the job is complete."""
         self.finish()

@@ -38,6 +38,7 @@ from gradientmail_core.diloco.saved_counters import (
 from gradientmail_core.engine.initial_model_transfer import BaseUploader, HeldPart, describe_base, find_held_parts
 from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
+from gradientmail_core.engine.pulse import Pulse
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_creation import create_run
@@ -273,6 +274,8 @@ class Node(NodeBase[Learner]):
             self._start_task(fragment.garbage_collector.keep_deleting_orphans())
         self._start_task(self._heartbeats.keep_sending())
         self._start_task(self._maintain())
+        if run.manifest.acts_as_one:
+            Pulse(self.run_view, self._heartbeats, self._start_task, run.settings.budget).start()
         others = self.run_view.nodes.other_active_nodes()
         rounds = sum(commit.latest.version for commit in commits)
         self._host.emit(

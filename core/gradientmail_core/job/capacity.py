@@ -130,7 +130,8 @@ class Capacity:
         """Whether this node and one ahead of it both have too many unmerged steps. The first node never waits."""
         most = count_most_unmerged(self.steps, len(self.training))
         has_too_many = len(self.own.steps) - self.own.untrained >= most
-        return has_too_many and any(is_ahead(one, self.own) and len(one.steps) >= most for one in self.training)
+        ahead = (one for one in self.training if is_ahead(one, self.own))
+        return has_too_many and any(len(one.steps) - one.prefetched >= most for one in ahead)
 
     def _count_carried(self, progress: float) -> float:
         trend = self.measures.trend if self.progress > WARM_UP_SHARE else None

@@ -16,7 +16,7 @@ class Work(StrEnum):
     """What a node does next."""
 
     TRAIN = auto()
-    """Call ``begin_step``, train, call ``count_begun`` and the learner's ``step``, then ``finish_step``."""
+    """Call ``begin_step`` and ``prepare_step``, train, then ``count_begun``, the learner's step and ``finish_step``."""
     REST = auto()
     """Call ``rest``, because there is no step for this node now, or more nodes would harm the model."""
     FINISH = auto()
@@ -44,6 +44,9 @@ class Worker(Protocol):
 
     def take_lost(self) -> StepSet:
         """Return, once, the steps that the node has trained and that will never be merged."""
+
+    def prepare_step(self, step: int) -> None:
+        """Make sure that this step won't change the parts of the model that have it already."""
 
     def add_trained(self, steps: StepSet) -> None:
         """Note that the model contains these steps."""
@@ -95,6 +98,7 @@ class JobShare:
         if self._has_result:
             self.position = self.job.steps
             return Work.FINISH
+        self.upcoming = await self._claims.review(self.upcoming)
         if not self.upcoming and not await self.take():
             return Work.REST
         epoch, was_held_back = self.job.epoch_steps, self.is_held_back
@@ -125,6 +129,18 @@ class JobShare:
         is_last = len(self.upcoming) == 1 and not await self.take()
         self.position = steps if is_last else choose_position(self.position, self._estimate + 1, steps, self._intervals)
         return Step(number, self.position, self._pace.choose_scaling(self.stride))
+
+    def prepare_step(self) -> None:
+        """Get the model ready for the step that has begun."""
+        self._worker.prepare_step(self.upcoming[0])
+
+    def expect_prefetching(self, depth: int) -> None:
+        """Note that the loader draws so many steps beyond the one in training."""
+        self._claims.depth = depth
+
+    async def describe_wait(self) -> str:
+        """Return the other nodes that hold unmerged steps, with what is wrong with them."""
+        return self._claims.describe_wait()
 
     def count_begun(self) -> None:
         """Note that the optimizer has made a step. Call it before the learner's ``step``."""

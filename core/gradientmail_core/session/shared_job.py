@@ -1,6 +1,5 @@
 """A shared job as a trainer sees it: the batches of its next step, and what its step counter shows after that."""
 
-import itertools
 import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -81,6 +80,11 @@ class SessionJob:
                     self._report_wait(waited)
         return work
 
+    def begin_step(self) -> Step:
+        step = self.wait_for(self.share.begin_step())
+        self.timer.times.time_copies(self.share.prepare_step)
+        return step
+
     def count_step(self) -> None:
         """Note that the optimizer has made a step."""
         if not self.share.is_open:
@@ -106,13 +110,9 @@ class SessionJob:
             self._host.emit(NodeWaiting(f"this node has rested for {seconds:.0f} s: {reason}"))
             return
         missing = self.share.job.steps - len(self.share.done)
-        self._host.emit(
-            NodeWaiting(
-                f"no step is left for this node; it has waited {seconds:.0f} s for the merge of the last "
-                f"{missing:,}. If a node has crashed, the others train its steps once it has been silent for "
-                f"{self._host.timeouts.lease:g} s (lease_timeout)"
-            )
-        )
+        text = f"no step is left for this node; it has waited {seconds:.0f} s for the merge of the last {missing:,}"
+        holders = self._run(self.share.describe_wait())
+        self._host.emit(NodeWaiting(f"{text}, from {holders}" if holders else text))
 
 
 class OnLeader(Protocol):
@@ -165,8 +165,9 @@ class SharedJob:
         self._on_leader = on_leader
         self._upcoming: Sequence[int] = ()
         self._work: Work | None = None
-        self._finished_steps = self.position = 0
+        self.position = 0
         self._ask(lambda leader: leader.open(job, earlier, position, intervals))
+        on_leader(lambda leader: leader.share.expect_prefetching(source.depth))
 
     def wait_for_step(self) -> bool:
         """Return True if there is a step to train, and False once the model holds the result of the whole job."""
@@ -179,7 +180,7 @@ class SharedJob:
 
     def begin_step(self) -> StepBatches:
         """Return the batches of the next step, and move ``position`` to its end."""
-        step = Step(*self._ask(lambda leader: leader.wait_for(leader.share.begin_step())))
+        step = Step(*self._ask(SessionJob.begin_step))
         self.scale_steps(Scaling(*step.scaling))  # other processes get a list
         watch_rates(self._mlx)
         return self.data.begin_step(step.number)
@@ -188,7 +189,6 @@ class SharedJob:
         """Note that the step has ended, and that the session has counted it unless the optimizer skipped it."""
         self.scale_steps()
         self._work = None
-        self._finished_steps += 1
         self.data.finish_step()
         self._ask(SessionJob.finish_step)
 
@@ -215,13 +215,15 @@ class SharedJob:
     # -- for the source of batches -------------------------------------------------------------------------
 
     def upcoming(self) -> Iterator[int]:
-        for number in itertools.count(self._finished_steps):
-            index = number - self._finished_steps
-            if index == len(self._upcoming):
+        drawn: set[int] = set()
+        while True:
+            drawn.intersection_update(self._upcoming)  # without those that were trained, or went to other nodes
+            if drawn.issuperset(self._upcoming):
                 self._ask(lambda leader: leader.wait_for(leader.share.take()))
-            if index >= len(self._upcoming):
+            if (step := next((step for step in self._upcoming if step not in drawn), None)) is None:
                 return
-            yield self._upcoming[index]
+            drawn.add(step)
+            yield step
 
     def _ask(self, work: Callable[[SessionJob], T]) -> T:
         """Run ``work`` on the leader, and tell all processes where the node is after it."""

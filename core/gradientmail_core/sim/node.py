@@ -176,7 +176,7 @@ class SimulatedNode(SimulatedProcess):
     ``ends_at`` is when its machine is taken away, if it knows that. ``handover`` is what it continues from.
     If it ``expects_preemption``, as on a spot machine, it uploads its optimizer's state while it trains.
     ``stride`` steps are simulated at once. With a ``job``, it trains its share of that instead of ``steps`` steps;
-    each step of the job is then a stride.
+    each step of the job is then a stride, and its loader draws so many ``prefetched`` ones in advance.
     """
 
     name: str
@@ -209,6 +209,7 @@ class SimulatedNode(SimulatedProcess):
     expects_preemption: bool = True
     records_events: bool = True
     job: Job | None = None
+    prefetched: int = 0
     rest_seconds: float = WAIT_POLL_SECONDS
     on_job_step: Callable[[TrainedStep], None] = lambda step: None
     stall_seconds: float = 0.0
@@ -351,6 +352,7 @@ class SimulatedNode(SimulatedProcess):
     async def _train_job(self, engine: Node, learner: StridingLearner, job: Job, noise: np.random.Generator) -> None:
         share = JobShare(JobWorker(engine, learner, lambda work: work()))
         await share.open(job)
+        share.expect_prefetching(self.prefetched)
         while self.ends_at is None and (work := await share.next_work()) is not Work.FINISH:
             if engine.failure is not None:
                 raise engine.failure
@@ -359,6 +361,9 @@ class SimulatedNode(SimulatedProcess):
                 raise make_divergence_error(self.name)
             if work is Work.TRAIN:
                 step, started_at = await share.begin_step(), self.clock.now()
+                share.prepare_step()
+                while len(share.upcoming) <= self.prefetched and await share.take():
+                    pass
                 await self._spend_stride(learner)
                 seconds = self.clock.now() - started_at
                 self.on_job_step(TrainedStep(step.number, learner.state.local_step, step.position, step.scaling))
