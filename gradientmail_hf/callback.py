@@ -24,6 +24,7 @@ from gradientmail_core import ConfigurationError, Mailbox, plugin
 from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, count_samples, describe_fixed_order
 from gradientmail_core.session import Algorithm
 from gradientmail_hf import data, internals, late_join
+from gradientmail_hf.evaluations import skip_without_metrics
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
 from gradientmail_hf.side_effects import HubPushes, OutputDirectory, save_in_turns
@@ -118,6 +119,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         internals.wrap_method(trainer, "evaluate", self._wrap_evaluate)
         internals.wrap_method(trainer, internals.SAVE_CHECKPOINT, self._wrap_save)
         if self.split_work:
+            internals.wrap_method(trainer, internals.EVALUATE, self._wrap_due_evaluation)
+            internals.wrap_method(trainer, internals.DETERMINE_BEST, skip_without_metrics)
             HubPushes(trainer, self._training)
             save_in_turns(trainer)
 
@@ -172,11 +175,29 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
 
         return evaluate
 
+    def _wrap_due_evaluation(self, stock: internals.Method) -> internals.Method:
+        def offer_to_job(*args: object, **kwargs: object) -> object:
+            job = self._job
+            if job is None or job.shared.evaluations is None or job.evaluator.is_running:
+                return stock(*args, **kwargs)
+            if self._training.node is None:  # it has all results, and a further one would be only this node's
+                return None
+            is_start = bool(kwargs.get("skip_scheduler"))
+            return job.evaluator.offer(job.shared.evaluations, lambda: stock(*args, **kwargs), is_start=is_start)
+
+        return offer_to_job
+
+    @property
+    def _shares_evaluations(self) -> bool:
+        return self._job is not None and self._job.shared.evaluations is not None
+
     def _wrap_save(self, stock: internals.Method) -> internals.Method:
         def leave_and_save(*args: object, **kwargs: object) -> object:
             """Leave before the last checkpoint, if another callback, such as early stopping, ended the training."""
             if self._trainer is not None and self._trainer.control.should_training_stop:
-                self._leave()
+                strategies = self._trainer.args.save_strategy, self._trainer.args.eval_strategy
+                if not (self._shares_evaluations and strategies == ("steps", "epoch")):  # then one is still to come
+                    self._leave()
             return stock(*args, **kwargs)
 
         return leave_and_save
@@ -213,7 +234,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             late_join.shift_old_loop(caller.trainer, self._fast_forward)
             if state.global_step >= state.max_steps:
                 control.should_training_stop = True
-                self._leave()
+                if not self._shares_evaluations:  # the other callbacks aren't ready for the results
+                    self._leave()
         except BaseException as error:
             self._abort(f"{type(error).__name__} while joining")
             raise
@@ -249,14 +271,14 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         if training.node.is_overtaken and self._trainer is not None:
             access.tell(plugin.describe_overtaken(state.global_step, state.max_steps))
             late_join.skip_to_end(self._trainer, kwargs["train_dataloader"], control)
-        if state.global_step >= state.max_steps:
+        if state.global_step >= state.max_steps and not (self._shares_evaluations and args.eval_strategy != "no"):
             self._leave()
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
         """Leave if this was the last epoch."""
-        if control.should_training_stop:
+        if control.should_training_stop and not (self._shares_evaluations and control.should_evaluate):
             self._leave()
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object) -> None:
@@ -265,7 +287,9 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         if not isinstance(logs, MutableMapping):
             return
         if "train_runtime" in logs:  # the summary at the end
+            summary, state.log_history[-1:] = state.log_history[-1:], []  # it follows the job's last results
             self._leave()
+            state.log_history.extend(summary)
         if "loss" in logs and self._training.node is not None:
             self._training.node.report_loss(logs["loss"])
         if "loss" in logs or "train_runtime" in logs:
@@ -291,6 +315,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     ) -> None:
         """Leave if no earlier event showed the end."""
         self._leave()
+        if self._job is not None:
+            self._job.show_stop()
         self._directory.release()
 
     # -- one training --------------------------------------------------------------------------------------

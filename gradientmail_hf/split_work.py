@@ -10,11 +10,12 @@ from functools import partial
 from typing import cast
 
 from torch import Tensor
-from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
+from transformers import DefaultFlowCallback, Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan
+from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan, Saving
 from gradientmail_core.plugin.torch import TrainerSchedules, count_dataset, find_ranks, open_loader
 from gradientmail_hf.data import steps_per_epoch
+from gradientmail_hf.evaluations import TrainerEvaluator
 from gradientmail_hf.internals import Method, get_loss_sum, load_random_state, start_averages_at
 from gradientmail_hf.late_join import find_stepped_schedulers, skip_schedules
 from gradientmail_hf.skipped_steps import TrainerSteps
@@ -22,6 +23,8 @@ from gradientmail_hf.skipped_steps import TrainerSteps
 
 class TrainerJob(JobLoop):
     """The job of a trainer that is about to train on ``loader``."""
+
+    evaluator: TrainerEvaluator
 
     def __init__(self, trainer: Trainer, loader: Iterable[object], tell: Callable[[str], None]) -> None:
         self._trainer, self._loader = trainer, loader
@@ -43,23 +46,24 @@ class TrainerJob(JobLoop):
             ranks=find_ranks(args.world_size),
         )
         intervals = [*_find_intervals(args, state), AwaitedSteps(is_awaited=self.steps.is_awaited)]
-        return JobPlan(self._job, source, intervals, state.global_step)
+        every = {"steps": state.save_steps, "epoch": self._job.epoch_steps}.get(args.save_strategy, 0)
+        saving = Saving((Interval(every),), args.save_total_limit)
+        return JobPlan(self._job, source, intervals, state.global_step, saving=saving)
+
+    def adopt(self) -> None:
+        self._job = self.shared.job  # with packing, the first node may have a few steps more or fewer
+        self._trainer.state.max_steps = self._job.steps
+        self.evaluator = TrainerEvaluator(self._trainer, self._job)
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
-        self._job = self.shared.job  # with packing, the first node may have a few steps more or fewer
-        self._trainer.state.max_steps = self._job.steps
-        self.shared.wait_for_step()
+        super().begin()
         self._move_to(self.shared.position)
         start_averages_at(self._trainer, self.shared.position)
 
     def run_epoch(self, stock: Method, arguments: Mapping[str, object]) -> None:
         """Train until the job reaches the end of an epoch. ``stock`` is the Trainer's ``_run_epoch``."""
         trainer, handler = self._trainer, self._trainer.callback_handler
-        if not self.shared.wait_for_step():  # other nodes have finished a stage that began with this epoch
-            self._move_to(self._job.steps)
-            trainer.control.should_training_stop = True
-            return
         end_epoch, has_ended = handler.on_epoch_end, False
         checkpoint = (
             arguments.get("resume_from_checkpoint") if arguments["epoch"] == arguments["epochs_trained"] else None
@@ -75,7 +79,7 @@ class TrainerJob(JobLoop):
         try:
             if isinstance(checkpoint, str):
                 load_random_state(trainer, checkpoint)
-            while not has_ended:
+            while not has_ended and self._has_step():
                 batches = self._begin_step()
                 one_step = {
                     "train_dataloader": batches,
@@ -85,6 +89,13 @@ class TrainerJob(JobLoop):
                 stock(**{**arguments, **one_step, "resume_from_checkpoint": None})
         finally:
             del vars(handler)["on_epoch_end"]
+
+    def _has_step(self) -> bool:
+        """Wait for a step. If the job ends meanwhile, end the training."""
+        if not (has_step := self.shared.wait_for_step()):
+            self._move_to(self.shared.position)
+            self._trainer.control.should_training_stop = True
+        return has_step
 
     def _begin_step(self) -> list[object]:
         before, batches = self._trainer.state.global_step, list(self.shared.begin_step().batches)
@@ -102,11 +113,20 @@ class TrainerJob(JobLoop):
             control.should_training_stop = control.should_evaluate = control.should_save = False
         self._counted_steps += position - expected
         self._move_to(position)
+        if not has_step:
+            if position > expected:  # other nodes have trained the last steps of this one
+                DefaultFlowCallback().on_step_end(self._trainer.args, self._trainer.state, control)
+            control.should_training_stop = True
         # The Trainer divides the sum of the losses by the steps on its counter.
         if self._counted_steps != 1:
             loss = get_loss_sum(self._trainer)
             loss.add_((loss - self._loss_before) * (self._counted_steps - 1))
         return has_step
+
+    def show_stop(self) -> None:
+        """After the training, set the counters to the step of an early stop. The model is that of this step."""
+        if self.shared.stop_step is not None:
+            self._move_counters(self.shared.stop_step)
 
     def _move_to(self, position: int) -> None:
         self._schedules.move_to(position)

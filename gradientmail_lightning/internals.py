@@ -2,7 +2,8 @@
 
 import signal
 import threading
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import FrameType
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from torch.optim import Optimizer
 
-from gradientmail_core.plugin import TERMINATION, check_internals
+from gradientmail_core.plugin import TERMINATION, check_internals, replacing
 from gradientmail_core.plugin.torch import is_a
 
 if TYPE_CHECKING:
@@ -21,6 +22,10 @@ if TYPE_CHECKING:
 VERSIONS: Final = "2.4 to 2.6"
 _NAMES: Final = (
     "_checkpoint_connector._loaded_checkpoint",
+    "_checkpoint_connector._get_loops_state_dict",
+    "_logger_connector._callback_metrics",
+    "_logger_connector._first_loop_iter",
+    "_logger_connector.log_eval_end_metrics",
     "_signal_connector._sigterm_notifier_fn",
     "fit_loop._combined_loader",
     "fit_loop._data_fetcher",
@@ -137,6 +142,89 @@ def reset_accumulation(trainer: "Trainer") -> None:
 def list_save_intervals(trainer: "Trainer") -> list[int]:
     """Return the ``every_n_train_steps`` of each checkpoint callback, or 0."""
     return [getattr(callback, "_every_n_train_steps", 0) for callback in trainer.checkpoint_callbacks]
+
+
+def is_accumulating(trainer: "Trainer") -> bool:
+    """Return whether the current step has further batches."""
+    return trainer.fit_loop.epoch_loop._should_accumulate()
+
+
+def save_loops(trainer: "Trainer") -> object:
+    """Return the counters from which a checkpoint continues."""
+    return trainer._checkpoint_connector._get_loops_state_dict()
+
+
+@contextmanager
+def showing_step(trainer: "Trainer", step: int, epoch: int) -> Iterator[None]:
+    """Within this context, the counters are those of a validation after ``step``."""
+    steps, epochs = step - trainer.global_step // count_optimizers(trainer), epoch - trainer.current_epoch
+    add_steps(trainer, steps)
+    add_epochs(trainer, epochs)
+    try:
+        with replacing(trainer.fit_loop.epoch_loop, _batches_that_stepped=step - 1):
+            yield
+    finally:
+        add_steps(trainer, -steps)
+        add_epochs(trainer, -epochs)
+
+
+@contextmanager
+def validating(trainer: "Trainer") -> Iterator[None]:
+    """Within this context the trainer can validate, even from a hook of its training."""
+    with (
+        replacing(trainer.state, stage=trainer.state.stage),
+        replacing(trainer._logger_connector, _first_loop_iter=None, _current_fx=None),
+        replacing(trainer.lightning_module, _current_fx_name=None),
+    ):
+        trainer.validating = True
+        yield
+
+
+@contextmanager
+def keeping_metrics(trainer: "Trainer") -> Iterator[None]:
+    """What is logged within this context leaves no trace in the trainer's metrics."""
+    connector, names = trainer._logger_connector, ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
+    with replacing(connector, **{name: dict(getattr(connector, name)) for name in names}):
+        yield
+
+
+@contextmanager
+def filtering_logs(trainer: "Trainer", may_log: Callable[[Mapping[str, object]], bool]) -> Iterator[None]:
+    """Within this context, the metrics of a whole validation reach the loggers only if it ``may_log`` them."""
+    stock = trainer._logger_connector.log_eval_end_metrics
+    with replacing(trainer._logger_connector, log_eval_end_metrics=lambda logs: stock(logs) if may_log(logs) else None):
+        yield
+
+
+def log_metrics(trainer: "Trainer", metrics: dict[str, Any]) -> None:
+    """Pass the metrics of a whole validation to the loggers."""
+    trainer.logged_metrics.update(metrics)
+    trainer._logger_connector.log_eval_end_metrics(metrics)
+
+
+def end_validation(trainer: "Trainer", callbacks: Sequence[object]) -> None:
+    """While the trainer is :func:`validating`, call the last two hooks of a validation on these ``callbacks``."""
+    module = trainer.lightning_module
+    for hook in ("on_validation_epoch_end", "on_validation_end"):
+        module._current_fx_name = hook
+        for callback in callbacks:
+            getattr(callback, hook)(trainer, module)
+        trainer._logger_connector.on_epoch_end()
+    trainer._logger_connector.reset_results()
+    trainer.fit_loop.epoch_loop.val_loop._has_run = True
+    note_validation(trainer)
+
+
+def note_validation(trainer: "Trainer") -> None:
+    """If the trainer validates by the clock, let its interval begin again."""
+    vars(trainer)["_last_val_time"] = time.monotonic()
+
+
+def save_if_best(trainer: "Trainer", callback: Any) -> None:
+    """Let a ``ModelCheckpoint`` that saves by steps or by time judge the current metrics."""
+    metrics = callback._monitor_candidates(trainer)
+    callback._save_topk_checkpoint(trainer, metrics)
+    callback._save_last_checkpoint(trainer, metrics)
 
 
 def dump_checkpoint(trainer: "Trainer") -> dict[str, Any]:

@@ -6,10 +6,11 @@ Lightning then steps, logs, validates, saves and ends epochs as usual.
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, cast
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan
+from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan, Saving
 from gradientmail_core.plugin.torch import (
     ScriptSchedules,
     TrainerSchedules,
@@ -19,6 +20,8 @@ from gradientmail_core.plugin.torch import (
     open_loader,
 )
 from gradientmail_lightning import internals
+from gradientmail_lightning.decisions import TrainerDecisions
+from gradientmail_lightning.evaluations import TrainerEvaluator
 from gradientmail_lightning.late_join import step_scheduler
 from gradientmail_lightning.skipped_steps import TrainerSteps
 
@@ -78,6 +81,8 @@ class TrainerJob(JobLoop):
     be shared.
     """
 
+    evaluator: TrainerEvaluator
+
     def __init__(self, trainer: "Trainer", begin_epoch: Callable[[], None], tell: Callable[[str], None]) -> None:
         self._begin_epoch, self.steps = begin_epoch, TrainerSteps(trainer, tell)
         self._trainer, self._loop, self._loader = trainer, trainer.fit_loop.epoch_loop, _find_loader(trainer)
@@ -102,6 +107,8 @@ class TrainerJob(JobLoop):
         )
         self.batches_left = self._batches_read = 0
         self._is_in_step = False
+        self.decisions = TrainerDecisions(trainer, self._position, tell)
+        self._attached = ExitStack()
 
     def describe(self) -> JobPlan:
         source = open_loader(
@@ -112,21 +119,34 @@ class TrainerJob(JobLoop):
             ranks=find_ranks(self._trainer.world_size),
             reads_ahead=False,
         )
-        return JobPlan(self._job, source, self._find_intervals(), self._position)
+        return JobPlan(self._job, source, self._find_intervals(), self._position, saving=self._find_saving())
 
-    def begin(self) -> None:
-        """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
+    def adopt(self) -> None:
         if self.shared.job != self._job:  # with packing, the first node may have a few steps more or fewer
             self._job, self._epoch_steps = self.shared.job, self.shared.job.epoch_steps
             self._batches = self._loader.length = self._epoch_steps * self._accumulate
             internals.set_epoch_length(self._trainer, self._batches)
+        self.decisions.steps = self._job.steps
+        self.evaluator = TrainerEvaluator(self._trainer, self, self.decisions, self._list_validations())
+
+    def begin(self) -> None:
+        """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
         self._loader.job_batches = self._read_batches()
         if self._is_automatic:
             # The last step of an epoch may have fewer batches, and a node may train it anywhere in its own epoch.
             internals.set_accumulation(self._trainer, lambda: self._batches_read == 1, lambda: self.batches_left > 0)
-        if self.wait_for_step():
-            self._move_to(self.shared.position)
+        if self.shared.evaluations is not None:
+            self._attached.enter_context(self.evaluator.attached())
+        super().begin()
+        self._move_to(self.shared.position)
         self._move_epochs(self._position // self._epoch_steps)
+
+    def catch_up(self) -> None:
+        """When all callbacks have begun, give them the job's results so far, and wait for the first step."""
+        with internals.interruptible_waits():
+            self.wait_for_step()
+        self._move_epochs(self._position // self._epoch_steps)
+        self.decisions.first_step = self._position
 
     def finish_step(self) -> None:
         self._is_in_step = False
@@ -141,6 +161,7 @@ class TrainerJob(JobLoop):
         if not has_step:
             # In manual optimization, the counter lacks the steps that an optimizer has left out.
             self._trainer.should_stop |= position > self._position or not self._is_automatic
+            self._trainer.should_stop |= self.shared.stop_step is not None
             self._move_to(position)
         elif position < self._position:  # the trainer was about to end
             self._move_to(position)
@@ -151,6 +172,10 @@ class TrainerJob(JobLoop):
     def close(self) -> None:
         """Give the trainer its own loader and accumulation back, and release the loader's workers."""
         self.steps.show_own()
+        self._attached.close()
+        if (step := self.shared.stop_step) is not None and step != self._position:  # the model is that of this step
+            self._move_steps(step)
+            self._move_epochs(-(-step // self._epoch_steps))
         self._loader.job_batches = None
         internals.reset_accumulation(self._trainer)
         super().close()
@@ -206,6 +231,26 @@ class TrainerJob(JobLoop):
                     and not count % config.frequency
                 ):
                     step_scheduler(self._trainer, config, position + 1, epoch)
+
+    def _list_validations(self) -> list[int]:
+        """Return the steps in which the trainer validates, unless it does so by the clock."""
+        trainer, steps = self._trainer, set[int]()
+        if not trainer.enable_validation or trainer.val_check_batch in (None, math.inf):
+            return []
+        every, epochs = int(trainer.val_check_batch or 1), trainer.check_val_every_n_epoch
+        for epoch in range((epochs or 1) - 1, -(-self._job.steps // self._epoch_steps), epochs or 1):
+            first = every - (0 if epochs else epoch * self._batches % every)
+            batches = range(first, self._batches + 1, every)
+            steps.update(epoch * self._epoch_steps + math.ceil(count / self._accumulate) for count in batches)
+        return sorted(step for step in steps if step <= self._job.steps)
+
+    def _find_saving(self) -> Saving:
+        callbacks = self._trainer.checkpoint_callbacks
+        saves = [steps / self._optimizer_steps for steps in internals.list_save_intervals(self._trainer)]
+        saves += [(getattr(one, "every_n_epochs", 0) or 0) * self._epoch_steps for one in callbacks]
+        # One is Lightning's default, and no way back.
+        limits = [limit for one in callbacks if (limit := getattr(one, "save_top_k", 1)) > 1]
+        return Saving(tuple(map(Interval, saves)), max(limits, default=None))
 
     def _find_intervals(self) -> list[Interval]:
         trainer = self._trainer

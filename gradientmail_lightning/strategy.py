@@ -190,6 +190,12 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             self._optimizer_stepped = True  # can't tell whether it was skipped
         return result
 
+    def on_train_start(self) -> None:
+        """The stock hook, which follows those of the callbacks and the module."""
+        super().on_train_start()
+        if self._job is not None:
+            self._job.catch_up()
+
     def on_train_batch_start(self, batch: object, batch_idx: int) -> None:
         """The stock hook, which is the last one before the training step."""
         super().on_train_batch_start(batch, batch_idx)
@@ -232,8 +238,11 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         self, checkpoint: dict[str, object], filepath: str | Path, storage_options: object = None
     ) -> None:
         """The stock method. Checkpoints of the last step are noted, to be saved again with the merged parameters."""
+        own_loops = self._job.decisions.own_loops if self._job is not None else None
+        if own_loops is not None:  # it is named after an earlier step, but must continue where its schedulers are
+            checkpoint["loops"] = own_loops
         super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
-        if self._training.node is not None:
+        if self._training.node is not None and own_loops is None:
             step = cast(int, checkpoint["global_step"])
             self._saved_files = {path: saved for path, saved in self._saved_files.items() if saved.step == step}
             self._saved_files[os.fspath(filepath)] = SavedFile(step, weights_only="optimizer_states" not in checkpoint)
@@ -412,6 +421,8 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         units = self._shared_datasets.state()
         if units:
             state["units"] = units
+        if self._job is not None and self._job.shared.evaluations is not None:
+            state["decisions"] = dict(self._job.decisions.reached)
         if self.stages.current.number:
             state["stage"] = self.stages.current.state_dict()
         if self._training.node is not None and self._training.node.is_leader:
@@ -466,6 +477,8 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             return
         loaded, self._loaded_state = self._loaded_state, {}
         job = TrainerJob(trainer, self._training.follow_unfreezing, self._tell) if self.split_work else None
+        if job is not None:
+            job.decisions.restore(loaded.get("decisions"))
         access, self._steps = LightningAccess(trainer, self, job), 0
         # With remote checkpoints, a new strategy stands for a restart, also if none of them is usable.
         is_restart = self.remote_checkpoint_every is not None and self._remote_checkpoint.is_unused

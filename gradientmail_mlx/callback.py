@@ -118,7 +118,7 @@ class NodeCallback(TrainingCallback):
 
     def on_val_loss_report(self, val_info: Mapping[str, float]) -> None:
         """Pass the report on."""
-        if self._next_callback is not None:
+        if self._next_callback is not None and not (self._job is not None and self._job.is_validation_deferred):
             iteration = self._previous_iterations + int(val_info["iteration"])
             self._next_callback.on_val_loss_report({**val_info, "iteration": iteration})
 

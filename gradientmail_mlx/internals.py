@@ -13,6 +13,9 @@ from gradientmail_core.plugin import check_internals
 
 VERSIONS: Final = "0.32"
 
+Report = Callable[[int, float, float], None]
+"""Prints the iteration, the loss and the seconds of a validation."""
+
 
 class Schedules:
     """The schedules of an optimizer before its job. MLX computes them from the optimizer's step."""
@@ -40,8 +43,16 @@ def find_train() -> FunctionType:
     return train
 
 
-def copy_train(count: Callable[[], Iterator[int]], get_iteration: Callable[[], int]) -> Callable[..., object]:
-    """Return a ``train`` that reports, validates and saves by another ``count``, with a progress bar that can jump."""
+def copy_train(
+    count: Callable[[], Iterator[int]],
+    get_iteration: Callable[[], int],
+    evaluate: Callable[..., float],
+    wrap_report: Callable[[Report], Report],
+) -> Callable[..., object]:
+    """Return a ``train`` that reports, validates and saves by another ``count``, with a progress bar that can jump.
+
+    It validates with ``evaluate``, and prints the result through ``wrap_report``.
+    """
 
     def make_progress_bar(*args: object, **kwargs: object) -> object:
         bar = vars(stock)["TrainUI"](*args, **kwargs)
@@ -53,9 +64,9 @@ def copy_train(count: Callable[[], Iterator[int]], get_iteration: Callable[[], i
                 advance()
             shown = max(shown, get_iteration())
 
-        bar.advance = catch_up
+        bar.advance, bar.report_val = catch_up, wrap_report(bar.report_val)
         return bar
 
     train = find_train()
-    names = {**train.__globals__, "range": lambda *_: count(), "TrainUI": make_progress_bar}
+    names = {**train.__globals__, "range": lambda *_: count(), "TrainUI": make_progress_bar, "evaluate": evaluate}
     return FunctionType(train.__code__, names, train.__name__, train.__defaults__, train.__closure__)

@@ -2,13 +2,14 @@
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence, Sized
-from typing import cast
+from typing import Any, cast
 
 from mlx_lm.tuner import trainer as stock
 
-from gradientmail_core.plugin import Interval, Job, JobLoop, JobPlan, Ranks, StreamSource, Training
+from gradientmail_core.plugin import Interval, Job, JobLoop, JobPlan, Ranks, Saving, StreamSource, Training
 from gradientmail_mlx.data import Batch
-from gradientmail_mlx.internals import Schedules, copy_train
+from gradientmail_mlx.evaluations import TrainerEvaluator
+from gradientmail_mlx.internals import Report, Schedules, copy_train
 
 
 class TrainerJob(JobLoop):
@@ -16,6 +17,8 @@ class TrainerJob(JobLoop):
 
     mlx-lm drops iterations at the end that are too few for a step, so the job leaves them out.
     """
+
+    evaluator: TrainerEvaluator | None = None
 
     def __init__(
         self,
@@ -42,6 +45,7 @@ class TrainerJob(JobLoop):
             StreamSource(self._open_pass, accumulate, Ranks(), span_passes=True, dataset=self._dataset),
             [Interval(every / accumulate) for every in intervals],
             is_restored=self.is_restored,
+            saving=Saving((Interval(args.steps_per_save / accumulate),)),
         )
 
     def _open_pass(self, number: int) -> Iterator[Batch]:
@@ -51,7 +55,22 @@ class TrainerJob(JobLoop):
 
     def make_train(self) -> Callable[..., object]:
         """Return mlx-lm's ``train`` for this job. Its batches must come from :meth:`read_batch`."""
-        return copy_train(self._count_iterations, lambda: self._iteration)
+        return copy_train(self._count_iterations, lambda: self._iteration, self._evaluate, self._wrap_report)
+
+    @property
+    def is_validation_deferred(self) -> bool:
+        """Whether mlx-lm's last validation had no result, because the job makes it."""
+        return self.evaluator is not None and self.evaluator.is_deferred
+
+    def _evaluate(self, **arguments: Any) -> float:
+        if self.evaluator is None or self.shared.evaluations is None:
+            return cast(float, stock.evaluate(**arguments))
+        return self.evaluator.offer(self.shared.evaluations, self._iteration, **arguments)
+
+    def _wrap_report(self, report: Report) -> Report:
+        if self.evaluator is not None:
+            self.evaluator.show = report
+        return lambda *values: None if self.is_validation_deferred else report(*values)
 
     def read_batch(self) -> Batch:
         """Return the batch of the iteration that begins."""
@@ -69,11 +88,14 @@ class TrainerJob(JobLoop):
                 yield iteration
             self._count_step()
         self._schedules.move_to(shared.position)
+        self._training.conclude()
 
     def finish(self) -> bool:
         """After the last known step of this node, wait for the job's end. Return False if another step turns up."""
         self._count_step()
-        return not self.shared.wait_for_step()
+        if has_ended := not self.shared.wait_for_step():
+            self._training.conclude()
+        return has_ended
 
     def _count_step(self) -> None:
         if self._is_in_step:

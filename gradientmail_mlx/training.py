@@ -25,6 +25,7 @@ from gradientmail_core.plugin.mlx import MlxProcesses, sample_weights
 from gradientmail_core.session import Algorithm
 from gradientmail_mlx.callback import DataOptions, NodeCallback, expect_end_of_others, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
+from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Schedules
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.split_work import TrainerJob
@@ -90,6 +91,7 @@ def train(
         run.set_options(locals())
     else:
         run = given = plugin.SessionOptions(session)
+        run.evaluate = evaluate
         _warn_ignored(
             **given.compare_protection(secret, encrypt=encrypt),
             min_nodes=min_nodes != plugin.DEFAULT_MIN_NODES,
@@ -117,6 +119,10 @@ def train(
         )
         access.job = job = TrainerJob(training, args, access.schedules, train_dataset, open_batches)
         args = replace(args, iters=args.iters - args.iters % args.grad_accumulation_steps)
+        if val_dataset:
+            job.evaluator = TrainerEvaluator(
+                model, args, training_callback, dataset=val_dataset, loss=loss, iterate_batches=iterate_batches
+            )
     run_loop = stock.train if job is None else job.make_train()
     try:
         node_session = training.join(access, run.fixed_name, from_checkpoint=access.checkpoint is not None)

@@ -6,6 +6,8 @@ from enum import StrEnum, auto
 from typing import NamedTuple, Protocol
 
 from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.job.evaluation_plan import EvaluationPlan
+from gradientmail_core.job.evaluations import JobEvaluations
 from gradientmail_core.job.pace import JobPace
 from gradientmail_core.job.position import Interval, choose_position
 from gradientmail_core.protocol.job_records import Job
@@ -19,8 +21,12 @@ class Work(StrEnum):
     """Call ``begin_step`` and ``prepare_step``, train, then ``count_begun``, the learner's step and ``finish_step``."""
     REST = auto()
     """Call ``rest``, because there is no step for this node now, or more nodes would harm the model."""
+    EVALUATE = auto()
+    """Call ``end_rest``, and make the evaluation that the node has claimed."""
+    DECIDE = auto()
+    """Pass the next result of an evaluation to the script."""
     FINISH = auto()
-    """Leave: the model holds the result of the whole job."""
+    """Get the last results and leave: the model holds the result of the whole job, or that was stopped early."""
 
 
 class Step(NamedTuple):
@@ -35,6 +41,11 @@ class Worker(Protocol):
     """What the job knows of the node and of its model. Each algorithm that can share a job has one."""
 
     pace: JobPace
+    evaluations: JobEvaluations | None
+
+    @property
+    def is_all_merged(self) -> bool:
+        """Whether the model contains no training beyond its merges."""
 
     def begin(self, wanted: StepSet) -> None:
         """Follow these steps into the merged model from now on."""
@@ -78,6 +89,10 @@ class JobShare:
         self._estimate = self.position = 0
         self.job = Job(0)
         self.stride = 1
+        self.evaluations = worker.evaluations
+        self._earlier = 0
+        self._trainers_turn = 0
+        """A node that is alone leaves the evaluation after this step to its trainer, which is about to get there."""
         self.upcoming: tuple[int, ...] = ()
         """The steps that were handed out and aren't finished, in the order in which they are trained."""
 
@@ -88,7 +103,10 @@ class JobShare:
 
         The trainer's counter is at ``position`` already. It will stop at the ends of ``intervals`` and epochs.
         """
-        self._worker.begin(await self._claims.open(job, earlier))
+        self._worker.begin(wanted := await self._claims.open(job, earlier))
+        self._earlier = job.steps - len(wanted)
+        if self.evaluations is not None:
+            await self.evaluations.open(job.steps)
         self.job, self._intervals = job, (*intervals, Interval(job.epoch_steps))
         self._estimate = job.steps if self.is_complete else min(self._estimate_position(), job.steps - 1)
         self.position = max(self._estimate, position)
@@ -98,6 +116,8 @@ class JobShare:
         if self._has_result:
             self.position = self.job.steps
             return Work.FINISH
+        if (work := await self._find_evaluation_work()) is not None:
+            return work
         self.upcoming = await self._claims.review(self.upcoming)
         if not self.upcoming and not await self.take():
             return Work.REST
@@ -125,6 +145,8 @@ class JobShare:
     async def begin_step(self) -> Step:
         """Return the step to train. The one after it is taken now, because a trainer must know its last step."""
         number, steps = self.upcoming[0], self.job.steps
+        if self.evaluations is not None and self.evaluations.is_alone and self._trainers_turn < steps:
+            self.evaluations.plan = self.evaluations.plan.without_step(self._trainers_turn)  # it didn't want to
         self._begun |= StepSet.between(number, number + 1)
         is_last = len(self.upcoming) == 1 and not await self.take()
         self.position = steps if is_last else choose_position(self.position, self._estimate + 1, steps, self._intervals)
@@ -151,6 +173,7 @@ class JobShare:
     async def finish_step(self, seconds: float) -> None:
         """Note that the step has ended after so many seconds."""
         self.upcoming = self.upcoming[1:]
+        self._trainers_turn = self.position
         self._claims.finish_step(seconds)
         self._estimate = self._estimate_position()
 
@@ -161,6 +184,73 @@ class JobShare:
         self._worker.rest(skipped)
         self._has_result = self.is_complete
         return not self._has_result
+
+    # -- evaluations ---------------------------------------------------------------------------------------
+
+    def follow_evaluations(self, plan: EvaluationPlan, decided_step: int | None = None) -> None:
+        """Make evaluations by this ``plan``, and hand out their results after ``decided_step``, or all of this run."""
+        assert self.evaluations is not None, "the run's format has them"
+        self.evaluations.plan = plan
+        self.evaluations.decided_step = (self._earlier or -1) if decided_step is None else decided_step
+
+    async def offer_evaluation(self, step: int) -> bool:
+        """The trainer wants to evaluate after ``step``. Return whether it does; otherwise the job will."""
+        evaluations, self._trainers_turn = self.evaluations, -1
+        assert evaluations is not None, "the run's format has them"
+        evaluations.plan = evaluations.plan.with_step(step)
+        is_next = list(evaluations.find_unclaimed(step)) == [step] and not evaluations.undecided
+        return is_next and evaluations.is_alone and await evaluations.claim(step, len(self.done))
+
+    async def next_until_decided(self, step: int) -> Work:
+        """Return the work of a node that waits for all results up to ``step``. It rests with :meth:`publish`."""
+        evaluations, merged = self.evaluations, len(self.done)
+        if evaluations is None:
+            return Work.FINISH
+        step = min(step, max(merged, self.job.steps - 1))
+        is_pending, is_ready = evaluations.is_pending(step), self._worker.is_all_merged or self.is_complete
+        if is_pending and is_ready and await evaluations.claim_due(merged, step, is_waiting=True):
+            return Work.EVALUATE
+        if evaluations.next_result is not None and (is_pending or step < 0):
+            return Work.DECIDE
+        return Work.REST if is_pending else Work.FINISH
+
+    async def next_until_merged(self) -> Work:
+        """Return the work of a node that waits for the merge of its steps. It rests with :meth:`publish`."""
+        return Work.FINISH if self._has_result or self._worker.is_all_merged else Work.REST
+
+    def publish(self) -> bool:
+        """Like :meth:`rest`, also in the middle of a step."""
+        if not self._has_result:
+            self._worker.rest(NO_STEPS)
+            self._has_result = self.is_complete
+        return True
+
+    async def end_rest(self) -> None:
+        """Take no snapshots until the next step or rest, so that the model can hold other parameters."""
+        self._worker.resume()
+
+    @property
+    def stop_step(self) -> int | None:
+        """The step after which the job was stopped early, if it was."""
+        stop = self.evaluations.decisions.stop if self.evaluations is not None else None
+        return None if stop is None else stop.step
+
+    async def _find_evaluation_work(self) -> Work | None:
+        evaluations, merged = self.evaluations, len(self.done)
+        if evaluations is None or self.is_complete:
+            return None
+        is_trainers_turn = evaluations.is_alone and merged == self._trainers_turn
+        if await evaluations.claim_due(merged, merged - is_trainers_turn):
+            self.is_held_back = True  # so the position catches up afterwards
+            return Work.EVALUATE
+        if evaluations.next_result is not None:
+            return Work.DECIDE
+        if self.stop_step is None:
+            return None
+        self.is_held_back = False
+        return Work.REST if evaluations.undecided else await self.next_until_merged()
+
+    # -- reading -------------------------------------------------------------------------------------------
 
     @property
     def keeps_quality(self) -> bool:

@@ -12,13 +12,17 @@ from gradientmail_core.adapters.step_counters.step_condition import find_conditi
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback, combine_callbacks, join_names
+from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.job.position import AwaitedSteps, Interval
+from gradientmail_core.job.saving import Saving
 from gradientmail_core.patterns.shared_passes import SharedPasses
+from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions, check_data_options
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess, check_internals
 from gradientmail_core.plugin.training import Training
+from gradientmail_core.protocol.decision_log import Call, Monitor, Result, rank_results
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT
 from gradientmail_core.protocol.job_records import Job
@@ -40,6 +44,7 @@ from gradientmail_core.session.migration.translation import translate_progress
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
 from gradientmail_core.session.once import Once
 from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval
+from gradientmail_core.session.shared_evaluations import Evaluator, Outcome, SharedEvaluations, copy_metrics
 from gradientmail_core.session.stages.earlier_trainings import Recipe, Samples
 from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.stopping.sigterm import TERMINATION

@@ -64,7 +64,9 @@ class TrainerOptions:
     * ``own_order``: read other samples than every other node.
     * ``max_batch_size``: with ``global_batch_size``, the largest batch of one process.
     * ``follow_run``: start at the run's current step, so that the trainer's steps and epochs hold for the whole run.
-    * ``evaluate``: ``"global"`` evaluates the last merged parameters while training, ``"local"`` the node's own.
+    * ``evaluate``: with ``"global"`` each node evaluates the last merged parameters while training, with ``"local"``
+      its own (default: with ``split_work``, one node evaluates the merged ones for all; else ``"local"``). A job that
+      chooses its best model, its rate or its end by a metric always evaluates once.
     * ``callbacks``: functions that receive every event of the session, instead of the one that prints the important
       events.
     """
@@ -95,7 +97,8 @@ class TrainerOptions:
         self.own_order: bool = given["own_order"]
         self.max_batch_size: int | None = given["max_batch_size"]
         self.follows_run: bool = given.get("follow_run", True)
-        self.evaluates_committed: bool = given["evaluate"] == "global"
+        self.evaluate: EvaluationMode = given["evaluate"]
+        self.evaluates_committed = self.evaluate == "global"
         self._secret, self._encrypt, self._callbacks = given["secret"], given["encrypt"], given["callbacks"]
         self._has_stopped_saving = False
         self.stages = TrainerStages(self.mailbox, self.fixed_name, self._secret)
@@ -165,4 +168,4 @@ def check_data_options(*, tokens: object, max_batch_size: int | None, evaluate: 
     if max_batch_size is not None and max_batch_size < 1:
         raise ConfigurationError(f"max_batch_size is {max_batch_size}.", "Use 1 or more.")
     if evaluate not in get_args(EvaluationMode):
-        raise ConfigurationError(f"evaluate is {evaluate!r}.", "Use 'local' or 'global'.")
+        raise ConfigurationError(f"evaluate is {evaluate!r}.", "Use 'local' or 'global', or leave it out.")

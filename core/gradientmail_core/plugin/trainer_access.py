@@ -9,10 +9,12 @@ from dataclasses import dataclass
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.position import Interval
+from gradientmail_core.job.saving import Saving
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.remote_checkpoint import Checkpointable
+from gradientmail_core.session.shared_evaluations import Evaluator
 from gradientmail_core.session.shared_job import SharedJob
 from gradientmail_core.session.stages.earlier_trainings import Samples
 
@@ -29,6 +31,7 @@ class JobPlan:
     intervals: Sequence[Interval]
     position: int = 0
     is_restored: bool = False
+    saving: Saving | None = None
 
 
 class JobLoop(ABC):
@@ -36,14 +39,19 @@ class JobLoop(ABC):
 
     shared: SharedJob
     """The job in the current stage, which the training sets."""
+    evaluator: Evaluator | None = None
+    """The trainer's evaluations. The job makes them if there are ``shared.evaluations``."""
 
     @abstractmethod
     def describe(self) -> JobPlan:
         """Return the job. Each stage asks again."""
 
+    def adopt(self) -> None:  # noqa: B027  # not every trainer has to
+        """Take the length of ``shared.job``, and set the ``evaluator``."""
+
     def begin(self) -> None:
-        """Prepare the first step."""
-        self.wait_for_step()
+        """Prepare the first step. The trainer isn't ready for evaluations yet."""
+        self.shared.wait_for_work()
 
     def finish_step(self) -> None:
         """Note that the session has counted the step."""

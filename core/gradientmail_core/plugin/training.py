@@ -67,7 +67,11 @@ class Training:
             plan = job.describe()
             with trainer.waiting():
                 job.shared, self.job = _share(node, self._options, plan, StepSet.between(0, plan.position)), job
-                self._check_steps_left(job.shared.position, plan.position or plan.is_restored, job.shared.job.steps)
+                job.adopt()
+                self._share_evaluations(trainer, job)
+                shared = job.shared
+                if shared.stop_step is None and not (shared.evaluations and shared.evaluations.is_under_way):
+                    self._check_steps_left(shared.position, plan.position or plan.is_restored, shared.job.steps)
                 job.begin()
         return node
 
@@ -107,6 +111,12 @@ class Training:
         trainer, node, job = self._trainer, self.node, self.job
         if trainer is None or node is None or not (unfrozen := trainer.find_newly_trainable()):
             return
+        if job is not None and job.shared.evaluations is not None:
+            with trainer.waiting():
+                job.shared.evaluations.wait_for_results(job.shared.position)
+            if job.shared.stop_step is not None:
+                return
+        self.conclude()
         done = StepSet()
         with trainer.waiting():
             if job is not None:
@@ -120,10 +130,20 @@ class Training:
         node = self._join_stage(trainer, None)
         if job is not None:
             job.shared = _share(node, self._options, job.describe(), done)
+            self._share_evaluations(trainer, job)
 
     def evaluation(self) -> AbstractContextManager[object]:
         """Within this context no node waits for this one, and the model is the one that ``evaluate`` asks for."""
-        return nullcontext() if self.node is None else self.node.evaluation(committed=self._options.evaluates_committed)
+        if self.node is None or (self.job and self.job.evaluator and self.job.evaluator.is_running):
+            return nullcontext()
+        return self.node.evaluation(committed=self._options.evaluates_committed)
+
+    def conclude(self) -> None:
+        """Before the node leaves a job, get its last results and its best model. Safe to call twice."""
+        trainer, evaluations = self._trainer, self.job.shared.evaluations if self.job is not None else None
+        if trainer is not None and evaluations is not None and not trainer.is_stopping():
+            with trainer.waiting():
+                evaluations.conclude()
 
     def step_noise(self) -> AbstractContextManager[object]:
         """Use this around the forward pass: Python and NumPy then draw other numbers in each step of a job."""
@@ -146,6 +166,7 @@ class Training:
 
     def leave(self) -> None:
         """Wait for the rounds in flight, load the merged model, and leave. Does nothing outside of a run."""
+        self.conclude()
         if self.node is not None and self._trainer is not None:
             with self._trainer.waiting():
                 self.node.close()
@@ -175,6 +196,17 @@ class Training:
         if not self._options.split_work:
             self._follow_run(trainer, node)
         return node
+
+    def _share_evaluations(self, trainer: TrainerAccess, job: JobLoop) -> None:
+        evaluator, mode = job.evaluator, self._options.evaluate
+        if evaluator is None or (mode != "auto" and not evaluator.decides_by_metrics):
+            return
+        job.shared.share_evaluations(evaluator)
+        if mode == "local" and job.shared.evaluations is not None and evaluator.decided_step is None:
+            trainer.tell(
+                "this script decides by its evaluations, and all machines must decide alike. So one of them evaluates "
+                "the merged model for all, in spite of evaluate='local'."
+            )
 
     def _follow_run(self, trainer: TrainerAccess, node: NodeSession) -> None:
         """Let a trainer that makes all steps itself start at the run's step, and end with the run."""
@@ -207,6 +239,7 @@ def _share(node: NodeSession, options: TrainerOptions, plan: JobPlan, earlier: S
         earlier=earlier,
         position=plan.position,
         intervals=plan.intervals,
+        saving=plan.saving,
         own_order=options.own_order,
     )
 

@@ -1,22 +1,29 @@
 """Which parameters an evaluation sees: the node's own, or the merged ones, after which its own are put back."""
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Literal, TypeAlias
 
 from gradientmail_core import large_arrays
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.wiring import Parts
-from gradientmail_core.tensors.model import backup_parameters
+from gradientmail_core.tensors.model import FlatArray, backup_parameters
 
 logger = logging.getLogger("gradientmail")
 
-EvaluationMode: TypeAlias = Literal["local", "global"]
+EvaluationMode: TypeAlias = Literal["auto", "local", "global"]
 """Which parameters are validated: the node's own, or the last merged ones."""
 
-DEFAULT_EVALUATION: EvaluationMode = "local"
-"""A trainer evaluates the node's own parameters, as it would without a run. ``"global"`` means the merged ones."""
+DEFAULT_EVALUATION: EvaluationMode = "auto"
+"""In a shared job, one node evaluates the merged parameters for all. Otherwise this is ``"local"``."""
+
+
+def write_parameters(parts: Parts, parameters: Sequence[FlatArray]) -> None:
+    """Write the ``parameters`` of all fragments into the model."""
+    for layout, values in zip(parts.engine.layouts, parameters, strict=True):
+        with large_arrays.requiring_disk(values):
+            parts.model.write(layout, values)
 
 
 @contextmanager
@@ -32,9 +39,7 @@ def hold_merged_model(parts: Parts, joined: Joined) -> Iterator[bool]:
         waiting.loop.run(parts.engine.restore_parameters())
     write_back = backup_parameters(parts.model, layouts)
     try:
-        for layout, values in zip(layouts, learner.merged_parameters(), strict=True):
-            with large_arrays.requiring_disk(values):
-                parts.model.write(layout, values)
+        write_parameters(parts, learner.merged_parameters())
         yield True
     finally:
         waiting.update_model(write_back)

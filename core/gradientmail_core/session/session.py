@@ -59,7 +59,7 @@ from gradientmail_core.session.same_batches_warning import SameBatches
 from gradientmail_core.session.shared_job import SessionJob
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
-from gradientmail_core.session.stages.notebook_reruns import note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.stages.notebook_reruns import find_module, note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.stopping.leaving import Exit, choose_close_timeout
 from gradientmail_core.session.stopping.program_end import call_after_fork, call_at_exit
@@ -272,7 +272,9 @@ class Session:
             if self._ranks is not None:
                 joined.patterns.take_rank(self._ranks)
             if self._host.splits_work:
-                self._state.job = SessionJob(self._parts, joined, self._run_for_job, self._wait_for_job, started_at)
+                self._state.job = SessionJob(
+                    self._parts, joined, self._run_for_job, self._wait_for_job, started_at, self.pause
+                )
             elif self._own_order:
                 self._order.begin(self.data_seed(0), is_resumed=is_resumed)
                 self._same_batches = SameBatches(self._model, self._engine, self._state.waiting.loop)
@@ -305,7 +307,12 @@ class Session:
         model then holds the newest merged parameters that this node received. If no other node can aggregate, this one
         first stays until the others have finished.
         """
+        evaluations = self._state.job.evaluations if self._state.job is not None and self.is_joined else None
+        if evaluations is not None:
+            evaluations.restore_model()
         self._exit.close(within)
+        if evaluations is not None:
+            evaluations.write_final_model(is_last=True)
 
     def abort(self, reason: str = "aborted") -> None:
         """Leave the run at once and publish nothing more. The model keeps this node's own parameters.
@@ -479,6 +486,7 @@ class Session:
             use_own_seeds=self._use_own_seeds,
             url=self.mailbox_url,
             abort=self.abort,
+            module=find_module(getattr(self.model, "mirrored", self.model)),
         )
 
     def _run_on_leader(self, work: Callable[["Session"], T]) -> T:

@@ -3,7 +3,8 @@
 import sys
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING, Protocol, TypeVar, cast
 
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource, StepBatches
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
@@ -13,12 +14,15 @@ from gradientmail_core.diloco.node import Node
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.job.position import Interval
+from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.share import JobShare, Step, Work
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.session.job_data import JobData, NodeData
 from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
+from gradientmail_core.session.leader_evaluations import LeaderEvaluations
+from gradientmail_core.session.shared_evaluations import Evaluator, SharedEvaluations
 from gradientmail_core.session.step_rates import find_rate, watch_rates
 from gradientmail_core.session.training_thread import next_report
 from gradientmail_core.session.wiring import Parts
@@ -42,7 +46,13 @@ class SessionJob:
     """
 
     def __init__(
-        self, parts: Parts, joined: Joined, run: RunOnLoop, wait_for_news: Callable[[], None], started_at: float
+        self,
+        parts: Parts,
+        joined: Joined,
+        run: RunOnLoop,
+        wait_for_news: Callable[[], None],
+        started_at: float,
+        pause: Callable[[], AbstractContextManager[None]],
     ) -> None:
         engine, learner = parts.engine, joined.learner
         assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
@@ -52,6 +62,8 @@ class SessionJob:
         self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
         self.timer = JobTimer(parts, self.share, started_at)
         self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
+        evaluations = self.share.evaluations
+        self.evaluations = evaluations and LeaderEvaluations(self, evaluations, parts, joined.waiting, pause)
 
     def open(self, job: Job, earlier: StepSet, position: int, intervals: Sequence[Interval]) -> None:
         if self.share.is_open:
@@ -62,6 +74,11 @@ class SessionJob:
         self._run(self.share.open(job, earlier, position, intervals))
         self.timer.start(self._run(self.timer.read_background_clock()))
 
+    def keep_models(self, saving: Saving) -> None:
+        """Keep merged models in the store as the script keeps its checkpoints."""
+        if self.share.evaluations is not None:
+            self.share.evaluations.models.saving = saving
+
     def wait_for(self, work: Coroutine[object, None, T]) -> T:
         """Run ``work`` on the node's loop. Its time isn't part of a step."""
         with self.timer.waiting():
@@ -69,10 +86,14 @@ class SessionJob:
 
     def wait_for_work(self) -> Work:
         """Rest until there is other work, and return that."""
+        return self.rest_until(self.share.next_work, self.share.rest)
+
+    def rest_until(self, find_work: Callable[[], Coroutine[object, None, Work]], rest: Callable[[], bool]) -> Work:
+        """Call ``rest`` until ``find_work`` has other work, and return that."""
         started_at, report_after = time.monotonic(), next_report(0.0)
         with self.timer.waiting():
-            while (work := self._run(self.share.next_work())) is Work.REST:
-                if not self._waiting.update_model(self.share.rest):
+            while (work := self._run(find_work())) is Work.REST:
+                if not self._waiting.update_model(rest):
                     continue
                 self._wait_for_news()
                 if (waited := time.monotonic() - started_at) >= report_after:
@@ -105,6 +126,12 @@ class SessionJob:
         self.timer.times.add(seconds, self._run(finish()))
 
     def _report_wait(self, seconds: float) -> None:
+        share = self.share
+        claims = share.evaluations.decisions.open_claims if share.evaluations is not None else []
+        if claims and (share.is_complete or share.stop_step is not None):
+            whose = f"node {claims[0].node} to evaluate step {claims[0].step:,}"
+            self._host.emit(NodeWaiting(f"the training is over; this node has waited {seconds:.0f} s for {whose}"))
+            return
         if self.share.is_held_back:
             reason = "the merges can't carry more steps at this point of the job without harm to the model"
             self._host.emit(NodeWaiting(f"this node has rested for {seconds:.0f} s: {reason}"))
@@ -149,6 +176,7 @@ class SharedJob:
         earlier: StepSet = NO_STEPS,
         position: int = 0,
         intervals: Sequence[Interval] = (),
+        saving: Saving | None = None,
         own_order: bool = True,
     ) -> None:
         if job.steps < 1:
@@ -165,18 +193,34 @@ class SharedJob:
         self._on_leader = on_leader
         self._upcoming: Sequence[int] = ()
         self._work: Work | None = None
+        self.evaluations: SharedEvaluations | None = None
+        self.stop_step: int | None = None
+        """The step after which the job was stopped early, if it was."""
+        on_leader(lambda leader: leader.keep_models(saving or Saving()))
         self.position = 0
         self._ask(lambda leader: leader.open(job, earlier, position, intervals))
         on_leader(lambda leader: leader.share.expect_prefetching(source.depth))
 
+    def share_evaluations(self, evaluator: Evaluator) -> None:
+        """Take part in the job's ``evaluations``, unless the run's format has none."""
+        if self._on_leader(lambda leader: leader.evaluations is not None):
+            self.evaluations = SharedEvaluations(self._ask_evaluations, evaluator)
+
     def wait_for_step(self) -> bool:
-        """Return True if there is a step to train, and False once the model holds the result of the whole job."""
+        """Return True if there is a step to train, and False once the job has ended. Evaluates meanwhile."""
+        while (work := self.wait_for_work()) not in (Work.TRAIN, Work.FINISH):
+            assert self.evaluations is not None, "other work needs a plan"
+            self.evaluations.carry_out(work)
+        return work is Work.TRAIN
+
+    def wait_for_work(self) -> Work:
+        """Rest until there is something to do, and return that."""
         self.data.catch_up()
         if self._work is None:
             self._work = Work(self._ask(SessionJob.wait_for_work))
             if self._work is Work.FINISH:
                 self.close()
-        return self._work is Work.TRAIN
+        return self._work
 
     def begin_step(self) -> StepBatches:
         """Return the batches of the next step, and move ``position`` to its end."""
@@ -225,9 +269,13 @@ class SharedJob:
             drawn.add(step)
             yield step
 
+    def _ask_evaluations(self, work: Callable[[LeaderEvaluations], T], /) -> T:
+        self._work = self._work if self._work is Work.FINISH else None
+        return self._ask(lambda leader: work(cast(LeaderEvaluations, leader.evaluations)))
+
     def _ask(self, work: Callable[[SessionJob], T]) -> T:
         """Run ``work`` on the leader, and tell all processes where the node is after it."""
-        result, self.position, self._upcoming = self._on_leader(
-            lambda leader: (work(leader), leader.share.position, leader.share.upcoming)
+        result, self.position, self._upcoming, self.stop_step = self._on_leader(
+            lambda leader: (work(leader), leader.share.position, leader.share.upcoming, leader.share.stop_step)
         )
         return result

@@ -3,6 +3,7 @@
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from functools import partial
 from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource, Ranks
@@ -16,6 +17,7 @@ from gradientmail_core.events import logger
 from gradientmail_core.job.position import AwaitedSteps
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session.joining import check_steps_left
+from gradientmail_core.session.loop_evaluator import Evaluate, LoopEvaluator, OnResult
 from gradientmail_core.session.shared_job import OnLeader, SharedJob
 
 if TYPE_CHECKING:
@@ -44,8 +46,11 @@ class SplitData(Generic[T]):
         use_own_seeds: Callable[[], None],
         url: str,
         abort: Callable[[str], None],
+        module: object = None,
     ) -> None:
-        self._data = data
+        self._data, self._module = data, module
+        self._evaluator: LoopEvaluator | None = None
+        self._has_ended = False
         batches = _count_batches(data)
         epochs = 1 if isinstance(data, range) and steps is None and epochs is None else epochs
         epoch_steps = -(-batches // accumulate) if batches is not None and accumulate > 0 else 0
@@ -57,6 +62,11 @@ class SplitData(Generic[T]):
             self._shared = SharedJob(
                 on_leader, Job(steps, epoch_steps, samples), source, own_order=own_order, intervals=[awaited]
             )
+            if self._shared.stop_step is not None:
+                raise RunFinished(
+                    f"Nothing is left to train: the run at {url} stopped early, at step {self._shared.stop_step:,}.",
+                    "Get its model with `gradientmail export`. For a new run, use another mailbox.",
+                )
             check_steps_left(url, run_step=self._shared.position, trained_steps=0, last_step=self.steps)
         except (RunMismatch, RunFinished) as error:
             abort(f"{type(error).__name__} while joining")  # otherwise the run's rounds would wait for this node
@@ -69,13 +79,65 @@ class SplitData(Generic[T]):
 
     @property
     def position(self) -> int:
-        """The steps that all nodes together have trained, including the one in progress."""
-        return self._shared.position
+        """The steps that all nodes together have trained, including the one in progress; or the one evaluated."""
+        return (self._evaluator.shown_step if self._evaluator else None) or self._shared.position
 
     @property
     def steps(self) -> int:
         """The steps of the whole job."""
         return self._shared.job.steps
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether ``on_result`` has ended the job early. Further epochs have no batches, so leave your loop."""
+        return self._has_ended and self._shared.stop_step is not None
+
+    def evaluate(
+        self,
+        function: Evaluate,
+        *,
+        every: int | None = None,
+        on_result: OnResult | None = None,
+        monitor: str | None = None,
+        mode: str = "min",
+    ) -> None:
+        """Let the job evaluate after each epoch, or ``every`` so many steps, and at its end. Call it before your loop.
+
+            loader.evaluate(lambda: validate(model), on_result=print, monitor="loss")
+
+        One node calls ``function`` between two steps, with the merged parameters in the model, while the others train.
+        It returns the ``"loss"``, or a dictionary of metrics. Every node then calls ``on_result(step, metrics)``, in
+        the order of the steps; a late one catches up first. If that returns True, the job ends for all nodes, with the
+        model of that step. The run keeps the model whose metric ``monitor`` is lowest, or with ``mode="max"`` highest.
+        """
+        if self._epoch or self._evaluator is not None:
+            raise ConfigurationError("evaluate() was called in the loop, or twice.", "Call it once, after split().")
+        evaluator = LoopEvaluator(self._shared.job, self._module, function, every, on_result, monitor, mode)
+        self._shared.share_evaluations(evaluator)
+        if self._shared.evaluations is None:
+            raise ConfigurationError(
+                "An earlier version has begun this run, so it can't share evaluations.",
+                "Evaluate within session.global_model(), or use another mailbox.",
+            )
+        self._evaluator = evaluator
+
+    def load_best(self) -> int:
+        """After the loop, load the model that was best by the ``monitor`` of :meth:`evaluate`, and return its step.
+
+        Call it before the session closes. The model keeps these parameters then.
+        """
+        evaluations = self._shared.evaluations
+        if evaluations is None or not self._has_ended or not (best := evaluations.find_best()):
+            raise ConfigurationError(
+                "There is no best model, because the job hasn't ended or monitors no metric.",
+                'Call evaluate(..., monitor="loss") before the loop, and load_best() after its last batch.',
+            )
+        if not evaluations.end_with(best[0].step):
+            raise RunMismatch(
+                f"The store has lost the best model, that of step {best[0].step:,}.",
+                "Choose another one from `gradientmail status`, and get it with `gradientmail export --step`.",
+            )
+        return best[0].step
 
     def __len__(self) -> int:
         return len(cast(Sized, self._data))
@@ -109,10 +171,14 @@ class SplitData(Generic[T]):
             finally:  # the loop may be left, and go on with another training
                 shared.scale_steps()
             self._finish_step()
-            if not is_last and self._epoch * shared.job.epoch_steps <= shared.position < self.steps:
+            is_epoch_end = not is_last and self._epoch * shared.job.epoch_steps <= shared.position < self.steps
+            if is_epoch_end and (shared.evaluations is None or shared.wait_for_step()):  # a stop ends this epoch
                 return
+        if shared.evaluations is not None:
+            shared.evaluations.conclude()
+        self._has_ended = True
         if self._schedules is not None:
-            self._schedules.move_to(self.steps)
+            self._schedules.move_to(shared.position)
 
     def _begin(self) -> None:
         self._prepare()
@@ -132,6 +198,9 @@ class SplitData(Generic[T]):
         if self._schedules is not None:
             self._schedules.finish_step()
         self._shared.finish_step()
+        step, evaluator, evaluations = self.position, self._evaluator, self._shared.evaluations
+        if evaluator and evaluations and step < self.steps and evaluator.plan.between(step - 1, step):
+            evaluations.offer(step, partial(evaluator.evaluate, step), decides=False)
 
 
 def _count_batches(data: Iterable[object]) -> int | None:

@@ -1,0 +1,66 @@
+"""Lets mlx-lm's ``train`` make some of a job's validations, and report the results of all."""
+
+import math
+from collections.abc import Callable
+from typing import Any, Final
+
+from mlx.nn import Module
+from mlx_lm.tuner import trainer as stock
+from mlx_lm.tuner.callbacks import TrainingCallback
+
+from gradientmail_core import plugin
+from gradientmail_core.plugin import EvaluationPlan, Monitor, Outcome, Result
+
+_LOSS: Final = Monitor("val_loss")
+
+
+class TrainerEvaluator(plugin.Evaluator):
+    """Validates ``model`` with the further ``arguments`` of mlx-lm's ``evaluate``, and reports to ``callback``."""
+
+    decides_at_once = False  # a callback can only stop with an exception, and all nodes should get to raise it
+
+    def __init__(
+        self, model: Module, args: stock.TrainingArgs, callback: TrainingCallback | None, **arguments: Any
+    ) -> None:
+        self._model, self._callback, self._accumulate = model, callback, args.grad_accumulation_steps
+        sizes = {"batch_size": args.batch_size, "num_batches": args.val_batches, "max_seq_length": args.max_seq_length}
+        self._arguments = arguments | sizes
+        iterations = (1, *range(args.steps_per_eval, args.iters, args.steps_per_eval), args.iters)
+        self._iterations = {self._find_step(iteration): iteration for iteration in iterations}
+        self.plan = EvaluationPlan(list(self._iterations), keeps_best=True)
+        self.show: Callable[[int, float, float], None] = lambda iteration, loss, seconds: None
+        self.is_deferred = False
+        """Whether the job makes the last validation that mlx-lm has asked for. Its report then comes later."""
+
+    def offer(self, shared: plugin.SharedEvaluations, iteration: int, **arguments: Any) -> float:
+        """Stands in for mlx-lm's ``evaluate`` before this iteration."""
+        step, losses = self._find_step(iteration), [math.nan]
+
+        def evaluate() -> Outcome:
+            losses[0] = stock.evaluate(**arguments)
+            return _describe(step, losses[0])
+
+        self.is_deferred = not shared.offer(step, evaluate)
+        return losses[0]
+
+    def evaluate(self, step: int, *, decides: bool) -> Outcome:
+        loss = stock.evaluate(model=self._model, **self._arguments)
+        self._model.train()
+        return _describe(step, loss)
+
+    def replay(self, result: Result) -> bool:
+        iteration = self._iterations.get(result.step, result.step * self._accumulate)
+        loss = result.numbers.get(_LOSS.name, math.nan)
+        self.show(iteration, loss, result.seconds)
+        if self._callback is not None:
+            self._callback.on_val_loss_report(
+                {"iteration": iteration - 1, "val_loss": loss, "val_time": result.seconds}
+            )
+        return False
+
+    def _find_step(self, iteration: int) -> int:
+        return 0 if iteration == 1 else -(-iteration // self._accumulate)
+
+
+def _describe(step: int, loss: float) -> Outcome:
+    return Outcome(Result(step, {_LOSS.name: loss}, monitors=(_LOSS,)))
