@@ -50,6 +50,7 @@ from gradientmail_core.algorithms.stored_precision import (
     is_large_model,
 )
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.limits import check_fields
 from gradientmail_core.protocol.forged_numbers import DEFAULT_TOKENS_PER_STEP_MAX
 from gradientmail_core.protocol.records import Estimates
 from gradientmail_core.protocol.upload_compression import DEFAULT_COMPRESSION, Compression
@@ -243,40 +244,22 @@ class DiLoCo(RemembersArguments):
         self._set(name, value)
 
     def _check_rounds(self) -> None:
-        for name, least in (("sync_every", 0), ("fragments", 0), ("in_flight", 1), ("quorum_size", 1)):
-            value = getattr(self, name)
-            _check(isinstance(value, int), f"{name}={value!r} is not an integer", f"Use {least} or more.")
-            _check(value >= least, f"{name}={value} is too small", f"Use {least} or more.")
+        check_fields(self, "sync_every", "fragments", "in_flight", "quorum_size", "grace_seconds")
+        check_fields(self, "tokens_per_step_max", "global_batch_size")
         _check(
             self.fragments <= self.sync_every or self.sync_every == 0,
             f"fragments={self.fragments} is more than sync_every={self.sync_every}",
             "Use fewer fragments or a larger sync_every, because each fragment is merged at a step of its own.",
         )
-        _check(self.fragments <= 999, f"fragments={self.fragments} is too large", "Use at most 999.")
         _check(
             self.overlap_steps >= 0 if isinstance(self.overlap_steps, int) else self.overlap_steps in (AUTOMATIC, None),
             f"overlap_steps={self.overlap_steps!r} is not supported",
             "Use 0 or more, None, or 'auto'.",
         )
         _check(
-            self.grace_seconds is None or 0 <= self.grace_seconds < math.inf,
-            f"grace_seconds={self.grace_seconds} is not a duration",
-            "Use 0 or more, or None.",
-        )
-        _check(
             self.follow is None or self.follow is False or (type(self.follow) is int and self.follow >= 1),
             f"follow={self.follow!r} is not supported",
             "Use None, False, or the number of nodes that must have uploaded their delta first.",
-        )
-        _check(
-            self.tokens_per_step_max >= 1,
-            f"tokens_per_step_max={self.tokens_per_step_max} is too small",
-            "Use the largest number of tokens or samples that a node trains on in one step.",
-        )
-        _check(
-            self.global_batch_size is None or self.global_batch_size >= 1,
-            f"global_batch_size={self.global_batch_size} is too small",
-            "Use the total batch size of all nodes, or None.",
         )
         ramp = self.joiner_ramp
         _check(
@@ -305,10 +288,13 @@ class DiLoCo(RemembersArguments):
         ):
             value = getattr(self, name)
             _check(value in allowed, f"{name}={value!r} is not supported", f"Use {' or '.join(map(repr, allowed))}.")
-        feedback = self.feedback_decay
+        try:
+            feedback = self.feedback_decay
+        except (TypeError, ValueError, OverflowError):
+            feedback = math.nan
         _check(
             feedback is None or 0.0 < feedback <= 1.0,
-            f"error_feedback={feedback!r} is not supported",
+            f"error_feedback={self.error_feedback!r} is not supported",
             "Use True, None, or a number above 0 and up to 1.",
         )
         _check(

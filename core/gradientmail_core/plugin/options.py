@@ -7,6 +7,7 @@ from typing import Any, get_args
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.checks import check_splitting
+from gradientmail_core.limits import check_limit
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.plugin.stages import TrainerStages
@@ -82,7 +83,7 @@ class TrainerOptions:
         self.lease_timeout: float = given["lease_timeout"]
         self.progress_timeout: float = given["progress_timeout"]
         self.close_timeout: float | None = given["close_timeout"]
-        check_numbers(self.min_nodes, self.lease_timeout, self.progress_timeout)
+        check_numbers(self.min_nodes, self.lease_timeout, self.progress_timeout, close_timeout=self.close_timeout)
         self.mailbox: str | os.PathLike[str] | Mailbox = given["mailbox"] or mailbox_from_env(os.environ)
         self.algorithm = with_budget(given["algorithm"] or algorithm_from_env(os.environ), given["max_cost"])
         self.fixed_name: str | None = given["node"] or read_variable(ENV_PREFIX + "NODE")
@@ -165,7 +166,6 @@ def check_data_options(*, tokens: object, max_batch_size: int | None, evaluate: 
     """Raise :class:`ConfigurationError` if one of these options can't work."""
     if tokens is not None and not callable(tokens):
         raise ConfigurationError(f"tokens is {tokens!r}.", "Pass a function that returns the size of a batch.")
-    if max_batch_size is not None and max_batch_size < 1:
-        raise ConfigurationError(f"max_batch_size is {max_batch_size}.", "Use 1 or more.")
+    check_limit("max_batch_size", max_batch_size)
     if evaluate not in get_args(EvaluationMode):
         raise ConfigurationError(f"evaluate is {evaluate!r}.", "Use 'local' or 'global', or leave it out.")

@@ -9,6 +9,7 @@ Created once and never changed::
 
 from dataclasses import dataclass
 
+from gradientmail_core.limits import MAX_WHOLE, check_limit
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.keys import JOB
@@ -42,6 +43,12 @@ class Job:
     steps: int
     epoch_steps: int = 0
     samples: int = 0
+
+    def __post_init__(self) -> None:
+        # Other nodes would reject the assignments. Endless data often claims a length of sys.maxsize.
+        object.__setattr__(self, "steps", check_limit("the job's number of steps", self.steps))
+        for name in ("epoch_steps", "samples"):
+            object.__setattr__(self, name, int(min(getattr(self, name), MAX_WHOLE)))
 
     @property
     def new_data(self) -> StepSet:

@@ -7,6 +7,7 @@ This file has the public methods and their order. The modules beside it do the w
 """
 
 import logging
+import math
 import os
 import sys
 import time
@@ -28,6 +29,7 @@ from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, SessionClosed
 from gradientmail_core.events import Callback, Event
 from gradientmail_core.job.checks import SplitWorkHint, check_splitting
+from gradientmail_core.limits import check_limit
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.secret import resolve_secret
@@ -167,7 +169,7 @@ class Session:
         secret: str | os.PathLike[str] | None = None,
         encrypt: bool = False,
     ) -> None:
-        check_numbers(min_nodes, lease_timeout, progress_timeout)
+        check_numbers(min_nodes, lease_timeout, progress_timeout, close_timeout=close_timeout, ranks=ranks)
         min_nodes = resolve_min_nodes(min_nodes, os.environ)
         encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
         checkpointer = make_checkpointer(remote_checkpoint, remote_checkpoint_every, node)
@@ -227,7 +229,7 @@ class Session:
         self._hint = SplitWorkHint(is_due=not split_work and ranks is None and algorithm.global_batch_size is None)
         self._pause_depth = 0
         self._state = SessionState()
-        timeout = choose_close_timeout(close_timeout, lease_timeout)
+        timeout = choose_close_timeout(check_limit("close_timeout", close_timeout), lease_timeout)
         self._exit = Exit(self, self._state, self._parts, self._resuming, self._new_model, self._clock, timeout)
         call_after_fork(self._state.end_forked_copy)
 
@@ -310,7 +312,7 @@ class Session:
         evaluations = self._state.job.evaluations if self._state.job is not None and self.is_joined else None
         if evaluations is not None:
             evaluations.restore_model()
-        self._exit.close(within)
+        self._exit.close(check_limit("within", within))
         if evaluations is not None:
             evaluations.write_final_model(is_last=True)
 
@@ -655,7 +657,9 @@ class Session:
 
         The last merges then leave less noise in the model. This helps most if the learning rate is constant.
         """
-        self._engine.run_view.last_step = step
+        is_open, is_fraction = step == math.inf, isinstance(step, float) and math.isfinite(step)
+        step = None if is_open else math.ceil(step or 0) if is_fraction else step
+        self._engine.run_view.last_step = check_limit("the last step", step)
 
     @property
     def merged_tokens(self) -> int:

@@ -208,6 +208,8 @@ def _count_batches(data: Iterable[object]) -> int | None:
         return len(cast(Sized, data))
     except TypeError:
         return None
+    except OverflowError:
+        return sys.maxsize
 
 
 def _count_steps(epochs: int | None, steps: int | None, accumulate: int, epoch_steps: int | None) -> int:

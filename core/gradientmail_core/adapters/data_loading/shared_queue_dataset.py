@@ -16,6 +16,7 @@ from torch.utils.data.distributed import DistributedSampler
 from gradientmail_core.adapters.data_loading.torch_elastic_batches import BatchSizeFn
 from gradientmail_core.adapters.data_loading.torch_loader_copies import with_batches
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.limits import check_limit
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -56,8 +57,9 @@ class SharedQueueDataset(Dataset[T]):
         numbered = cast("MapStyleData[T]", dataset)
         if len(numbered) < 1:
             raise ConfigurationError("The dataset is empty.", "Use a dataset with at least one sample.")
-        if block is not None and block < 1:
+        if isinstance(block, int) and block < 1:
             raise ConfigurationError(f"block={block} is too small.", "Use 1 or more.")
+        block = None if block is None else check_limit("block", block)
         self.dataset = numbered
         self.name = name
         self.block = block or max(SMALLEST_BLOCK, -(-len(numbered) // DEFAULT_BLOCKS))

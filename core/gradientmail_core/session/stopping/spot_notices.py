@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
+from gradientmail_core.limits import check_limit
 from gradientmail_core.session.stopping.sigterm import GRACE_VARIABLE, TERMINATION, send_sigterm
 from gradientmail_core.units import parse_seconds
 from gradientmail_core.user_text import read_saved_text, read_variable
@@ -254,6 +255,7 @@ def announce_preemption(seconds: float) -> None:
     Call it on any thread if your program learns this by itself. Training continues until the time that is left is just
     enough. Then this acts like a SIGTERM.
     """
+    seconds = check_limit("the time until the preemption", seconds)
     delay = max(seconds - TERMINATION.estimate_seconds(), 0.0)
     TERMINATION.announce(seconds, delay)
     timer = threading.Timer(delay, _terminate)
