@@ -11,9 +11,9 @@ from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import R2, S3
 from gradientmail_core.sim.computing import estimate_work_seconds
-from gradientmail_core.sim.forecast import forecast_job, make_job_fleet, make_steady_request
+from gradientmail_core.sim.forecast import forecast_job, make_job_fleet
 from gradientmail_core.sim.job_timing import JobTiming, time_job
-from gradientmail_core.sim.settings_search import LATENCIES, PlanRequest, simulate_default
+from gradientmail_core.sim.settings_search import LATENCIES, PlanRequest
 
 
 def make_job(parameters: float, nodes: int, megabits: float, step_seconds: float, steps: int) -> PlanRequest:
@@ -60,7 +60,7 @@ def main() -> None:
     print("| --- |" + " ---: |" * 8)
     for name in names:
         job = JOBS[name]
-        timing, plan = simulate_in_full(job), forecast_job(job, simulate_default(make_steady_request(job)))
+        timing, plan = simulate_in_full(job), forecast_job(job)
         print(
             f"| {name} | {job.parameters / 1e6:,.0f} M | {job.nodes} | {job.bandwidth * 8e-6:,.0f} "
             f"| {job.steps:,} of {job.step_seconds:g} s | {timing.seconds:,.0f} | {timing.merges:.0f} "

@@ -31,6 +31,8 @@ def render_report(report: RunReport, width: int, height: int) -> RenderableType:
     top = [*_wrap(_summarize(report), width, "bold"), *_wrap(report.url, width, "dim"), Text()]
     bottom = [Text(), *_wrap(_describe_traffic(report.merges[-1], report), width)] if report.merges else []
     bottom += _wrap(" ".join(report.outcome.describe()), width)
+    for warning in report.warnings[:NOTES_SHOWN]:
+        bottom += _wrap(warning, width, "red")
     for note in report.notes[:NOTES_SHOWN]:
         bottom += _wrap(note, width, "yellow")
     # The table gets a header and a legend, and the curve a title and an empty line. The cursor needs the last line.

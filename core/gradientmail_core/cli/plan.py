@@ -17,6 +17,7 @@ from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.cli.number_formatting import format_bytes, format_count
+from gradientmail_core.cli.plan_limits import check_request
 from gradientmail_core.cli.shared_options import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.errors import ConfigurationError
@@ -31,20 +32,15 @@ from gradientmail_core.mailbox.doctor_checks import (
     run_checks,
 )
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
-from gradientmail_core.sim.forecast import Forecast, forecast_budget_limit, forecast_job, make_steady_request
+from gradientmail_core.sim.forecast import Forecast, Rhythm, forecast_budget_limit, forecast_job
 from gradientmail_core.sim.processor_speed import measure_slowdown
 from gradientmail_core.sim.settings_search import (
-    CHOSEN,
     INTERVAL_TOLERANCE,
     LATENCIES,
     LEAST_USEFUL_SHARE,
     USUAL_LATENCY,
-    Estimate,
     PlanRequest,
     make_code,
-    recommend,
-    search_settings,
-    simulate_default,
 )
 from gradientmail_core.units import SECONDS_PER_DAY, parse_budget, parse_count
 
@@ -100,6 +96,8 @@ def plan_run(
     write_latency: Duration | None = None,
     step_seconds: Duration = 1.0,
     steps: Count = 20_000,
+    eval_every: Count | None = None,
+    eval_seconds: Duration | None = None,
     tokens: Count = 1024,
     cpu: Annotated[bool, Parameter(negative="")] = False,
     store: Store = BY_NAME["s3"],
@@ -130,6 +128,8 @@ def plan_run(
         write_latency: Latency of a write, if that is longer. By default 200 ms with r2.
         step_seconds: Duration of an optimizer step on one machine.
         steps: Optimizer steps of the whole training, as on one machine. The machines share them.
+        eval_every: Steps between two evaluations.
+        eval_seconds: Duration of an evaluation on one machine.
         tokens: Tokens in each step of a machine.
         cpu: The machines train on processors like this computer's, so merging takes time from training.
         store: Whose prices count: s3, r2, gcs, azure, b2, or own for a directory or a server of yours.
@@ -168,19 +168,15 @@ def plan_run(
         dtype=dtype,
         is_lora=lora,
         slowdown=measure_slowdown() if cpu else 1.0,
+        eval_every=eval_every or 0,
+        eval_seconds=eval_seconds or 0.0,
     )
+    check_request(request)
     if measure is not None:
         request = asyncio.run(_measure_connection(request, measure))
-    with console.status("") as progress:
-        progress.update("simulating the run")
-        own = make_steady_request(request)
-        chosen = simulate_default(own)
-        progress.update("searching for better settings")
-        found = list(search_settings(own, chosen))
-        best = recommend(request, chosen, found)
-        progress.update("simulating the start and the end")
-        forecast = forecast_job(request, best)
-    estimates = [best, *(estimate for estimate in (chosen, *found) if estimate is not best)]
+    with console.status("simulating the start and the end"):
+        forecast = forecast_job(request)
+    estimates, best = forecast.rhythms, forecast.rhythms[0]
     console.print(describe_request(request))
     console.print("\n".join(describe_plan(forecast, best, machine_price)))
     if forecast.seconds >= SHORTEST_COMPARED_SECONDS:
@@ -229,7 +225,7 @@ def describe_request(request: PlanRequest) -> str:
     )
 
 
-def make_table(estimates: Sequence[Estimate]) -> Table:
+def make_table(estimates: Sequence[Rhythm]) -> Table:
     """The comparison."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("")
@@ -246,12 +242,12 @@ def make_table(estimates: Sequence[Estimate]) -> Table:
             f"{estimate.dollars:.2f}",
             "█" * max(round(BAR_WIDTH * estimate.bytes_down / most), 1),
         )
-    table.caption = "Per machine and day, in the middle of the training. Before that, a run may merge more often."
+    table.caption = "Per machine and day, in the middle of the training. Rarer merges can make the model worse."
     table.caption_justify = "left"
     return table
 
 
-def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | None = None) -> list[str]:
+def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | None = None) -> list[str]:
     """The answer: how long the training takes, what it is worth, and what it costs.
 
     ``machine_price`` is in dollars per day.
@@ -277,6 +273,11 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
         lines.append(
             f"The machines upload the initial model before they leave: {size}. With --dtype BF16 or --lora, it is less."
         )
+    if request.evaluations:
+        lines.append(
+            f"Both times include {count_of(request.evaluations, 'evaluation')} of {format_time(request.eval_seconds)}. "
+            "One machine makes each, while the others train."
+        )
     if machine_price is not None:
         alone = machine_price * forecast.alone_seconds / SECONDS_PER_DAY
         together = nodes * (machine_price * forecast.seconds / SECONDS_PER_DAY + forecast.store_dollars)
@@ -288,7 +289,7 @@ def describe_plan(forecast: Forecast, chosen: Estimate, machine_price: float | N
         lines.append("Merging is timed for this computer's processor. If the machines differ, plan on one of them.")
     if request.max_cost is not None and chosen.dollars > request.max_cost:
         lines.append(f"The run can't keep a budget of ${request.max_cost:g} a day.")
-    if nodes > (simulated := chosen.outcome.fleet.nodes):
+    if nodes > (simulated := forecast.simulated_nodes):
         lines.append(f"Simulated with {simulated} machines. With {nodes}, merges take longer, and each downloads more.")
     return lines
 
@@ -298,15 +299,13 @@ def _describe_capacity(forecast: Forecast) -> str:
     if paying == nodes:
         return "All machines can train at that pace."
     text = f"Only {paying} of the {nodes} machines {'pays' if paying == 1 else 'pay'}: "
-    if forecast.rests_others:
-        return text + "the others mostly rest, because more would make the model worse."
-    return text + "with a fixed sync_every all train, and the model will probably be worse than on one machine."
+    return text + "the others mostly rest, because more would make the model worse."
 
 
-def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
+def advise(forecast: Forecast, chosen: Rhythm) -> list[str]:
     """What to do: how to start, or to stay with one machine, and what would make more of them worth more."""
     request, lines = forecast.request, [""]
-    limit = forecast_budget_limit(request, chosen)
+    limit = forecast_budget_limit(request, forecast.settings)
     if not forecast.is_worth_it:
         others = "A second machine isn't" if request.nodes == 2 else f"{request.nodes} machines aren't"
         return ["", f"{others} worth it: train on one. {_explain_little_worth(forecast, chosen, limit)}"]
@@ -325,15 +324,12 @@ def advise(forecast: Forecast, chosen: Estimate) -> list[str]:
             f"The run keeps a budget of ${DEFAULT_BUDGET:g} a day for each machine; max_cost changes that. "
             "Downloads from Cloudflare R2 are free."
         )
-    if chosen.useful_share < LEAST_USEFUL_SHARE and request.mtbf is None:
-        lines.append("The connection is too slow to merge all of the training. Train fewer parameters, as with LoRA.")
-    lines.append(f"Use: {make_code(request, chosen)}")
-    if chosen.name == CHOSEN:
-        lines.append("The run chooses its settings, and adapts when the machines or the connection change.")
+    lines.append(f"Use: {make_code(request)}")
+    lines.append("The run chooses its settings, and adapts when the machines or the connection change.")
     return lines
 
 
-def _describe_limit(limit: BudgetLimitsMerges, chosen: Estimate) -> str:
+def _describe_limit(limit: BudgetLimitsMerges, chosen: Rhythm) -> str:
     other_store = ", or with --store r2: downloads from Cloudflare R2 are free" if chosen.egress_dollars else ""
     return (
         f"The default budget of ${limit.budget:g} a day for each machine allows a merge only every {limit.steps:,} "
@@ -342,7 +338,7 @@ def _describe_limit(limit: BudgetLimitsMerges, chosen: Estimate) -> str:
     )
 
 
-def _explain_little_worth(forecast: Forecast, chosen: Estimate, limit: BudgetLimitsMerges | None) -> str:
+def _explain_little_worth(forecast: Forecast, chosen: Rhythm, limit: BudgetLimitsMerges | None) -> str:
     remedy = "That changes with a longer training, a faster connection, or fewer trained parameters, as with LoRA."
     if forecast.request.mtbf is not None and chosen.useful_share < LEAST_USEFUL_SHARE:
         return f"Crashes cost {1 - chosen.useful_share:.0%} of the machines' time."
@@ -362,7 +358,7 @@ def format_time(seconds: float) -> str:
     return f"{seconds / length:,.{0 if seconds >= 10 * length else 1}f} {unit}"
 
 
-def plan_to_json(forecast: Forecast, estimates: Sequence[Estimate]) -> dict[str, object]:
+def plan_to_json(forecast: Forecast, estimates: Sequence[Rhythm]) -> dict[str, object]:
     """The plan as plain types. The first estimate is the recommended one."""
     request = forecast.request
     return {
@@ -379,18 +375,19 @@ def plan_to_json(forecast: Forecast, estimates: Sequence[Estimate]) -> dict[str,
         "joining_seconds": forecast.joining_seconds,
         "leaving_seconds": forecast.leaving_seconds,
         "merges": forecast.merges,
-        "equivalent_steps": forecast.equivalent_steps,
+        "equivalent_steps": request.steps,
+        "evaluations": request.evaluations,
         "paying_nodes": forecast.paying_nodes,
         "worth": forecast.speed_up,
         "is_worth_it": forecast.is_worth_it,
         "store_dollars_per_node": forecast.store_dollars,
-        "recommended": {"code": make_code(request, estimates[0]), **_estimate_to_json(estimates[0])},
-        "compared": [_estimate_to_json(estimate) for estimate in estimates],
+        "recommended": {"code": make_code(request), **_estimate_to_json(forecast, estimates[0])},
+        "compared": [_estimate_to_json(forecast, estimate) for estimate in estimates],
     }
 
 
-def _estimate_to_json(estimate: Estimate) -> dict[str, object]:
-    settings, outcome = estimate.settings, estimate.outcome
+def _estimate_to_json(forecast: Forecast, estimate: Rhythm) -> dict[str, object]:
+    settings, up_share = forecast.settings, forecast.request.up_share
     return {
         "name": estimate.name,
         "sync_every": estimate.interval,
@@ -398,18 +395,18 @@ def _estimate_to_json(estimate: Estimate) -> dict[str, object]:
         "delta_codec": settings.delta_codec,
         "commit_codec": settings.commit_codec,
         "useful_share": estimate.useful_share,
-        "training_share": outcome.goodput,
-        "merged_share": outcome.merged_share,
-        "upload_bytes_per_node_day": outcome.traffic.bytes_up * estimate.per_node_day,
+        "training_share": up_share,
+        "merged_share": min(estimate.useful_share / up_share, 1.0),
+        "upload_bytes_per_node_day": estimate.bytes_up,
         "download_bytes_per_node_day": estimate.bytes_down,
-        "requests_per_node_day": outcome.traffic.requests * estimate.per_node_day,
+        "requests_per_node_day": estimate.requests,
         "egress_dollars_per_node_day": estimate.egress_dollars,
         "request_dollars_per_node_day": estimate.request_dollars,
         "dollars_per_node_day": estimate.dollars,
     }
 
 
-def draw_plan(estimates: Sequence[Estimate], path: Path) -> Path:
+def draw_plan(estimates: Sequence[Rhythm], path: Path) -> Path:
     """Draw the comparison to a PNG file. Raises :class:`ConfigurationError` if that fails."""
     try:
         from matplotlib.figure import Figure

@@ -137,6 +137,7 @@ def _no_run_error(connection: Connection) -> RunNotFound:
 def format_status(status: RunStatus) -> Iterator[str]:
     """The status as lines of text."""
     yield status.summary
+    yield from status.warnings
     yield ""
     yield f"Run {status.run[:8]} at {status.url}"
     settings = [f"{name}={status.settings[name]}" for name in SHOWN_SETTINGS if status.settings.get(name)]
@@ -191,6 +192,7 @@ def _format_node(node: NodeStatus, status: RunStatus) -> str:
     if node.state != "x":  # its last heartbeat may be old, or from before its first step
         trained = f"{trained} or more" if node.step else ""
     details = [
+        "faulty" * (node.name in status.faulty),
         state if node.is_alive or node.state == "x" else f"not responding (was {state})",
         f"step {node.step:,}" if status.job is None else trained,
         f"{format_count(node.tokens)} {status.data_unit} in its last merge" if node.tokens is not None else "",

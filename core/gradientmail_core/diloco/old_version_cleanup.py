@@ -133,8 +133,12 @@ class GarbageCollector:
         return min(named or 0, latest.version)
 
     async def find_oldest_needed(self, latest: LatestCommit) -> int:
-        """Return the second newest full version; 0 if a record is missing."""
+        """Return the second newest full version, or an older one that may still be read; 0 if a record is missing."""
         newest = await self.find_start(latest)
+        if newest and latest.section("change") is not None and latest.poll_after:
+            # Copies may be seconds apart. An export, or a joining node that no listing has shown yet, needs longer.
+            recent = int(min(self._host.timeouts.lease / latest.poll_after, self._run.settings.full_every))
+            newest = max(min(newest, latest.version - recent), 0)
         return (await self._find_full_version_before(latest, newest) or 0) if newest else 0
 
     async def _find_obsolete_outer_state(self, latest: LatestCommit) -> set[str]:

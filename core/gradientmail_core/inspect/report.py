@@ -8,6 +8,7 @@ from itertools import accumulate
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.diloco.merge_cost import guess_delta_codec
 from gradientmail_core.events import REFUSAL_EXPLANATIONS, join_names
+from gradientmail_core.inspect.faulty_nodes import find_faulty_nodes
 from gradientmail_core.inspect.history import Merge, RunHistory
 from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome
 from gradientmail_core.inspect.run_reader import NodeActivity, find_node_activity
@@ -90,6 +91,8 @@ class RunReport:
         notes: What needs attention: waits, and work that was not merged, newest first.
         data_unit: What the ``tokens`` of the merges count.
         outcome: The job's evaluations, kept models and early stop.
+        faulty: The nodes whose updates the job has refused as faulty.
+        warnings: What to know about these.
     """
 
     run: str
@@ -103,6 +106,8 @@ class RunReport:
     notes: tuple[str, ...]
     data_unit: str = DATA_UNIT
     outcome: JobOutcome = NO_OUTCOME
+    faulty: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def training(self) -> int:
@@ -129,6 +134,7 @@ def describe_history(history: RunHistory, lease_timeout: float) -> RunReport:
         for participant in merge.record.participants
     )
     nodes = find_node_activity(history.objects, history.now, signs_of_life)
+    faulty = find_faulty_nodes({one.record.round % len(manifest.plan): one.record for one in history.merges}.values())
     return RunReport(
         run=manifest.run,
         url=history.url,
@@ -141,6 +147,8 @@ def describe_history(history: RunHistory, lease_timeout: float) -> RunReport:
         notes=(*_describe_waits(history, nodes, lease_timeout), *_describe_refusals(reversed(recent), history.now)),
         data_unit=name_data_unit(merge.record for merge in recent),
         outcome=history.outcome,
+        faulty=faulty.names,
+        warnings=faulty.warnings,
     )
 
 

@@ -9,6 +9,7 @@ from gradientmail_core.diloco.job_ledger import intersect
 from gradientmail_core.diloco.merge_cost import MergeCost, guess_delta_codec
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.inspect.faulty_nodes import find_faulty_nodes
 from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome, OutcomeReader
 from gradientmail_core.inspect.run_reader import (
     RECENT_ROUNDS,
@@ -96,6 +97,8 @@ class RunStatus:
         job: With ``split_work``, the steps that all nodes together have merged, and those of the whole job.
         data_unit: What ``tokens`` count.
         outcome: The job's evaluations, kept models and early stop.
+        faulty: The nodes whose updates the job has refused as faulty.
+        warnings: What to know about these.
     """
 
     run: str
@@ -113,6 +116,8 @@ class RunStatus:
     job: tuple[int, int] | None = None
     data_unit: str = DATA_UNIT
     outcome: JobOutcome = NO_OUTCOME
+    faulty: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
 
     @property
     def summary(self) -> str:
@@ -149,6 +154,7 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
     if run is None:
         return None
     nodes, prices = tuple(_node_statuses(run, lease_timeout)), find_prices(run.url)
+    faulty = find_faulty_nodes(record for chain in run.chains for record in chain.records[:1])
     return RunStatus(
         run=run.definition.manifest.run,
         url=run.url,
@@ -165,6 +171,8 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
         job=await count_job_steps(host, run.definition.manifest, (next(iter(c.records), None) for c in run.chains)),
         data_unit=name_data_unit(record for chain in run.chains for record in chain.records),
         outcome=await OutcomeReader(host.mailbox, run.definition.manifest).read(),
+        faulty=faulty.names,
+        warnings=faulty.warnings,
     )
 
 

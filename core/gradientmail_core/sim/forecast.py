@@ -4,15 +4,17 @@ The time comes from the library's own nodes on simulated time. How many of them 
 """
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final
 
 from gradientmail_core.algorithms import job_rhythm
-from gradientmail_core.algorithms.default_codec import FORMATS
+from gradientmail_core.algorithms.default_codec import FORMATS, count_bytes
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, FIRST_LEAD, MAX_CHANGES
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.algorithms.settings_json import change_setting
-from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP, estimate_equivalent_steps
+from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.diloco.merge_cost import MergeCost, estimate_idle_cost
 from gradientmail_core.diloco.merge_warnings import find_budget_limit
 from gradientmail_core.events import BudgetLimitsMerges
@@ -23,15 +25,15 @@ from gradientmail_core.sim.fleet import Fleet
 from gradientmail_core.sim.job_timing import time_job
 from gradientmail_core.sim.settings_search import (
     BYTES_MERGED,
+    CHOSEN,
     MAX_SIMULATED_FRAGMENTS,
-    Estimate,
     PlanRequest,
     make_fleet,
 )
 from gradientmail_core.units import SECONDS_PER_DAY
 
 MAX_NODES, MAX_NODE_FRAGMENTS = 16, 64
-"""Most simulated nodes, and most of them times the fragments of the steady state. With more, it takes minutes."""
+"""Most simulated nodes, and most of them times the fragments. With more, it takes minutes."""
 MAX_NODES_WITH_BUDGET: Final = 4
 """A budget can put hours between two merges, in which each simulated node sends its heartbeats."""
 FEWEST_MERGES, MOST_MERGES, SIMULATED_SNAPSHOTS = 8, 24, 1000
@@ -48,6 +50,29 @@ GROWTH: Final = 0.05
 """The rest of a long job is computed in pieces, each of which adds this part to its steps."""
 MAX_CYCLE_SECONDS: Final = 30.0
 """Longer transfers, and the steps with them, are simulated faster: nodes poll while they wait, which takes long."""
+RARER: Final = (4, 16)
+"""The run's own interval is compared with these multiples. Shorter ones are beyond its link or budget, or don't pay."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rhythm:
+    """What merges at an ``interval`` of a node's steps cost for each machine and day.
+
+    Crashes leave the ``useful_share`` of its time.
+    """
+
+    name: str
+    interval: int
+    useful_share: float
+    bytes_up: float
+    bytes_down: float
+    requests: float
+    egress_dollars: float
+    request_dollars: float
+
+    @property
+    def dollars(self) -> float:
+        return self.egress_dollars + self.request_dollars
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +81,8 @@ class Forecast:
 
     The last machine trains after ``joining_seconds``, and the last step is ``leaving_seconds`` before the end. The
     machine that trains most makes ``most_steps``. ``merges`` counts those of the whole model with several machines.
-    Dollars are for one machine. Only ``paying_nodes`` can train without harm to the model; if it ``rests_others``, the
-    run sees to that.
+    Dollars are for one machine. Only ``paying_nodes`` can train without harm to the model, and the others rest.
+    ``rhythms`` begins with the run's own, in the middle of the job.
     """
 
     request: PlanRequest
@@ -69,28 +94,19 @@ class Forecast:
     egress_dollars: float
     request_dollars: float
     paying_nodes: int
-    rests_others: bool
+    simulated_nodes: int
+    settings: DiLoCo
+    rhythms: tuple[Rhythm, ...]
 
     @property
     def alone_seconds(self) -> float:
         """The time of the same training on one machine, without the library."""
-        return self.request.steps * self.request.step_seconds
-
-    @property
-    def is_as_good(self) -> bool:
-        return self.rests_others or self.paying_nodes == self.request.nodes
-
-    @property
-    def equivalent_steps(self) -> float:
-        """The steps in which one machine probably reaches the same loss."""
-        if self.is_as_good:
-            return self.request.steps
-        return estimate_equivalent_steps(self.request.steps, self.most_steps, self.merges)
+        return self.request.steps * self.request.step_seconds + self.request.evaluations * self.request.eval_seconds
 
     @property
     def speed_up(self) -> float:
         """One machine's time for the same loss, divided by ``seconds``."""
-        return self.equivalent_steps * self.request.step_seconds / self.seconds
+        return self.alone_seconds / self.seconds
 
     @property
     def is_worth_it(self) -> bool:
@@ -101,13 +117,9 @@ class Forecast:
         return self.egress_dollars + self.request_dollars
 
 
-def make_steady_request(request: PlanRequest) -> PlanRequest:
-    """Return the request with the nodes that are simulated, and with the steps of one: these decide its merges."""
-    fragments = min(DiLoCo().for_size(request.parameters).fragments, MAX_SIMULATED_FRAGMENTS)
-    nodes = min(
-        request.nodes, MAX_NODES if request.max_cost is None else MAX_NODES_WITH_BUDGET, MAX_NODE_FRAGMENTS // fragments
-    )
-    return replace(request, nodes=nodes, steps=max(request.steps // request.nodes, 1))
+def _count_simulated_nodes(request: PlanRequest, settings: DiLoCo) -> int:
+    most = MAX_NODES if request.max_cost is None else MAX_NODES_WITH_BUDGET
+    return min(request.nodes, most, MAX_NODE_FRAGMENTS // min(settings.fragments, MAX_SIMULATED_FRAGMENTS))
 
 
 def make_job_fleet(request: PlanRequest, settings: DiLoCo, speed: float = 1.0) -> Fleet:
@@ -128,32 +140,27 @@ def make_job_fleet(request: PlanRequest, settings: DiLoCo, speed: float = 1.0) -
     )
 
 
-def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
-    """Simulate the start and the end of a training. In between, a long one continues at the pace that it has found.
-
-    The ``steady`` state gives the settings, the number of nodes to simulate, and what crashes cost.
-    """
-    settings, nodes, prices = steady.settings, steady.outcome.fleet.nodes, request.prices
+def forecast_job(request: PlanRequest) -> Forecast:
+    """Simulate the start and the end of a training. In between, a long one continues at the pace that it has found."""
+    settings, prices = DiLoCo(max_cost=request.max_cost).for_size(request.parameters), request.prices
+    nodes = _count_simulated_nodes(request, settings)
     simulated = replace(request, nodes=nodes)
     strides, stride = _choose_length(simulated, settings, request.steps / request.nodes)
     speed = max(BYTES_MERGED * request.parameters / request.bandwidth / MAX_CYCLE_SECONDS, 1.0)
     fleet = make_job_fleet(simulated, change_setting(settings, "prefer", "speed"), speed)  # its job is a shorter one
     timing = time_job(replace(fleet, stride=stride), strides, request.initial_bits)
     simulated_steps, traffic = strides * stride / nodes, timing.traffic
-    pace, rests = _Pace(request, settings, nodes, timing.interval), not settings.sync_every
-    own_steps = pace.count_own_steps() if rests else request.steps / request.nodes
-    training = min(pace.count_training(), nodes) if rests else nodes
+    pace = _Pace(request, settings, nodes, timing.interval)
+    own_steps, training = pace.count_own_steps(), min(pace.count_training(), nodes)
     later_steps, interval = max(own_steps - simulated_steps, 0.0), pace.find_interval(training)
     later_merges, later_bytes = _count_later_merges(
         replace(request, nodes=training), settings, simulated_steps, later_steps, interval
     )
     later_merges += max(timing.merges - 2, 0.0) * (pace.find_interval(nodes) / interval - 1)  # not the first and last
-    # The simulation of the start and the end has no crashes.
-    exposed_steps = later_steps + (simulated_steps if request.mtbf is not None else 0.0)
-    useful_share = min(max(steady.useful_share, 0.01), 1.0)
-    if request.mtbf is not None:  # a few merges may well pass without a crash
-        useful_share = min(useful_share, request.mtbf / (request.mtbf + request.down))
-    later_seconds = (later_steps + exposed_steps * (1 / useful_share - 1)) * request.step_seconds
+    affordable = _count_affordable_steps(replace(request, nodes=training), settings, FORMATS[0])
+    middle = max(job_rhythm.find_wanted_interval(request.steps // 2, training), interval, affordable)
+    crashed_steps = (later_steps + simulated_steps) * (1 / _find_useful_share(request, middle) - 1)
+    later_seconds = (later_steps + crashed_steps) * request.step_seconds + _time_evaluations(request, own_steps)
     later_seconds += later_merges * timing.interval * timing.pause_seconds * speed
     seconds = timing.seconds * speed + later_seconds
     idle_dollars = estimate_idle_cost(prices, Timeouts()) / SECONDS_PER_DAY
@@ -162,6 +169,7 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
     )
     training_seconds = timing.seconds - timing.joining_seconds - timing.leaving_seconds
     merge_dollars = max(training_dollars - idle_dollars * training_seconds, 0.0) / max(timing.merges, 1.0)
+    merge_requests = timing.training_traffic.requests / nodes / max(timing.merges, 1.0)
     return Forecast(
         request=request,
         seconds=seconds,
@@ -176,8 +184,52 @@ def forecast_job(request: PlanRequest, steady: Estimate) -> Forecast:
         egress_dollars=prices.cost(0, 0, traffic.bytes_down * speed / nodes + later_bytes),
         request_dollars=simulated_dollars + later_merges * merge_dollars + idle_dollars * (seconds - timing.seconds),
         paying_nodes=pace.count_paying(),
-        rests_others=rests,
+        simulated_nodes=nodes,
+        settings=settings,
+        rhythms=tuple(_list_rhythms(replace(request, nodes=training), settings, middle, merge_requests, merge_dollars)),
     )
+
+
+def _find_useful_share(request: PlanRequest, interval: float) -> float:
+    """Return the part of a machine's time that crashes leave. Each also costs about the steps of one merge."""
+    if request.mtbf is None:
+        return 1.0
+    return max(request.up_share * math.exp(-interval * request.step_seconds / request.mtbf), 0.01)
+
+
+def _time_evaluations(request: PlanRequest, own_steps: float) -> float:
+    """Return what evaluations add. Resting machines make them for free, but all wait for one after the last step."""
+    if not request.evaluations:
+        return 0.0
+    resting_seconds = (request.nodes * own_steps - request.steps) * request.step_seconds
+    shared = max((request.evaluations - 1) * request.eval_seconds - resting_seconds, 0.0) / request.nodes
+    meanwhile = request.steps % request.eval_every * request.step_seconds / request.nodes
+    return shared + max(request.eval_seconds - meanwhile, request.eval_seconds / request.nodes)
+
+
+def _list_rhythms(
+    request: PlanRequest, settings: DiLoCo, own: float, merge_requests: float, merge_dollars: float
+) -> Iterator[Rhythm]:
+    """Yield the run's ``own`` interval and some longer ones, from a node's requests in a merge and their price."""
+    cost, prices = MergeCost(settings, request.parameters, request.nodes, FORMATS[0]), request.prices
+    wanted = job_rhythm.find_wanted_interval(request.steps // 2, request.nodes)
+    for factor in (1, *RARER):
+        interval = factor * round(own)
+        seconds = (wanted if factor == 1 else interval) * request.step_seconds
+        codec = cost.choose_delta_codec(seconds, request.bandwidth, prices, Timeouts())
+        merges, delta = SECONDS_PER_DAY / interval / request.step_seconds, count_bytes(codec, request.parameters)
+        copies = max(4 * request.parameters / COPY_EVERY, delta / (MAX_CHANGES - FIRST_LEAD)) / request.nodes
+        bytes_down = merges * replace(cost, delta_codec=codec).bytes_down
+        yield Rhythm(
+            name=CHOSEN if factor == 1 else f"sync_every={interval}",
+            interval=interval,
+            useful_share=_find_useful_share(request, interval),
+            bytes_up=merges * (delta + copies),
+            bytes_down=bytes_down,
+            requests=merges * merge_requests,
+            egress_dollars=prices.cost(0, 0, bytes_down),
+            request_dollars=merges * merge_dollars + estimate_idle_cost(prices, Timeouts()),
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,15 +271,15 @@ class _Pace:
         return interval if allowed <= shortest else (max(interval, allowed) + shortest) / 2
 
     def _guess(self, nodes: int) -> tuple[float, float]:
-        """Return the intervals that link and processors need, and that budget and settings allow."""
+        """Return the intervals that link and processors need, and that the budget allows."""
         request, settings = replace(self.request, nodes=nodes), self.settings
-        allowed = max(_count_affordable_steps(request, settings, FORMATS[0]), settings.sync_every)
+        allowed = _count_affordable_steps(request, settings, FORMATS[0])
         return _guess_shortest_interval(request, settings), allowed
 
 
 def _choose_length(request: PlanRequest, settings: DiLoCo, own_steps: float) -> tuple[int, int]:
     """Return how many strides all nodes simulate, and the steps of each, if every node has so many to train."""
-    interval = max(_guess_shortest_interval(request, settings), settings.sync_every)
+    interval = _guess_shortest_interval(request, settings)
     merges = min(max(SIMULATED_SNAPSHOTS / request.nodes / settings.fragments, FEWEST_MERGES), MOST_MERGES)
     upload_seconds = request.parameters * request.initial_bits / 8 / request.nodes / request.bandwidth
     steps = min(own_steps, max(merges * interval, INITIAL_UPLOADS * upload_seconds / request.step_seconds))
@@ -259,7 +311,7 @@ def _count_later_merges(
     cost = MergeCost(settings, request.parameters, request.nodes, FORMATS[0])
     while step < last_step:
         piece = min(max(GROWTH * step, 1.0), last_step - step)
-        wanted = settings.sync_every or job_rhythm.find_wanted_interval(round(step + piece / 2), 1)
+        wanted = job_rhythm.find_wanted_interval(round(step + piece / 2), 1)
         codec = cost.choose_delta_codec(wanted * request.step_seconds, request.bandwidth, request.prices, Timeouts())
         count = piece / max(wanted, shortest, _count_affordable_steps(request, settings, codec))
         downloaded += count * replace(cost, delta_codec=codec).bytes_down
@@ -267,12 +319,11 @@ def _count_later_merges(
     return merges, downloaded
 
 
-def forecast_budget_limit(request: PlanRequest, steady: Estimate) -> BudgetLimitsMerges | None:
+def forecast_budget_limit(request: PlanRequest, settings: DiLoCo) -> BudgetLimitsMerges | None:
     """Return what the default budget takes from the middle of the training, if that is much."""
-    settings = steady.settings
     cost = MergeCost(settings, request.parameters, request.nodes, FORMATS[0])
     shortest = min(math.ceil(_guess_shortest_interval(request, settings)), LONGEST_INTERVAL)
-    wanted = settings.sync_every or max(job_rhythm.find_wanted_interval(request.steps // 2, request.nodes), shortest)
+    wanted = max(job_rhythm.find_wanted_interval(request.steps // 2, request.nodes), shortest)
     return find_budget_limit(cost, wanted, request.step_seconds, request.prices, Timeouts())
 
 

@@ -1,11 +1,10 @@
-"""Plans a run: simulates what the run would choose, and searches for fixed settings that do better.
+"""Simulates what a run without ``split_work`` would choose, and searches for fixed settings that do better.
 
 Times and traffic come from the library's own nodes on simulated time.
 """
 
 import json
-import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from itertools import product
 from typing import Literal
@@ -60,6 +59,7 @@ class PlanRequest:
     ``max_cost`` is the budget in dollars for each node and day, at the store's ``prices``. The middle of a training of
     so many ``steps`` is simulated. The trained parameters begin with the precision of ``dtype``. For ``slowdown``,
     see :mod:`gradientmail_core.sim.processor_speed`. Writes have the ``latency`` of reads, or a ``write_latency``.
+    An evaluation takes one machine ``eval_seconds``, after ``eval_every`` steps each; 0 if there are none.
     """
 
     parameters: int
@@ -79,6 +79,17 @@ class PlanRequest:
     is_lora: bool = False
     slowdown: float = 1.0
     write_latency: float | None = None
+    eval_every: int = 0
+    eval_seconds: float = 0.0
+
+    @property
+    def up_share(self) -> float:
+        """The part of the time in which a machine is up."""
+        return 1.0 if self.mtbf is None else self.mtbf / (self.mtbf + self.down)
+
+    @property
+    def evaluations(self) -> int:
+        return self.steps // self.eval_every if self.eval_every else 0
 
     @property
     def initial_bits(self) -> float:
@@ -245,18 +256,8 @@ def _search_interval(request: PlanRequest, interval: int) -> Estimate:
     return max(tried, key=lambda estimate: estimate.useful_share)
 
 
-def recommend(request: PlanRequest, chosen: Estimate, found: Sequence[Estimate]) -> Estimate:
-    """Return what the run has ``chosen``, because that adapts, unless only fixed settings are useful enough."""
-    useful = [estimate for estimate in found if estimate.useful_share >= LEAST_USEFUL_SHARE]
-    affordable = [estimate for estimate in useful if estimate.dollars <= (request.max_cost or math.inf)]
-    # With crashes, simulations differ mostly in how many of them they happen to contain.
-    is_wasteful = chosen.useful_share < LEAST_USEFUL_SHARE and request.mtbf is None
-    return affordable[0] if affordable and is_wasteful else chosen
-
-
-def make_code(request: PlanRequest, recommended: Estimate) -> str:
+def make_code(request: PlanRequest) -> str:
     """Return the line of code that starts this run with Lightning."""
     url = request.url or EXAMPLE_URLS[request.prices]
-    algorithm = f", algorithm=DiLoCo({recommended.name})" if recommended.name != CHOSEN else ""
     budget = f', max_cost="{request.max_cost:g}/day"' if request.max_cost is not None else ""
-    return f"GradientMailStrategy(mailbox={json.dumps(url, ensure_ascii=False)}, split_work=True{algorithm}{budget})"
+    return f"GradientMailStrategy(mailbox={json.dumps(url, ensure_ascii=False)}, split_work=True{budget})"

@@ -48,7 +48,7 @@ def test_plan_advises_against_a_second_machine(options: str, reason: str, capsys
     assert "day" not in output and "Use:" not in output
 
 
-@pytest.mark.parametrize(("steps", "is_worth_it"), [(200, False), (1000, True)])
+@pytest.mark.parametrize(("steps", "is_worth_it"), [(200, False), pytest.param(1000, True, marks=pytest.mark.soak)])
 def test_plan_names_the_default_budget_if_that_makes_merges_rare(steps, is_worth_it, capsys):
     options = ["plan", "--parameters", "1B", "--bandwidth", "1Gbit", "--steps", str(steps)]
     assert run_command(options) == 0
@@ -73,7 +73,7 @@ def test_size_comes_from_a_name_or_a_configuration(tmp_path: Path, capsys: pytes
     config.write_text(
         json.dumps({"n_embd": 768, "n_layer": 12, "n_head": 12, "vocab_size": 50257, "n_positions": 1024})
     )
-    assert run_command(["plan", *FAST, "--config", str(config), "--store", "r2"]) == 0
+    assert run_command(["plan", *FAST, "--config", str(config), "--store", "r2", "--steps", "20"]) == 0
     output = capsys.readouterr().out
     assert "124 M parameters is a guess" in output and "Cloudflare R2" in output and "$0.00 for downloads" in output
     for model in ("gpt2-124m", "gpt2", str(config.parent)):
@@ -145,7 +145,8 @@ def test_only_training_on_the_processor_depends_on_this_computer(
         assert ("this computer's processor" in capsys.readouterr().out) == ("--cpu" in flags)
         return json.loads((tmp_path / "plan.json").read_text(encoding="utf-8"))["seconds"]
 
-    assert 1.2 * plan_seconds(5.0) < 1.2 * plan_seconds(1.0, "--cpu") < plan_seconds(5.0, "--cpu")
+    assert plan_seconds(5.0) == plan_seconds(1.0)
+    assert 1.2 * plan_seconds(1.0, "--cpu") < plan_seconds(5.0, "--cpu")
 
 
 @pytest.mark.parametrize(
@@ -157,3 +158,23 @@ def test_plan_says_when_it_takes_a_whole_model_for_adapters(capsys, options, say
     output = capsys.readouterr().out
     assert ("counts all parameters of the model" in output) == says_so
     assert "At $0.08 an hour for a machine, or $2.00 a day" in output
+
+
+@pytest.mark.parametrize(
+    "option",
+    ["--nodes=100000", "--steps=1T", "--step-seconds=1e-9", "--bandwidth=1bit", "--latency=1h", "--eval-every=5"],
+)
+def test_absurd_values_are_refused_before_any_simulation(option, monkeypatch):
+    monkeypatch.delattr("gradientmail_core.cli.plan.forecast_job")
+    with pytest.raises(ConfigurationError, match=option.partition("=")[0]):
+        run_command(["plan", "--parameters=1M", option])
+
+
+def test_machines_share_all_evaluations_but_the_last(tmp_path, capsys):
+    options = "plan --parameters 1M --steps 1000 --step-seconds 3 --store own"
+    for name, more in (("without", ""), ("plan", "--eval-every 100 --eval-seconds 100")):
+        assert run_command([*options.split(), *more.split(), "--json", str(tmp_path / name)]) == 0
+    assert "10 evaluations of 100 s" in capsys.readouterr().out
+    without, plan = (json.loads((tmp_path / name).read_text()) for name in ("without", "plan"))
+    assert plan["alone_seconds"] == 4000 and plan["seconds"] - without["seconds"] == pytest.approx(900 / 2 + 100)
+    assert plan["recommended"]["sync_every"] == pytest.approx(500 / plan["merges"], abs=1)

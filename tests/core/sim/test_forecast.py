@@ -1,18 +1,18 @@
 """What more machines buy for one training."""
 
 from dataclasses import replace
+from functools import cache
 
 import pytest
 
 from benchmarks.merge_rate import make_job, simulate_in_full
-from gradientmail_core.sim.forecast import forecast_job, make_steady_request
-from gradientmail_core.sim.settings_search import INITIAL_BITS, PlanRequest, simulate_default
+from gradientmail_core.sim.forecast import forecast_job
+from gradientmail_core.sim.settings_search import INITIAL_BITS, PlanRequest
 
 ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000)
 
 
-def predict(request):
-    return forecast_job(request, simulate_default(make_steady_request(request)))
+predict = cache(forecast_job)
 
 
 def test_more_machines_finish_sooner():
@@ -68,4 +68,4 @@ def test_initial_model_takes_the_time_of_its_stored_bytes(monkeypatch):
     assert adapters.seconds < 0.8 * plain.seconds  # their upload hides behind the merges
     monkeypatch.setitem(INITIAL_BITS, "F32", INITIAL_BITS["F32"] + 24)
     added_bytes = 3 * slow.parameters
-    assert predict(slow).seconds - plain.seconds == pytest.approx(added_bytes / 2 / slow.bandwidth, rel=0.2)
+    assert forecast_job(slow).seconds - plain.seconds == pytest.approx(added_bytes / 2 / slow.bandwidth, rel=0.2)

@@ -17,7 +17,6 @@ from gradientmail_core.sim.settings_search import (
     make_code,
     make_fleet,
     make_steady_fleet,
-    recommend,
     search_settings,
     simulate,
     simulate_default,
@@ -58,7 +57,7 @@ def test_run_keeps_its_budget(prices: Prices, budget: float) -> None:
     request = replace(SMALL, prices=prices, max_cost=budget)
     free, limited = simulate_default(replace(request, max_cost=None)), simulate_default(request)
     assert budget / 2 < limited.dollars <= budget < free.dollars
-    assert f'max_cost="{budget:g}/day"' in make_code(request, limited)
+    assert f'max_cost="{budget:g}/day"' in make_code(request)
 
 
 @pytest.mark.parametrize(("budget", "expected"), [(None, []), (0.13, [RareMerges]), (0.04, [BudgetTooSmall])])
@@ -84,14 +83,11 @@ def test_payload_sizes_depend_on_the_formats() -> None:
     assert measure_bits(bandwidth=5e7) == pytest.approx(2 + 2, rel=0.2)
 
 
-def test_search_ends_at_the_limit_of_the_connection_and_replaces_wasteful_settings() -> None:
+def test_search_ends_at_the_limit_of_the_connection() -> None:
     request = replace(SMALL, bandwidth=4e5)
     chosen = simulate_default(request)
     found = list(search_settings(request, chosen))
     assert found[0].settings.sync_every >= 500 and found[-1].settings.sync_every > 20
-    assert recommend(request, chosen, found) is chosen
-    wasteful = simulate(request, "waiting", DiLoCo.standard(sync_every=20))
-    assert "algorithm=DiLoCo(sync_every=" in make_code(request, recommend(request, wasteful, found))
 
 
 def test_crashes_reduce_useful_time() -> None:
@@ -118,5 +114,5 @@ def test_run_with_a_large_model_starts_over_a_slow_connection() -> None:
 
 def test_mailbox_stays_text_in_the_printed_code() -> None:
     request = replace(SMALL, url='/data/"new" runs\\1')
-    call = ast.parse(make_code(request, simulate_default(request)), mode="eval").body
+    call = ast.parse(make_code(request), mode="eval").body
     assert isinstance(call, ast.Call) and ast.literal_eval(call.keywords[0].value) == request.url
