@@ -17,9 +17,10 @@ from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, Retr
 from gradientmail_core.protocol.committed_payloads import put_section
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.description_record import MAX_DESCRIPTION_BYTES, description_key
-from gradientmail_core.protocol.job_records import MAX_ORDER_BYTES, Assignment, assignment_key
+from gradientmail_core.protocol.job_records import Assignment, assignment_key
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.keys import JOB, MANIFEST
+from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES
 from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Section
 from gradientmail_core.session.download_without_joining import open_all_stages, resolve_mailbox
