@@ -26,6 +26,7 @@ from gradientmail_core.session import Algorithm
 from gradientmail_hf import data, internals, late_join
 from gradientmail_hf.evaluations import skip_without_metrics
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
+from gradientmail_hf.older_loop import OlderLoop
 from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
 from gradientmail_hf.side_effects import HubPushes, OutputDirectory, save_in_turns
 from gradientmail_hf.split_work import TrainerJob
@@ -114,8 +115,9 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         internals.wrap_method(trainer, "train", self._abort_on_exception)
         internals.wrap_method(trainer, internals.RUN_EPOCH, self._wrap_epoch)
         internals.wrap_method(trainer, "training_step", self._wrap_training_step)
-        if not hasattr(trainer, internals.RUN_EPOCH):  # transformers 4
+        if not hasattr(trainer, internals.RUN_EPOCH):  # before transformers 5.3
             internals.wrap_method(trainer, "training_step", self._abort_on_exception)
+            OlderLoop(trainer, lambda: self._job)
         internals.wrap_method(trainer, "evaluate", self._wrap_evaluate)
         internals.wrap_method(trainer, internals.SAVE_CHECKPOINT, self._wrap_save)
         if self.split_work:

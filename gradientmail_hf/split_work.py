@@ -71,16 +71,14 @@ class TrainerJob(JobLoop):
 
         def end_step(args: TrainingArguments, state: TrainerState, control: TrainerControl) -> TrainerControl:
             nonlocal has_ended
-            is_epoch_end = self._counted_steps and state.global_step % (self._job.epoch_steps or self._job.steps) == 0
-            has_ended = bool(is_epoch_end) or control.should_epoch_stop or control.should_training_stop
+            has_ended = self.is_at_epoch_end or control.should_epoch_stop or control.should_training_stop
             return end_epoch(args, state, control) if has_ended else control
 
         vars(handler)["on_epoch_end"] = end_step
         try:
             if isinstance(checkpoint, str):
                 load_random_state(trainer, checkpoint)
-            while not has_ended and self._has_step():
-                batches = self._begin_step()
+            while not has_ended and (batches := self.take_batches()) is not None:
                 one_step = {
                     "train_dataloader": batches,
                     "steps_in_epoch": len(batches),
@@ -89,6 +87,16 @@ class TrainerJob(JobLoop):
                 stock(**{**arguments, **one_step, "resume_from_checkpoint": None})
         finally:
             del vars(handler)["on_epoch_end"]
+
+    @property
+    def is_at_epoch_end(self) -> bool:
+        """Whether the last step has taken the job to the end of an epoch."""
+        epoch_steps = self._job.epoch_steps or self._job.steps
+        return bool(self._counted_steps) and self._trainer.state.global_step % epoch_steps == 0
+
+    def take_batches(self) -> list[object] | None:
+        """Begin this node's next step, and return its batches; None if the job is over."""
+        return self._begin_step() if self._has_step() else None
 
     def _has_step(self) -> bool:
         """Wait for a step. If the job ends meanwhile, end the training."""
