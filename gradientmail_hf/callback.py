@@ -23,7 +23,7 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from gradientmail_core import ConfigurationError, Mailbox, plugin
 from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, count_samples, describe_fixed_order
 from gradientmail_core.session import Algorithm
-from gradientmail_hf import data, internals, late_join
+from gradientmail_hf import console, data, internals, late_join
 from gradientmail_hf.evaluations import skip_without_metrics
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.older_loop import OlderLoop
@@ -107,6 +107,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         """
         check_trainer(trainer)
         internals.insert_callback(trainer, self)
+        console.shorten_output(trainer)
         self._trainer = trainer
         if trainer in self._attached:
             return

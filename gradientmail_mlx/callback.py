@@ -353,6 +353,4 @@ def model_of(session: Session, module: object = None) -> MlxModel:
 
 
 def _summarize(metrics: Mapping[str, float]) -> str:
-    step, rounds, live = (metrics.get(name, 0) for name in ("global_step", "round", "live_nodes"))
-    up, down = (metrics.get(name, 0) / 1e6 for name in ("bytes_up", "bytes_down"))
-    return f"step {step:.0f}, {rounds:.0f} rounds, {live:.0f} live nodes, {up:.1f} MB up, {down:.1f} MB down"
+    return f"round {metrics.get('round', 0):.0f}, {metrics.get('live_nodes', 0):.0f} live nodes"

@@ -602,7 +602,8 @@ class JobSummary:
     The node trained ``own_steps``. It took part for ``seconds``, with joining and leaving. Alone, it would have needed
     ``alone_seconds`` for the finished steps, as estimated from its own, without the time that merging took from them.
     It would probably have reached the same loss in ``equivalent_steps``. The run ``is_worth_it`` if it was clearly
-    faster than those. ``lost_nodes`` stopped responding meanwhile.
+    faster than those. ``lost_nodes`` stopped responding meanwhile. If there is a ``verdict``, that text and
+    ``is_worth_it`` are the same on all nodes, and compare the job with its fastest machine.
     """
 
     steps: int
@@ -614,6 +615,7 @@ class JobSummary:
     equivalent_steps: int = 0
     is_worth_it: bool = True
     lost_nodes: tuple[str, ...] = ()
+    verdict: str = ""
 
     def __str__(self) -> str:
         share = min(self.own_steps / max(self.finished_steps, 1), 1.0)
@@ -628,7 +630,9 @@ class JobSummary:
             advice = "`gradientmail plan` shows when they do"
             if self.lost_nodes:
                 advice = f"Part of the time may be a wait for {join_names(self.lost_nodes)}, which stopped responding"
-            if self.seconds >= self.alone_seconds:
+            if self.verdict or self.missing_steps:
+                text += f". {advice}" if self.lost_nodes and not self.is_worth_it else ""
+            elif self.seconds >= self.alone_seconds:
                 text += f", so the other machines saved no time. {advice}"
             elif not self.is_worth_it and self.equivalent_steps >= self.finished_steps:
                 text += f", so the other machines saved little time. {advice}"
@@ -639,7 +643,7 @@ class JobSummary:
                 )
         if self.missing_steps:
             text += f". The job isn't finished: {self.missing_steps:,} of its {self.steps:,} steps aren't merged yet"
-        return text
+        return f"{text}. {self.verdict}" if self.verdict else text
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,11 @@ class JobPace:
         self._reported_spare = 0
 
     @property
+    def acts_as_one(self) -> bool:
+        """Whether the run's format stores what the nodes decide together."""
+        return self._run.manifest.acts_as_one
+
+    @property
     def is_slowing(self) -> bool:
         """Whether the node rests, or will once its loader has no further steps in advance."""
         return self.claims.may_rest and not self.claims.find_capacity().has_place

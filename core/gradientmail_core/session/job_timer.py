@@ -4,6 +4,7 @@ import time
 from array import array
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TypeVar
 
 from gradientmail_core.algorithms.speed_up_estimate import (
@@ -13,7 +14,9 @@ from gradientmail_core.algorithms.speed_up_estimate import (
 )
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.events import JobSummary
+from gradientmail_core.job.pace import JobPace
 from gradientmail_core.job.share import JobShare
+from gradientmail_core.job.verdict import Verdict, agree_on_verdict
 from gradientmail_core.session.stages.notebook_reruns import find_module
 from gradientmail_core.session.wiring import Parts
 
@@ -70,18 +73,20 @@ class StepTimes:
 class JobTimer:
     """Times the steps of a session's ``share``. The session began to join at ``started_at``."""
 
-    def __init__(self, parts: Parts, share: JobShare, started_at: float) -> None:
-        self._share, self._started_at = share, started_at
+    def __init__(self, parts: Parts, share: JobShare, pace: JobPace, started_at: float) -> None:
+        self._share, self._pace, self._started_at = share, pace, started_at
         self._host, self._statistics, self._fragments = parts.host, parts.statistics, len(parts.engine.layouts)
         self.times = StepTimes(on_processor=is_on_processor(parts.model))
-        self._stepped_at = 0.0
+        self._stepped_at = self._opened_at = 0.0
         self._done_before = 0
+        self._step_seconds: dict[str, float] = {}
+        self._final: JobSummary | None = None
 
     def start(self, background: float) -> None:
         """Note that the job was opened."""
         self.measure_step()
         self.times.start(background)
-        self._done_before = len(self._share.done)
+        self._done_before, self._opened_at = len(self._share.done), time.monotonic()
 
     def measure_step(self) -> float:
         """Return the seconds since the last call, without those in which training has waited for the run."""
@@ -100,11 +105,40 @@ class JobTimer:
         clock = self._host.clock
         return time.thread_time() + (clock.busy_seconds if isinstance(clock, SystemClock) else 0.0)
 
+    @property
+    def is_over(self) -> bool:
+        """Whether the job is complete, or early stopping has ended it."""
+        return self._share.is_complete or self._share.stop_step is not None
+
+    def note_speeds(self) -> None:
+        """Note how long a step takes on each node. At the end, the job's assignment doesn't list them any more."""
+        capacity = self._pace.claims.find_capacity()
+        holders = (capacity.own, *capacity.others)
+        self._step_seconds.update((one.node, one.step_seconds) for one in holders if one.step_seconds > 0)
+
+    async def agree_on_verdict(self) -> None:
+        """Get the verdict for the summary, if this node has completed the job beside others."""
+        share, host = self._share, self._host
+        nodes = len({host.node, *self._statistics.other_nodes})
+        if not (self._pace.acts_as_one and share.trained and self.is_over and nodes > 1):
+            return
+        own, steps = self.summarize(), share.stop_step or share.job.steps
+        step_seconds = self._step_seconds.get(host.node)
+        fastest = min(self._step_seconds.values()) / step_seconds if step_seconds else 1.0
+        speed_up = min(fastest * own.alone_seconds / max(time.monotonic() - self._opened_at, 1e-6), nodes)
+        worth = min(own.equivalent_steps / own.finished_steps, 1.0) if own.finished_steps else 1.0
+        proposal = Verdict(steps, round(worth * steps), speed_up)
+        seen_steps = min(own.finished_steps, own.own_steps * nodes)
+        if verdict := await agree_on_verdict(host.mailbox, host.clock, proposal, seen_steps):
+            self._final = replace(own, is_worth_it=verdict.is_worth_it, verdict=str(verdict))
+
     def summarize(self) -> JobSummary:
         """Return what the job has bought so far."""
+        if self._final is not None:
+            return self._final
         share, done = self._share, len(self._share.done)
         finished, seconds = done - self._done_before, time.monotonic() - self._started_at
-        alone_seconds = self.times.estimate_alone(finished)
+        alone_seconds = self.times.estimate_alone(finished) + (share.evaluations.seconds if share.evaluations else 0.0)
         others = max(len(self._statistics.other_nodes.keys() - {self._host.node}), 1)
         most_steps = max(share.trained, (finished - share.trained) / others, 1)
         merges = self._statistics.shared_merges / self._fragments
@@ -112,7 +146,7 @@ class JobTimer:
         return JobSummary(
             steps=share.job.steps,
             finished_steps=finished,
-            missing_steps=share.job.steps - done,
+            missing_steps=0 if self.is_over else share.job.steps - done,
             own_steps=share.trained,
             seconds=seconds,
             alone_seconds=alone_seconds,

@@ -60,7 +60,7 @@ class SessionJob:
         self.share = JobShare(worker)
         self._rates = learner.rates
         self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
-        self.timer = JobTimer(parts, self.share, started_at)
+        self.timer = JobTimer(parts, self.share, worker.pace, started_at)
         self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
         evaluations = self.share.evaluations
         self.evaluations = evaluations and LeaderEvaluations(self, evaluations, parts, joined.waiting, pause)
@@ -121,6 +121,7 @@ class SessionJob:
 
         async def finish() -> float:
             await self.share.finish_step(seconds)
+            self.timer.note_speeds()
             return await self.timer.read_background_clock()
 
         self.timer.times.add(seconds, self._run(finish()))

@@ -230,6 +230,8 @@ class Exit:
             else:
                 finish(self._parts, self._state.joined, self._close_timeout, self._session.pause)
                 self._new_model.finish()
+                if self._state.job is not None:
+                    self._state.joined.waiting.loop.run(self._state.job.timer.agree_on_verdict())
         except BaseException as error:
             self._session.abort(f"{type(error).__name__} while closing")
             raise
@@ -276,7 +278,7 @@ class Exit:
             if job is not None:
                 set_scaling()  # a step may have begun
                 self._parts.host.emit(job.timer.summarize())
-            is_complete = job is not None and job.share.is_complete
+            is_complete = job is not None and job.timer.is_over
             self._parts.host.emit(summarize(self._parts, self._state.joined.learner, is_job_complete=is_complete))
         ends_on_sigterm, self._ends_on_sigterm = self._ends_on_sigterm, False
         if ends_on_sigterm:
