@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest docs venv-demo venv-dev pins clean
+.PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest front-ends official-scripts docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
 ROUNDS ?= 10
@@ -66,6 +66,12 @@ soak: soak-zero  ## Run the tests with DeepSpeed once, and the other slow tests 
 
 lowest: venv-dev  ## Train through S3 with the lowest allowed versions of all dependencies. Options: ARGS=--lowest-torch.
 	$(RUN) -m scripts.check_lowest_versions $(ARGS)
+
+front-ends: venv-dev  ## Install TRL, LLaMA-Factory, Axolotl, ms-swift and Unsloth, and fine-tune on two nodes with each. Options: DATA=FOLDER ARGS='--help'.
+	$(RUN) -m benchmarks.commands $@ $(if $(DATA),--data '$(DATA)') $(ARGS)
+
+official-scripts: venv-dev  ## Download example scripts of other projects, and fine-tune on two nodes with each. Options: as above.
+	$(RUN) -m benchmarks.commands $@ $(if $(DATA),--data '$(DATA)') $(ARGS)
 
 venv-demo:
 	@$(PYTHON) scripts/install_environment.py demo

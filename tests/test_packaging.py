@@ -110,7 +110,8 @@ def test_every_imported_package_is_declared() -> None:
         "".join(names) for names in re.findall(r"(?m)^ *(?:from (\w+)\S* import |import (\w+)\S*(?: as \w+)?$)", text)
     }
     foreign = {name for name in imported - sys.stdlib_module_names if not name.startswith("gradientmail_")}
-    assert foreign - declared == {"deepspeed", "pytorch_lightning"}, "only programs that import these use them"
+    optional = {"axolotl", "deepspeed", "pydantic", "pytorch_lightning"}
+    assert foreign - declared == optional, "only programs that import these use them"
 
 
 def test_lowest_versions_cover_every_extra() -> None:

@@ -1,0 +1,50 @@
+"""Fine-tunes with the commands of other projects, as they are and on two nodes under ``gradientmail run``.
+
+The exit code is 1 unless the nodes save equal weights, train each batch of the stock run once, and are as good.
+"""
+
+import argparse
+import json
+import sys
+from pathlib import Path
+
+from benchmarks.commands.environments import install
+from benchmarks.commands.front_ends import FRONT_ENDS
+from benchmarks.commands.official_scripts import OFFICIAL_SCRIPTS
+from benchmarks.commands.runs import RunFailed, compare
+
+GROUPS = {"front-ends": FRONT_ENDS, "official-scripts": OFFICIAL_SCRIPTS}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.commands", description=__doc__)
+    parser.add_argument("group", choices=GROUPS)
+    parser.add_argument("--only", nargs="+", choices=[case.name for cases in GROUPS.values() for case in cases])
+    cache = Path.home() / ".cache" / "gradientmail-commands"
+    parser.add_argument("--folder", type=Path, default=cache, help="keeps environments, logs and the stock runs")
+    parser.add_argument("--data", type=Path, help="a folder with banking77, instead of the Hugging Face Hub")
+    parser.add_argument("--python", help="a Python 3.12 with torch, torchvision and torchaudio, for all tools to use")
+    parser.add_argument("--newest", action="store_true", help="install the newest version of each tool")
+    options = parser.parse_args()
+    folder, has_passed = options.folder.resolve() / ("newest" if options.newest else ""), True
+    if not (cases := [case for case in GROUPS[options.group] if not options.only or case.name in options.only]):
+        parser.error(f"none of these is in {options.group}")
+    install(folder / "environments", {case.environment for case in cases}, options.python, newest=options.newest)
+    if not (done := folder / "inputs" / "done").exists():
+        from benchmarks.commands import inputs
+
+        inputs.write_models(done.parent)
+        inputs.write_data(done.parent, options.data)
+        done.touch()
+    for case in cases:
+        try:
+            row = compare(case, folder)
+        except RunFailed as error:
+            row = {"error": str(error)}
+        print(json.dumps({"name": case.name, **row}), flush=True)
+        has_passed &= all(row.get(check) for check in ("each_batch_once", "equal_weights", "as_good"))
+    return 0 if has_passed else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

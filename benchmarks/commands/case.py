@@ -1,0 +1,41 @@
+"""A command that is measured with and without ``gradientmail run``."""
+
+import re
+import urllib.request
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A ``command`` in an ``environment``. In all texts, ``$inputs``, ``$seed`` and ``$steps`` are replaced.
+
+    Attributes:
+        config: Written to ``config.yaml``.
+        url: Of a script that is downloaded, and written to ``script.py``.
+        edits: Regular expressions and their replacements in the script, for all runs.
+        joining: More of them, with our lines for a script without a trainer.
+    """
+
+    name: str
+    environment: str
+    command: str
+    config: Mapping[str, object] = field(default_factory=dict)
+    url: str = ""
+    edits: Mapping[str, str] = field(default_factory=dict)
+    joining: Mapping[str, str] = field(default_factory=dict)
+
+    def read_script(self, downloads: Path, *, is_shared: bool) -> str:
+        """Return the edited script. Raises :class:`ValueError` if an edit doesn't apply."""
+        path = downloads / self.url.rpartition("/")[2]
+        if not path.exists():
+            downloads.mkdir(parents=True, exist_ok=True)
+            with urllib.request.urlopen(self.url, timeout=60) as response:
+                path.write_bytes(response.read())
+        text = path.read_text("utf-8")
+        for pattern, replacement in (*self.edits.items(), *(self.joining.items() if is_shared else ())):
+            text, count = re.subn(pattern, replacement, text, flags=re.MULTILINE)
+            if not count:
+                raise ValueError(f"{path} doesn't contain {pattern!r}. Delete it, so that it is downloaded again.")
+        return text

@@ -1,0 +1,41 @@
+"""Installs each tool into an environment of its own, together with a wheel of this project."""
+
+import shutil
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+PACKAGES: Final = {
+    "trl": "trl==1.16.0 transformers==5.24.0 peft==0.21.2 sentence-transformers==6.3.0 torchvision pillow",
+    "llamafactory": "llamafactory==0.9.5",
+    "axolotl": "axolotl==0.21.0",
+    "swift": "ms-swift==4.6.0",
+    "unsloth": "unsloth==2026.10.9 transformers==4.56.2 trl==0.22.2",
+}
+BORROWED: Final = ("torch", "torchvision", "torchaudio", "triton", "xformers")
+"""These fit only one build of PyTorch, so they aren't installed beside one that is there already."""
+
+
+def install(folder: Path, names: Iterable[str], python: str | None, *, newest: bool) -> None:
+    """Create the environments that are missing, and give all of them the current code."""
+    uv = shutil.which("uv") or str(folder / "uv" / "bin" / "uv")
+    if not Path(uv).exists():
+        _run(sys.executable, "-m", "pip", "install", "-q", "--target", folder / "uv", "uv")
+    with tempfile.TemporaryDirectory() as temporary:
+        _run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", temporary)
+        (wheel,), left_out = Path(temporary).glob("*.whl"), Path(temporary, "left-out.txt")
+        left_out.write_text("\n".join(BORROWED), "utf-8")
+        for name in names:
+            if not (place := folder / name).exists():
+                _run(uv, "venv", "-q", "--python", *([python, "--system-site-packages"] if python else ["3.12"]), place)
+            packages = [pin.partition("==")[0] if newest else pin for pin in PACKAGES[name].split()]
+            options = ["--upgrade"] * newest + [f"--excludes={left_out}"] * bool(python)
+            _run(uv, "pip", "install", "-q", "--python", place, *options, wheel, *packages)
+
+
+def _run(*command: str | Path) -> None:
+    subprocess.run(command, cwd=ROOT, check=True)

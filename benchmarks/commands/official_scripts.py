@@ -1,0 +1,117 @@
+"""Where the example scripts of four projects are published, and what lets each make 200 steps on a CPU."""
+
+from typing import Final
+
+from benchmarks.commands.case import Case
+
+_HOST: Final = "https://raw.githubusercontent.com/huggingface"
+_TRANSFORMERS: Final = f"{_HOST}/transformers/d6a6c82680cba9c51decdacac6dd6315ea4a766a/examples/pytorch"
+_PEFT: Final = f"{_HOST}/peft/5d602fdbff04c33c1c4de55cda9d4ae1d7cb7e40/examples"
+_SENTENCES: Final = f"{_HOST}/sentence-transformers/cad211983f36ce458e9b3360f3e11b29fc54cbd8/examples"
+
+_FILES: Final = "--train_file $inputs/intents/train.json --validation_file $inputs/intents/test.json"
+_TRAINER: Final = (
+    "--do_train --do_eval --eval_strategy steps --eval_steps 100 --save_strategy no --max_steps 200 --seed $seed "
+    "--output_dir out --report_to none --use_cpu"
+)
+_TRL: Final = (
+    f"{_TRAINER} --model_name_or_path $inputs/pythia --use_peft --learning_rate 2e-4 --bf16 false "
+    "--gradient_checkpointing false"
+)
+_METRICS: Final = {"^import evaluate": "import observer as evaluate"}
+_SEED: Final = {r"\A": "import observer, transformers\ntransformers.set_seed($seed)\n"}
+_NOTE_BATCH: Final = {r"^( +)optimizer\.step\(\)": r"\1observer.note_batch(batch)\n\g<0>"}
+_JOIN: Final = {
+    r"^( *)for epoch in": (
+        r"\1from gradientmail_core import Session\n"
+        r"\1session = Session(model, mailbox=os.environ['GRADIENTMAIL_MAILBOX']).attach(optimizer)\n"
+        r"\1train_dataloader = session.split(train_dataloader, epochs=1)\n\g<0>"
+    ),
+    r"^( *)observer\.finish_loop": r"\1session.close()\n\g<0>",
+}
+
+
+def _script(url: str, arguments: str, edits: dict[str, str], joining: dict[str, str] | None = None) -> Case:
+    return Case(url.rpartition("/")[2], "trl", f"python script.py {arguments}", {}, f"{url}.py", edits, joining or {})
+
+
+OFFICIAL_SCRIPTS: Final = (
+    _script(
+        f"{_TRANSFORMERS}/text-classification/run_classification",
+        f"{_TRAINER} {_FILES} --model_name_or_path $inputs/bert --max_seq_length 24 --learning_rate 1e-4",
+        _METRICS,
+    ),
+    _script(
+        f"{_TRANSFORMERS}/text-classification/run_glue_no_trainer",
+        f"{_FILES} --model_name_or_path $inputs/bert --learning_rate 1e-4 --max_train_steps $steps --seed $seed "
+        "--output_dir out",
+        {
+            **_METRICS,
+            **_SEED,
+            **_NOTE_BATCH,
+            r"^    if args.output_dir .*\n.*wait_for": r"    observer.finish_loop(model, eval_dataloader)\n\g<0>",
+        },
+        _JOIN,
+    ),
+    _script(
+        f"{_TRANSFORMERS}/summarization/run_summarization",
+        f"{_TRAINER} {_FILES} --model_name_or_path $inputs/t5 --per_device_train_batch_size 4",
+        _METRICS | {"^import nltk.*": "", r"nltk\.data\.find.*": "pass"},
+    ),
+    _script(
+        f"{_TRANSFORMERS}/image-classification/run_image_classification",
+        f"{_TRAINER} --model_name_or_path $inputs/resnet --dataset_name $inputs/digits --learning_rate 1e-4 "
+        "--remove_unused_columns false",
+        _METRICS,
+    ),
+    _script(
+        f"{_TRANSFORMERS}/speech-recognition/run_speech_recognition_seq2seq",
+        f"{_TRAINER} --model_name_or_path $inputs/whisper --dataset_name $inputs/tones --language english "
+        "--per_device_train_batch_size 2 --learning_rate 1e-5 --freeze_feature_encoder false",
+        _METRICS | {"(dataset_sampling_rate =) .*": r"\1 16000"},
+    ),
+    Case(
+        "sft", "trl", f"python -m trl.scripts.sft {_TRL} --dataset_name $inputs/answers --per_device_train_batch_size 4"
+    ),
+    Case(
+        "dpo", "trl", f"python -m trl.scripts.dpo {_TRL} --dataset_name $inputs/choices --per_device_train_batch_size 2"
+    ),
+    _script(
+        f"{_PEFT}/dora_finetuning/dora_finetuning",
+        "--base_model $inputs/pythia --data_path $inputs/texts --output_dir out --use_dora --device cpu --batch_size 4 "
+        "--num_epochs 2 --cutoff_len 32 --lora_target_modules query_key_value,dense",
+        _SEED | {"fp16=True": "seed=$seed", "(logging_dir|gradient_accumulation_steps)=.*": ""},
+    ),
+    _script(
+        f"{_PEFT}/conditional_generation/peft_adalora_seq2seq",
+        "",
+        {
+            **_SEED,
+            **_NOTE_BATCH,
+            "^device = .*": "device = 'cpu'",
+            "facebook/bart-base": "$inputs/t5",
+            r"(?s)^text_column.*(?=# creating model)": (
+                "text_column, label_column, max_length, lr, num_epochs, batch_size = 'sentence', 'label', 24, 1e-3, 1, 4\n"
+                "dataset = load_dataset('$inputs/intents')\n"
+                "dataset['train'], dataset['validation'] = dataset['train'].take(4 * $steps), dataset.pop('test')\n"
+            ),
+            r"tinit=\d+,\s+tfinal=\d+": "tinit=20, tfinal=40",
+            r"(?s)^# print accuracy.*": "observer.finish_loop(model, eval_dataloader)\nmodel.save_pretrained('out')\n",
+        },
+        _JOIN | {r"global_step \+= 1": "global_step = train_dataloader.position"},
+    ),
+    _script(
+        f"{_SENTENCES}/sentence_transformer/training/nli/training_nli_v2",
+        "$inputs/bert",
+        {
+            "(train_batch_size =) 128": r"\1 4",
+            r"^output_dir = \(\n.*\n\)": "output_dir = 'out'",
+            "^(train_dataset =) .*": r"\1 load_dataset('$inputs/triples', split='train')",
+            "^(eval_dataset =) .*": r"\1 load_dataset('$inputs/triples', split='test')",
+            r"(?s)^# 4\..*(?=# 5\.)": "dev_evaluator = None\n",
+            r"(?s)^# 7\..*(?=# 8\.)|^# 9\..*": "",
+            "fp16=True": "seed=$seed",
+            "_steps=10,": "_steps=100,",
+        },
+    ),
+)

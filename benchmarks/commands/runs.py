@@ -1,0 +1,134 @@
+"""Runs a case as it is, and on two nodes, and compares what the observer has seen."""
+
+import hashlib
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import yaml
+from safetensors.numpy import load_file
+
+from benchmarks.commands.case import Case
+from benchmarks.finetune.grid import SHORTER_SHARE
+
+Observed: TypeAlias = Mapping[str, Any]
+
+SEEDS, STEPS, TIMEOUT_SECONDS = (42, 43, 44), 200, 3600
+PAUSE_SECONDS: Final = 0.3
+"""For each batch of a shared run. Without it, merges would compete with steps for the processor, and a node rest."""
+VARIABLES: Final = {
+    **dict.fromkeys(["HF_HUB_OFFLINE", "HF_HUB_DISABLE_TELEMETRY", "DO_NOT_TRACK", "AXOLOTL_DO_NOT_TRACK"], "1"),
+    **dict.fromkeys(["UNSLOTH_DISABLE_STATISTICS", "USE_HF", "OMP_NUM_THREADS", "TORCHDYNAMO_DISABLE"], "1"),
+    "GRADIO_ANALYTICS_ENABLED": "False",
+    "WANDB_MODE": "disabled",
+    "AWS_EC2_METADATA_DISABLED": "true",
+    "CUDA_VISIBLE_DEVICES": "",
+    "PYTHONDONTWRITEBYTECODE": "",
+    "PYTHONPATH": str(Path(__file__).with_name("observer")),
+}
+
+
+class RunFailed(Exception):
+    """A command has failed, or hangs."""
+
+
+def compare(case: Case, folder: Path) -> dict[str, object]:
+    """Return the row of a case."""
+    stock, place = run_stock(case, folder), folder / "runs" / case.name / "shared"
+    shutil.rmtree(place, ignore_errors=True)
+    first, second = _run(case, folder, [place / "a", place / "b"], SEEDS[0], 0, place / "mailbox")
+    row: dict[str, object] = {
+        "steps": stock["steps"],
+        "batches": [len(first["batches"]), len(second["batches"])],
+        "each_batch_once": sorted(first["batches"] + second["batches"]) == sorted(stock["batches"]),
+        "equal_weights": digest_weights(place / "a") == digest_weights(place / "b"),
+        "evaluations": [one["evaluations"] for one in (stock, first, second)],
+        "as_good": True,
+    }
+    for name, sign in (("loss", 1), ("accuracy", -1)):
+        if stock[name] is not None:
+            worst = max(sign * first[name], sign * second[name])
+            margin = find_margin(worst, stock["steps"], _measure(case, folder, name, sign))
+            row[name] = {"stock": stock[name], "shared": sign * worst, "margin": margin}
+            row["as_good"] = row["as_good"] and worst <= sign * stock[name] + margin
+    return row
+
+
+def _measure(case: Case, folder: Path, name: str, sign: int) -> Callable[[int, int], float]:
+    return lambda seed, steps: sign * run_stock(case, folder, seed, steps)[name]
+
+
+def find_margin(loss: float, steps: int, measure: Callable[[int, int], float]) -> float:
+    """Return what one machine loses with fewer steps, or the range of its seeds if that is larger.
+
+    Runs that can't change the verdict on ``loss`` are left out, so the whole margin may be larger.
+    """
+    stock, margin = measure(SEEDS[0], 0), 0.0
+    if loss > stock:
+        margin = max(margin, measure(SEEDS[0], round(SHORTER_SHARE * steps)) - stock)
+    if loss > stock + margin:
+        seeds = [measure(seed, 0) for seed in SEEDS]
+        margin = max(margin, max(seeds) - min(seeds))
+    return margin
+
+
+def run_stock(case: Case, folder: Path, seed: int = SEEDS[0], steps: int = 0) -> Observed:
+    """Run the command without the launcher, unless that was done before. With 0 ``steps``, it makes all."""
+    place = folder / "runs" / case.name / f"stock-{seed}-{steps}"
+    return _read(place) if (place / "done").exists() else _run(case, folder, [place], seed, steps, None)[0]
+
+
+def digest_weights(place: Path) -> str:
+    """Return a digest of the last weights that a node has saved, without counters such as BatchNorm's."""
+    last = max((place / "out").rglob("*.safetensors"), key=os.path.getmtime)
+    arrays = [array for _, array in sorted(load_file(last).items()) if array.dtype.kind == "f"]
+    return hashlib.sha256(b"".join(array.tobytes() for array in arrays)).hexdigest()
+
+
+def _run(case: Case, folder: Path, places: Sequence[Path], seed: int, steps: int, url: Path | None) -> list[Observed]:
+    def fill(text: str) -> str:
+        values = {"inputs": folder / "inputs", "seed": seed, "steps": steps or STEPS}
+        return re.sub(r"\$(inputs|seed|steps)", lambda name: str(values[name[1]]), text)
+
+    command = ["gradientmail", "run", str(url), "--min-nodes=2", "--"] if url else []
+    command += map(fill, shlex.split(case.command))
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("GRADIENTMAIL_")} | VARIABLES
+    variables["PATH"] = f"{folder / 'environments' / case.environment / 'bin'}{os.pathsep}{os.defpath}"
+    variables |= {"OBSERVER_PAUSE": str(PAUSE_SECONDS if url else 0), "OBSERVER_STEPS": str(steps)}
+    nodes, deadline = [], time.monotonic() + TIMEOUT_SECONDS
+    try:
+        for place in places:
+            shutil.rmtree(place, ignore_errors=True)
+            place.mkdir(parents=True)
+            (place / "config.yaml").write_text(fill(yaml.safe_dump(case.config)), "utf-8")
+            if case.url:
+                (place / "script.py").write_text(
+                    fill(case.read_script(folder / "scripts", is_shared=bool(url))), "utf-8"
+                )
+            own = variables | dict.fromkeys(["HF_HOME", "MODELSCOPE_CACHE"], str(place / "cache"))
+            with (place / "log").open("w") as log:
+                nodes.append(subprocess.Popen(command, cwd=place, env=own, stdout=log, stderr=log, process_group=0))
+        while None in (codes := [node.poll() for node in nodes]) and not any(codes) and time.monotonic() < deadline:
+            time.sleep(0.5)
+    finally:
+        for node in nodes:
+            with suppress(ProcessLookupError):
+                os.killpg(node.pid, signal.SIGKILL)
+    if set(codes) != {0} or not all((place / "observed.json").exists() for place in places):
+        raise RunFailed(f"The exit codes are {codes}. See {' and '.join(str(place / 'log') for place in places)}.")
+    for place in places:
+        (place / "done").touch()
+    return [_read(place) for place in places]
+
+
+def _read(place: Path) -> Observed:
+    return dict(json.loads((place / "observed.json").read_bytes()))

@@ -1,0 +1,64 @@
+"""Axolotl loads this through its entry point. It does nothing unless the config has the key ``gradientmail``.
+
+    gradientmail: s3://my-bucket/run-1
+
+Instead of the URL, the key may hold arguments of :class:`GradientMailCallback`. ``split_work`` is on by default.
+"""
+
+import inspect
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from axolotl.integrations.base import BasePlugin
+from pydantic import BaseModel
+from transformers import Trainer
+
+from gradientmail_core import ConfigurationError, plugin
+from gradientmail_hf.callback import GradientMailCallback
+from gradientmail_hf.launched import has_callback
+
+
+class GradientMailArgs(BaseModel):
+    """What the plugin adds to Axolotl's config."""
+
+    gradientmail: str | bool | dict[str, Any] | None = None
+
+
+class GradientMailPlugin(BasePlugin):  # type: ignore[misc]  # the base is untyped
+    """Lets Axolotl's trainer take part in a run."""
+
+    def get_input_args(self) -> str:
+        return f"{__name__}.{GradientMailArgs.__name__}"
+
+    def register(self, cfg: Mapping[str, Any]) -> None:
+        """Raise :class:`ConfigurationError` for wrong settings, before the model is loaded."""
+        make_callback(cfg)
+
+    def post_trainer_create(self, cfg: Mapping[str, Any], trainer: Trainer) -> None:
+        if not has_callback(trainer) and (callback := make_callback(cfg)) is not None:
+            callback.attach(trainer)
+
+
+def make_callback(config: Mapping[str, Any]) -> GradientMailCallback | None:
+    """Return the callback that a config asks for, by its key or by naming this plugin. The environment has the rest."""
+    given = config.get("gradientmail")
+    if given is False or (given is None and not any(__name__ in name for name in config.get("plugins") or ())):
+        return None
+    settings = dict(given) if isinstance(given, Mapping) else {"mailbox": given} if isinstance(given, str) else {}
+    if "secret" in settings:
+        raise ConfigurationError(
+            "Axolotl copies its config into logs and model cards, so it can't hold the secret.",
+            f"Set {plugin.ENV_PREFIX}SECRET instead.",
+        )
+    known = inspect.signature(GradientMailCallback).parameters.keys() - {"secret", "tokens", "callbacks"}
+    if unknown := settings.keys() - known:
+        raise ConfigurationError(
+            f"gradientmail has no setting {', '.join(sorted(unknown))}.",
+            f"Its settings are {', '.join(sorted(known))}.",
+        )
+    if "algorithm" in settings:
+        settings["algorithm"] = plugin.algorithm_from_settings(settings["algorithm"])
+    if plugin.ENV_PREFIX + "SPLIT_WORK" not in os.environ:
+        settings.setdefault("split_work", True)
+    return GradientMailCallback(**settings)
