@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Final, TypeAlias, cast
 
+import transformers
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 from transformers import Trainer, TrainerCallback
@@ -37,9 +38,17 @@ _AVERAGE_STARTS: Final = ("_globalstep_last_logged", "_initial_global_step")
 def check_version(trainer: Trainer, *, splits_work: bool) -> None:
     """Raise :class:`ConfigurationError` if a trainer that begins to train lacks something that is used here."""
     check_internals(trainer, [SAVE_CHECKPOINT], "transformers", "4.46 to 5.24")
-    if splits_work:
-        names = [RUN_EPOCH, "_tr_loss", "_load_rng_state", "_globalstep_last_logged"]
-        check_internals(trainer, names, "transformers", "5.3 to 5.24, or leave split_work out")
+    if not splits_work:
+        return
+    version = tuple(map(int, transformers.__version__.split(".")[:2]))
+    if version < (4, 56):
+        raise ConfigurationError(
+            f"split_work needs transformers 4.56 or newer, and this is {transformers.__version__}.",
+            "Install a newer one that your other packages allow, such as transformers==4.56.2.",
+        )
+    loop = [RUN_EPOCH, "_tr_loss"] if version >= (5, 3) else ["get_batch_samples"]
+    names = [*loop, EVALUATE, "_load_rng_state", "_globalstep_last_logged"]
+    check_internals(trainer, names, "transformers", "4.56 to 5.24, or leave split_work out")
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,19 +83,24 @@ def find_scheduler(trainer: Trainer) -> LRScheduler | None:
     return vars(scheduler)["scheduler"] if is_a(scheduler, "DeepSpeedSchedulerWrapper") else scheduler
 
 
-def set_loop_variables(trainer: Trainer, **values: int) -> None:
-    """Set local variables of the running training loop, as a debugger does. transformers 4 has no other way."""
+def set_loop_variables(trainer: Trainer, **values: object) -> None:
+    """Set local variables of the running training loop, as a debugger does. Before 5.3, there is no other way."""
+    frame = _find_loop(trainer, *values)
+    frame.f_locals.update(values)
+    if sys.version_info < (3, 13):  # f_locals is a copy there
+        ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
+
+
+def _find_loop(trainer: Trainer, *names: str) -> FrameType:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         variables = frame.f_locals
-        if variables.get("self") is trainer and variables.keys() >= values.keys():
-            variables.update(values)
-            if sys.version_info < (3, 13):  # f_locals is a copy there
-                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
-            return
+        if variables.get("self") is trainer and all(name in variables for name in names):
+            return frame
         frame = frame.f_back
     raise ConfigurationError(
-        "This trainer's loop can't continue in the middle of a run.", "Run: pip install --upgrade transformers"
+        f"This trainer's loop differs from that of transformers {transformers.__version__}, so it can't follow a run.",
+        "Install transformers 5.3 or newer.",
     )
 
 
@@ -131,7 +145,9 @@ def restart_token_speed(trainer: Trainer) -> None:
 
 def get_loss_sum(trainer: Trainer) -> Tensor:
     """Return the tensor to which the trainer adds its losses until it logs."""
-    return trainer._tr_loss
+    if hasattr(trainer, RUN_EPOCH):
+        return trainer._tr_loss
+    return cast(Tensor, _find_loop(trainer, "tr_loss").f_locals["tr_loss"])
 
 
 def load_random_state(trainer: Trainer, checkpoint: str) -> None:

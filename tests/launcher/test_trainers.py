@@ -13,8 +13,9 @@ pytestmark = pytest.mark.slow
 
 TWO = ("--min-nodes=2", "--prefer=speed", "--")
 JOB = """
-import json, os, sys
+import json, multiprocessing, os, sys
 from gradientmail_core.adapters import torch_selftest_job as job
+multiprocessing.set_start_method("fork", force=True)
 trainer, name = sys.argv[1:]
 job.find_spec = lambda package: trainer == "transformers"
 job.BATCH //= int(os.environ.get("WORLD_SIZE", 1))

@@ -1,7 +1,6 @@
 """The MLX training that ``gradientmail selftest`` starts with ``gradientmail run``. It knows nothing of a run."""
 
 import itertools
-import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -9,7 +8,7 @@ import mlx.core as mx
 from mlx import nn, optimizers
 from mlx_lm.tuner import trainer
 
-from gradientmail_core.adapters.selftest_job import BATCH, RATE, SAMPLES, STEP_SECONDS, WORDS, Trained
+from gradientmail_core.adapters.selftest_job import BATCH, RATE, SAMPLES, WORDS, Trained, pause
 
 
 def train(device: str, folder: str) -> Trained:
@@ -24,7 +23,7 @@ def train(device: str, folder: str) -> Trained:
 
     def note_and_compute(_model: object, numbers: Any, _lengths: object) -> tuple[mx.array, mx.array]:
         samples.extend(numbers.flatten().tolist())
-        time.sleep(STEP_SECONDS)
+        pause(folder)
         return compute_loss(numbers), mx.array(BATCH)
 
     def iterate_batches(**_: object) -> Iterator[tuple[mx.array, mx.array]]:

@@ -1,12 +1,16 @@
 """The job that two nodes share in ``gradientmail selftest``, and what each of them reports."""
 
+import time
 from collections.abc import Sequence
 from importlib.util import find_spec
+from pathlib import Path
 from typing import Final, NamedTuple
 
 SAMPLES, BATCH, WORDS, RATE = 480, 4, 16, 0.003
 STEP_SECONDS: Final = 0.05
-"""Without a pause, one node would finish before the other has started its workers."""
+"""Leaves time for several merges."""
+START_SECONDS: Final = 60.0
+"""On some systems, each loader worker imports PyTorch again. That may take longer than the whole job."""
 
 
 class Trained(NamedTuple):
@@ -23,6 +27,16 @@ def has_trainer(device: str) -> bool:
     """Return whether a trainer for this device is installed."""
     choices = [["mlx_lm"]] if device == "mlx" else [["transformers", "accelerate"], ["lightning"]]
     return any(all(map(find_spec, packages)) for packages in choices)
+
+
+def pause(folder: str) -> None:
+    """Slow down a step. The first one waits for that of the other node, whose ``folder`` is beside this one's."""
+    if not (mark := Path(f"{folder}.started")).exists():
+        mark.touch()
+        deadline = time.monotonic() + START_SECONDS
+        while len(list(mark.parent.glob("*.started"))) < 2 and time.monotonic() < deadline:
+            time.sleep(STEP_SECONDS)
+    time.sleep(STEP_SECONDS)
 
 
 def find_fault(first: Trained, second: Trained) -> str | None:

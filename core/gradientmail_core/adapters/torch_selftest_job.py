@@ -1,6 +1,5 @@
 """The PyTorch trainings that ``gradientmail selftest`` starts with ``gradientmail run``. They know nothing of a run."""
 
-import time
 from importlib.util import find_spec
 from typing import Any
 
@@ -8,7 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from gradientmail_core.adapters.selftest_job import BATCH, RATE, SAMPLES, STEP_SECONDS, WORDS, Trained
+from gradientmail_core.adapters.selftest_job import BATCH, RATE, SAMPLES, WORDS, Trained, pause
 
 WORKERS = 2
 
@@ -23,7 +22,6 @@ class NextWord(nn.Module):
 
     def forward(self, number: Tensor) -> dict[str, Tensor]:
         self.samples += number.tolist()
-        time.sleep(STEP_SECONDS)
         return {"loss": self.compute_loss(number)}
 
     def compute_loss(self, number: Tensor) -> Tensor:
@@ -34,6 +32,7 @@ def train(device: str, folder: str) -> Trained:
     """Train with the Hugging Face ``Trainer``, or with Lightning if that is missing."""
     torch.manual_seed(0)
     model, rows = NextWord(), [{"number": number} for number in range(SAMPLES)]
+    model.register_forward_pre_hook(lambda *_: pause(folder))
     first = model.compute_loss(torch.arange(WORDS)).item()
     fit = _fit_with_transformers if find_spec("transformers") and find_spec("accelerate") else _fit_with_lightning
     trainer = f"{fit(model, rows, device, folder)} with {WORKERS} loader workers"

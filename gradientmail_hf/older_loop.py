@@ -1,0 +1,52 @@
+"""Lets the training loop of transformers 4.56 to 5.2 train its share of a job.
+
+That loop is one method, so it can't be called for each step. Unsloth also replaces it by an edited copy. So it keeps
+running: its epochs get no end of their own, and whenever it asks for batches, it gets those of this node's next step.
+"""
+
+import sys
+from collections.abc import Callable
+
+from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
+
+from gradientmail_hf.internals import Method, set_loop_variables, wrap_method
+from gradientmail_hf.split_work import TrainerJob
+
+
+class OlderLoop:
+    """Does for ``trainer`` what :meth:`TrainerJob.run_epoch` does for newer ones, while ``get_job`` returns one."""
+
+    def __init__(self, trainer: Trainer, get_job: Callable[[], TrainerJob | None]) -> None:
+        self._trainer, self._get_job, handler = trainer, get_job, trainer.callback_handler
+        self._stock_begin, self._stock_end = handler.on_epoch_begin, handler.on_epoch_end
+        self._has_stepped = self._is_over = False
+        vars(handler).update(on_epoch_begin=self._begin_epoch, on_epoch_end=self._end_epoch)
+        wrap_method(trainer, "get_batch_samples", self._wrap_batches)
+
+    def _begin_epoch(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> object:
+        self._has_stepped = self._is_over = False
+        if self._get_job() is not None:
+            endless = {"epoch_dataloader": (), "steps_in_epoch": sys.maxsize, "steps_trained_in_current_epoch": 0}
+            set_loop_variables(self._trainer, **endless)
+        return self._stock_begin(args, state, control)
+
+    def _end_epoch(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> object:
+        return control if self._is_over else self._stock_end(args, state, control)
+
+    def _wrap_batches(self, stock: Method) -> Method:
+        def get_batches(iterator: object, count: int, *args: object, **kwargs: object) -> object:
+            trainer, job = self._trainer, self._get_job()
+            if job is None:
+                return stock(iterator, count, *args, **kwargs)
+            if self._has_stepped and job.is_at_epoch_end:
+                trainer.control.should_epoch_stop = True
+                return [], None
+            if (batches := job.take_batches()) is None:
+                self._is_over = True
+                set_loop_variables(trainer, step=0)  # otherwise the loop warns that it has no data
+                return [], None
+            self._has_stepped = True
+            set_loop_variables(trainer, step=-1, steps_in_epoch=len(batches))  # so it steps after the last of them
+            return stock(iter(batches), len(batches), *args, **kwargs)
+
+        return get_batches
