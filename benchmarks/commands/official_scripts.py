@@ -91,7 +91,8 @@ OFFICIAL_SCRIPTS: Final = (
             "^device = .*": "device = 'cpu'",
             "facebook/bart-base": "$inputs/t5",
             r"(?s)^text_column.*(?=# creating model)": (
-                "text_column, label_column, max_length, lr, num_epochs, batch_size = 'sentence', 'label', 24, 1e-3, 1, 4\n"
+                "text_column, label_column, max_length = 'sentence', 'label', 24\n"
+                "lr, num_epochs, batch_size = 1e-3, 1, 4\n"
                 "dataset = load_dataset('$inputs/intents')\n"
                 "dataset['train'], dataset['validation'] = dataset['train'].take(4 * $steps), dataset.pop('test')\n"
             ),

@@ -91,7 +91,7 @@ def test_loop_of_transformers_4_starts_where_it_is_told():
             return list(range(epochs_trained, 4))
 
     assert OldTrainer().train() == [2, 3]
-    with pytest.raises(ConfigurationError, match="upgrade transformers"):
+    with pytest.raises(ConfigurationError, match=r"transformers 5\.3 or newer"):
         set_loop_variables(OldTrainer(), epochs_trained=2)
 
 
@@ -103,6 +103,12 @@ def test_callback_needs_a_trainer():
 def test_missing_private_name_names_the_versions(tmp_path, monkeypatch):
     monkeypatch.delattr("transformers.Trainer._load_rng_state")
     callback = RecordingCallback(split_work=True)
-    with pytest.raises(ConfigurationError, match=r"_load_rng_state.*Install transformers 5\.3 to"):
+    with pytest.raises(ConfigurationError, match=r"_load_rng_state.*Install transformers 4\.56 to"):
         fit(tmp_path, callback)
     assert callback.sessions == []
+
+
+def test_split_work_names_the_oldest_version(tmp_path, monkeypatch):
+    monkeypatch.setattr("gradientmail_hf.internals.transformers.__version__", "4.55.4")
+    with pytest.raises(ConfigurationError, match=r"4\.56 or newer, and this is 4\.55\.4"):
+        fit(tmp_path, RecordingCallback(split_work=True))
