@@ -92,6 +92,8 @@ class Reporter(Sink):
             topic += f"{event.node} {event.must_leave}"
         elif isinstance(event, TooManyNodes):
             topic += str(len(event.spare))
+        elif isinstance(event, FragmentAligned | GossipRoundFinished) and topic in self._reported_at:
+            return False  # only one merge is the first
         now = time.monotonic()
         is_due = now - self._reported_at.get(topic, -REPEAT_SECONDS) >= REPEAT_SECONDS
         if is_due:

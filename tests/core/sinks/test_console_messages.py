@@ -164,3 +164,8 @@ def test_attack_is_reported_once(lines: Callable[..., list[str]]) -> None:
     assert not lines(ObjectIgnored("commits/0/1", "it is damaged"))
     forged = [ObjectIgnored(f"commits/0/{round}", "it was altered", "Let nobody else write") for round in (2, 3)]
     assert lines(*forged) == ["GradientMail warning: Ignored commits/0/2: it was altered. Let nobody else write."]
+
+
+def test_long_run_has_one_first_merge(lines: Callable[..., list[str]], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(console_messages, "REPEAT_SECONDS", 0.0)
+    assert len(lines(MERGED, MERGED)) == 1
