@@ -85,6 +85,7 @@ nav:
           - tutorials/hf_sft_lora.md
           - tutorials/mlx_text.md
   - Trainers:
+      - run.md
       - huggingface.md
       - lightning.md
       - mlx.md
