@@ -327,6 +327,11 @@ class TorchModel:
                 "Use an optimizer that updates the model itself (no master weights, no offloading), or DeepSpeed ZeRO.",
             )
 
+    @torch.no_grad()
+    def note_values(self) -> None:
+        """Let :meth:`has_unreported_changes` notice the changes from now until the next step."""
+        self._watch.note_read([tensor.name for tensor in self.schema.tensors if tensor.role != "buffer"])
+
     def has_unreported_changes(self) -> bool:
         """Return True if the parameters were changed although no step was reported since they were read or written."""
         return self._watch.has_changed() and not self._find_views()  # optimizer.eval() changes them, too

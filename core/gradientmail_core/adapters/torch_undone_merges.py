@@ -64,7 +64,7 @@ class WriteWatch:
         chosen = _choose(names)
         self._before.update(self._sample(name for name in chosen if name not in self._before))
         yield
-        self._after.update(self._sample(name for name in names if name in self._before))
+        self._after.update(self._sample(name for name in names if name in self._before or name in self._after))
 
     def note_read(self, names: Sequence[str]) -> None:
         """Note the values that a snapshot has got."""

@@ -17,7 +17,7 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import JobStepsFreed, join_names
 from gradientmail_core.job import claim_sizes
-from gradientmail_core.job.capacity import Capacity
+from gradientmail_core.job.capacity import CLEARLY_FASTER, Capacity
 from gradientmail_core.job.checks import check_continues
 from gradientmail_core.job.lateness import choose_patience, follow_slowdown
 from gradientmail_core.job.other_holders import Merges, OtherHolders, Process
@@ -78,7 +78,7 @@ class JobClaims:
         self._reserve = NO_STEPS
         self._taken = self.trained = 0
         self._times_since_read: list[float] = []
-        self._has_run_out = self._is_asking = False
+        self._has_run_out = self._is_asking = self._has_read = False
         self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
 
     async def open(self, job: Job, earlier: StepSet = NO_STEPS) -> StepSet:
@@ -186,7 +186,7 @@ class JobClaims:
         own, (present, gone) = self._describe_own(assignment), self._others.split(assignment)
         gone += filter(self._others.is_stalled, present)
         active = self._find_others(assignment)
-        training = [one for one in active if not one.is_resting]
+        training = [self._others.advance(one, self._adopted_at) for one in active if not one.is_resting]
         idle = len(assignment.free) + sum(len(one.steps) for one in gone) + len(active) - len(training)
         share, others = claim_sizes.compute_share(own, training), claim_sizes.count_untrained(idle, training)
         # The others had less time during steps that were quicker than the usual one, as after a model was compiled.
@@ -247,7 +247,15 @@ class JobClaims:
                 self._asked_at = clock.now()
             if clock.now() - self._asked_at > self.patience and self._taken and self._sent != (sent := find_sent()):
                 self._sent = sent
-                await self._give_back(NO_STEPS)
+            elif not self._has_new_speed:
+                continue
+            await self._give_back(NO_STEPS)
+
+    @property
+    def _has_new_speed(self) -> bool:
+        """Whether the others assume a wrong speed, which a node with many prefetched steps won't correct by a claim."""
+        told = [one.step_seconds for one in self._assignment.holders if one.process == self._process and one.prefetched]
+        return any(max(one, self.step_seconds) > CLEARLY_FASTER * min(one, self.step_seconds) for one in told)
 
     @property
     def patience(self) -> float:
@@ -389,6 +397,7 @@ class JobClaims:
             claim_seconds=self._claim_seconds or 0.0,
             is_warming_up=claim_sizes.is_warming_up(self._step_times),
             has_run_out=self._has_run_out,
+            can_give_back=self.takes_over,
         )
         own = capacity.own
         if not count or not own.prefetched:
@@ -399,13 +408,14 @@ class JobClaims:
 
     async def _read(self) -> None:
         self._assignments, found = await find_newer_assignment(self._host.mailbox, self._run.id, self._assignments)
-        self._read_at = self._host.clock.now()
+        self._read_at, self._has_read = self._host.clock.now(), True
         if found is not None:
             self._adopt(found)
 
     async def _write(self, assignment: Assignment) -> bool:
         """Make this the next assignment. Return False, and continue from the newest one, if another node was first."""
         host, key = self._host, assignment_key(self._assignments)
+        has_read, self._has_read = self._has_read, False
         assignment = replace(assignment, nonce=host.new_nonce())
         outcome = await create_once(host.mailbox, host.clock, key, assignment.encode())
         self._assignments += 1
@@ -416,7 +426,9 @@ class JobClaims:
             self._adopt(found)
         else:
             self._run_view.report_ignored(key, found.reason)
-        await self._read()
+        # The winner's is usually the newest one. A node that always looked further would lose the next race, too.
+        if not (self.takes_over and has_read and isinstance(found, Assignment)):
+            await self._read()
         return False
 
     def _adopt(self, assignment: Assignment) -> None:

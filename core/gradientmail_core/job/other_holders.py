@@ -5,6 +5,7 @@ The steps of a process that is *gone* become free. Those of one that is *stalled
 """
 
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Protocol
 
 from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
@@ -53,6 +54,11 @@ class Merges(Protocol):
         ...
 
 
+def _is_copied(holder: Holder, before: Holder | None) -> bool:
+    """Return whether ``holder`` says nothing new, because other nodes wrote the assignments since ``before``."""
+    return before is not None and not holder.steps - before.steps and replace(holder, steps=before.steps) == before
+
+
 class OtherHolders:
     """The holders of the newest ``assignment`` as this node sees them. ``list_nodes`` updates the ``run_view``."""
 
@@ -72,12 +78,18 @@ class OtherHolders:
         self._connected_at = self._host.clock.now()
         self.settled_at = self._connected_at + (LATE_COMMIT_SECONDS if follows_crash and not self._has_pulse else 0.0)
         self._first_seen: dict[Process, float] = {}
+        self._written_at: dict[Process, float] = {}
         self._replaced_at: dict[Process, float] = {}
         self._last_rounds: dict[Absence, MayMerge] = {}
 
     def adopt(self, assignment: Assignment) -> None:
         """Continue from a newer assignment, and tell the rounds whom not to wait for."""
         now, seen, run_view = self._host.clock.now(), self._first_seen, self._run_view
+        before = {one.process: one for one in self._assignment.holders}
+        self._written_at = {
+            one.process: self._written_at[one.process] if _is_copied(one, before.get(one.process)) else now
+            for one in assignment.holders
+        }
         self._assignment = assignment
         self._first_seen = {one.process: seen.get(one.process, now) for one in assignment.holders}
         run_view.resting_nodes = {
@@ -86,6 +98,14 @@ class OtherHolders:
         # A late node that has lost all its steps is no holder any more.
         is_late = dict.fromkeys(run_view.nodes.late, True) | {one.node: one.is_late for one in assignment.holders}
         run_view.set_stalled(late=frozenset(node for node in is_late if is_late[node]))
+
+    def advance(self, holder: Holder, until: float) -> Holder:
+        """Return a holder as it probably was at a later time. With prefetched steps, it may not write for long."""
+        if not holder.prefetched or not holder.step_seconds:
+            return holder
+        trained = (until - self._written_at.get(holder.process, until)) / holder.step_seconds
+        left = round(max(holder.untrained - trained, 0))
+        return replace(holder, untrained=left, prefetched=left)
 
     def find_working_nodes(self) -> set[str]:
         """Return the other nodes that would train a free step, even if they hold none."""

@@ -1,0 +1,148 @@
+import asyncio
+from collections import Counter
+
+import numpy as np
+import pytest
+
+from gradientmail_core import SGD, DiLoCo, WeightedMean
+from gradientmail_core.events import JobStepsFreed, RoundCommitted
+from gradientmail_core.sim.node import wait_until_done
+from gradientmail_core.sim.random_jobs import MarkedModel
+from tests.core.diloco.jobs import Cluster
+
+FAST = DiLoCo(overlap_steps=None, prefer="speed")
+
+
+def start(cluster, names, step_seconds=2.0, **options):
+    return [cluster.start(name, step_seconds, min_nodes=len(names), rest_seconds=0.25, **options) for name in names]
+
+
+async def train_until(cluster, steps):
+    while len(cluster.trained) < steps:
+        await asyncio.sleep(0.1)
+
+
+def find_events(nodes, kind):
+    return sorted((pair for node in nodes for pair in node.events if isinstance(pair[1], kind)), key=lambda one: one[0])
+
+
+def count_merged(node):
+    """Return an array that adds up the merged deltas of a node with a :class:`MarkedModel`, by fragment and step."""
+    total, sent = np.zeros((2, 30)), {}
+
+    def add(commit):
+        if commit.merged:
+            total[commit.latest.fragment] += sent[commit.latest.fragment]
+
+    node.on_snapshot, node.on_commit = lambda one: sent.update({one.fragment: one.base - one.values}), add
+    return total
+
+
+async def cause(trouble, node):
+    node.paused = trouble in ("hang", "evaluation")
+    if trouble == "evaluation":
+        node.engine.pause_training()
+    if trouble == "slow":
+        node.step_seconds *= 50
+    if trouble == "crash":
+        await node.kill()
+
+
+@pytest.mark.parametrize("trouble", ["crash", "hang", "evaluation", "slow"])
+@pytest.mark.parametrize(("done", "prefetched"), [(12, 8), (39, 0)])
+async def test_aggregator_in_trouble_holds_up_neither_the_job_nor_its_merges(loop, trouble, done, prefetched):
+    cluster = Cluster(loop, 48, FAST)
+    nodes = start(cluster, "abc", prefetched=prefetched)
+    await train_until(cluster, done)
+    victim, began = nodes["abc".index(nodes[0].engine.run_view.aggregators[0])], loop.time()
+    await cause(trouble, victim)
+    await wait_until_done([node for node in nodes if node is not victim])
+    await victim.kill()
+
+    assert set(cluster.steps) == set(range(48)) and len(cluster.steps) <= 51
+    assert loop.time() - began < 48 - done + 15
+    assert {event.node for _, event in find_events(nodes, JobStepsFreed)} == {victim.name}
+    assert np.diff([at for at, _ in find_events(nodes, RoundCommitted)]).max() < 20
+
+
+@pytest.mark.parametrize("trouble", ["crash", "hang"])
+async def test_resting_node_gets_the_place_of_one_in_trouble(loop, trouble):
+    cluster = Cluster(loop, 50, DiLoCo(overlap_steps=None))
+    nodes = start(cluster, "abcd")
+    await train_until(cluster, 3)
+    victim = max(nodes, key=lambda node: cluster.count(node.name))
+    assert victim.engine.run_view.resting_nodes
+    await cause(trouble, victim)
+    await wait_until_done([node for node in nodes if node is not victim])
+    await victim.kill()
+
+    assert sorted(map(cluster.count, "abcd"))[-2] >= 12
+
+
+@pytest.mark.parametrize("lead", [0.0, 1.5, 3.0, 7.0])
+async def test_steps_count_once_if_their_node_comes_back(loop, lead):
+    settings = DiLoCo(sync_every=6, fragments=2, outer=SGD(lr=1.0), merge=WeightedMean(), delta_codec="F32")
+    cluster = Cluster(loop, 30, settings)
+    nodes = [cluster.start(name, min_nodes=2, model=MarkedModel(2, 30)) for name in "ab"]
+    counts = [count_merged(node) for node in nodes]
+    await train_until(cluster, 22)
+    nodes[1].paused = True
+    while not find_events(nodes, JobStepsFreed):
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(lead)
+    nodes[1].paused = False
+    await wait_until_done(nodes)
+
+    first, second = (np.stack(list(node.model.values.values())) for node in nodes)
+    assert len(cluster.steps) > 30 and (first == second).all()
+    assert sum(counts) == pytest.approx(np.ones((2, 30)), abs=0.01)
+
+
+async def test_long_pause_in_the_middle_repeats_nothing(loop):
+    cluster = Cluster(loop, 70, FAST)
+    nodes = start(cluster, "ab")
+    await train_until(cluster, 10)
+    nodes[1].paused = True
+    await asyncio.sleep(60)
+    nodes[1].paused = False
+    await wait_until_done(nodes)
+
+    assert cluster.steps == list(range(70)) and cluster.count("b") > 15
+    assert not find_events(nodes, JobStepsFreed)
+
+
+async def test_outage_leaves_the_shares_fair(loop):
+    cluster = Cluster(loop, 120, FAST)
+    nodes = start(cluster, "abc")
+    await train_until(cluster, 45)
+    for is_online, seconds in ((False, 100), (True, 15)):
+        for store in cluster.stores.values():
+            store.is_online = is_online
+        await asyncio.sleep(seconds)
+    before = len(cluster.trained)
+    await wait_until_done(nodes)
+
+    assert cluster.steps == list(range(120))
+    assert max(Counter(name for name, _ in cluster.trained[before:]).values()) < 0.4 * (120 - before)
+
+
+@pytest.mark.parametrize("slowdown", [1, 3, 8])
+async def test_prefetching_changes_neither_time_nor_position(loop, slowdown):
+    cluster = Cluster(loop, 100, FAST)
+    speeds = {"a": 0.5, "b": 0.5 * slowdown}
+    await wait_until_done([cluster.start(name, speeds[name], min_nodes=2, prefetched=32) for name in speeds])
+
+    assert cluster.steps == list(range(100))
+    assert loop.time() < 100 / (2 + 2 / slowdown) + 4 + speeds["b"]
+    assert max(abs(step.position - count) for count, (_, step) in enumerate(cluster.trained[:85], 1)) <= 6
+
+
+async def test_refused_steps_go_to_another_node(loop):
+    cluster = Cluster(loop, 40, FAST)
+    nodes = start(cluster, "ab")
+    await train_until(cluster, 14)
+    nodes[1].model.poison(float("nan"))
+    await wait_until_done(nodes)
+
+    trainers = {"".join(name for name, one in cluster.trained if one.step == step) for step in range(40)}
+    assert trainers == {"a", "b", "ba"}
