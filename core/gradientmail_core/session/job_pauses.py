@@ -1,8 +1,7 @@
 """Publishes a node's training before it pauses, so that the job needs neither to wait for it nor to repeat it."""
 
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Final
 
 from gradientmail_core.diloco.learner import Learner
@@ -22,7 +21,7 @@ class JobPauses:
         self._parts, self._node, self._learner, self._waiting = parts, node, learner, waiting
         # A model of several processes lacks this, and one of them may pause without the others.
         self._note_values: Callable[[], None] | None = getattr(parts.model, "note_values", None)
-        self._longest = self._affordable_at = 0.0
+        self._began_at = self._longest = self._affordable_at = 0.0
         self.is_between_steps = False
         """Whether the optimizer's step is over. Before that, a merge would spoil the backward pass."""
 
@@ -32,17 +31,16 @@ class JobPauses:
         if self._note_values is not None:
             self._note_values()
 
-    @contextmanager
-    def pausing(self) -> Iterator[None]:
+    def begin(self) -> None:
         """Publish, unless the script may have put other values into the model, such as a moving average."""
         is_watched = self.is_between_steps and self._note_values is not None
         if is_watched and not getattr(self._parts.model, "has_unreported_changes", bool)():
             self.publish()
-        started_at = time.monotonic()
-        try:
-            yield
-        finally:
-            self._longest = max(self._longest, time.monotonic() - started_at)
+        self._began_at = time.monotonic()
+
+    def end(self) -> None:
+        """Note that the pause is over."""
+        self._longest = max(self._longest, time.monotonic() - self._began_at)
 
     def publish(self) -> None:
         """Upload all that was trained. The model must hold the node's own parameters."""
