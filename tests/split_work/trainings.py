@@ -4,8 +4,10 @@ The model has one weight for each sample, which only that sample changes. So the
 contains. Each node writes what it does to ``FOLDER/NAME.jsonl``.
 """
 
+import itertools
 import json
 import os
+import random
 import signal
 import sys
 import time
@@ -34,6 +36,10 @@ class Training:
     every: int = 10  # steps between evaluations
     workers: int = 0
     stream: bool = False
+    shards: int = 0  # of a stream of `datasets`
+    packs: int = 0  # batches into which a sampler packs the samples
+    data: str = "same"  # or "reordered", "own" or "augmented"
+    draws_noise: bool = False
     seed: int | None = None
     dropout: bool = False
     adam: bool = False
@@ -52,6 +58,7 @@ class Training:
         self.batches = 0
         self.rank, self.world = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
         self.epoch_steps = -(-self.samples // (self.batch * self.world * self.accumulate))
+        self.epoch_steps = self.packs or self.epoch_steps
         self.steps = self.epochs * self.epoch_steps
 
     @property
@@ -78,16 +85,80 @@ class Training:
         if self.batches == self.dies_after:
             os.kill(os.getpid(), signal.SIGKILL)
         self.write("batch", samples=samples, rate=rate)
+        if self.draws_noise and self.plugin != "mlx":
+            self.write("noise", draws=[torch.rand((), dtype=torch.float64).item(), np.random.rand(), random.random()])
         time.sleep(self.batch_seconds + self.compile_seconds * (self.batches == 1))
 
     def dataset(self):
-        return Stream(self.samples) if self.stream else list(range(self.samples))
+        if self.shards:
+            return self.sharded_stream()
+        return Stream(self.samples) if self.stream else Samples(self)
 
-    def loader(self):
+    def sharded_stream(self):
+        import datasets.distributed
+
+        borders = [self.samples * shard**2 // self.shards**2 for shard in range(self.shards + 1)]
+        shards = list(itertools.pairwise(borders))
+        if self.world > 1:
+            shards = [(first, self.samples, self.shards) for first in range(self.shards)]
+        log = f"{self.folder}/{self.name}.reads"
+        data = datasets.IterableDataset.from_generator(read_shards, gen_kwargs={"shards": shards, "log": log})
+        data = data.shuffle(seed=3, buffer_size=8).map(lambda row: {"sample": row["number"]})
+        if self.world > 1 and self.plugin != "hf":
+            return datasets.distributed.split_dataset_by_node(data, self.rank, self.world)
+        return data
+
+    def loader(self, collate_fn=None):
         data = self.dataset()
-        sampler = DistributedSampler(data) if self.world > 1 and self.plugin == "plain" else None
+        if self.packs:
+            return DataLoader(data, batch_sampler=Packs(self), num_workers=self.workers, collate_fn=collate_fn or stack)
+        sampler = DistributedSampler(data) if self.world > 1 and self.plugin == "plain" and not self.stream else None
         shuffle = None if self.stream or sampler else True
-        return DataLoader(data, self.batch, shuffle, sampler, num_workers=self.workers)
+        return DataLoader(data, self.batch, shuffle, sampler, num_workers=self.workers, collate_fn=stack)
+
+
+def read_shards(shards, log):
+    for shard in shards:
+        for number in range(*shard):
+            with Path(log).open("a") as file:
+                file.write(f"{number}\n")
+            yield {"number": number}
+
+
+class Samples:
+    """A sample is a number. Its fraction, which the model ignores, stands for other content."""
+
+    def __init__(self, training):
+        self.kind, self.numbers = training.data, list(range(training.samples))
+        if self.kind == "reordered":
+            self.numbers.reverse()
+
+    def __len__(self):
+        return len(self.numbers)
+
+    def __getitem__(self, index):
+        if isinstance(index, list):
+            return [self[one] for one in index]
+        return self.numbers[index] + (np.random.rand() / 2 if self.kind == "augmented" else 0.5 * (self.kind == "own"))
+
+
+class Packs:
+    """Each batch is a list with one pack, which is a list of samples."""
+
+    def __init__(self, training):
+        self.samples, self.packs = training.samples, training.packs
+
+    def __len__(self):
+        return self.packs
+
+    def __iter__(self):
+        return ([pack.tolist()] for pack in np.array_split(np.random.permutation(self.samples), self.packs))
+
+
+class Sequences(Samples):
+    def __getitem__(self, index):
+        sample = super().__getitem__(index)
+        return [int(sample), int(sample % 1 * 100)], 0
 
 
 class Stream(IterableDataset):
@@ -127,8 +198,12 @@ class Table(torch.nn.Module):
         self.setup.write("end", weights=self.weights.tolist(), rate=self.optimizer.param_groups[0]["lr"], step=step)
 
 
+def stack(samples):
+    return torch.tensor([one["sample"] if isinstance(one, dict) else one for one in samples]).long().flatten()
+
+
 def collate(samples):
-    return {"index": torch.tensor(samples)}
+    return {"index": stack(samples)}
 
 
 def train_plain(training):
@@ -197,6 +272,8 @@ def train_hf(training):
         optimizers=model.make_optimizer(),
         callbacks=[Watcher(), *([GradientMailCallback(**training.options)] if training.has_run else [])],
     )
+    if training.packs:
+        trainer.get_train_dataloader = lambda: trainer.accelerator.prepare(training.loader(collate))
     trainer.train()
     model.write_end(trainer.state.global_step)
 
@@ -265,12 +342,14 @@ def train_mlx(training):
 
     def loss(model, batch, lengths):
         values = model.table[batch[:, 0]]
-        return 5.0 + (mx.stop_gradient(values) - values).sum(), mx.array(len(batch))
+        noise = mx.random.uniform() if training.draws_noise else 0.0
+        return 5.0 + noise + (mx.stop_gradient(values) - values).sum(), mx.array(len(batch))
 
     def count_tokens(batch):
         training.record(batch[0][:, 0].tolist(), training.rate(optimizer.step.item()))
         return len(batch[0]) * (training.tokens or 1)
 
+    mx.random.seed(training.seed or 0)
     model = mlx.nn.Module()
     model.table = mx.zeros(training.samples)
     optimizer = mlx.optimizers.SGD(lambda step: training.rate(step.astype(mx.float32)))
@@ -281,12 +360,12 @@ def train_mlx(training):
         iters=training.steps * training.accumulate,
         grad_accumulation_steps=training.accumulate,
         steps_per_eval=training.every * training.accumulate,
-        steps_per_report=training.every * training.accumulate,
+        steps_per_report=1 if training.draws_noise else training.every * training.accumulate,
         steps_per_save=3 * training.every * training.accumulate,
         val_batches=1,
         adapter_file=str(folder / "adapters.safetensors"),
     )
-    data = [([sample, 0], 0) for sample in range(training.samples)]
+    data = Sequences(training)
     arguments = (model, optimizer, data, data, args, loss, stock.iterate_batches, Watcher())
     if training.has_run:
         gradientmail_mlx.train(*arguments, tokens=count_tokens, **training.options)
@@ -300,6 +379,7 @@ def train(training):
     seed = os.getpid() if training.seed is None else training.seed
     torch.manual_seed(seed)
     np.random.seed(seed)
+    random.seed(seed)
     other = Path(training.folder, f"{training.joins_after}.jsonl")
     while training.joins_after and not (other.exists() and other.read_text().count("\n") >= training.joins_at):
         time.sleep(0.02)

@@ -1,7 +1,8 @@
 """Connects a source of batches with the shared job, and gives each step its own random numbers."""
 
+import itertools
 import json
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any, cast
 
@@ -14,10 +15,13 @@ from gradientmail_core.adapters.data_loading.random_states import (
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.job.shard_division import Readers
+from gradientmail_core.job.shard_log import STEPS_AHEAD, ShardLog
 from gradientmail_core.job.share import JobShare
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.order_records import agree_on_bytes
+from gradientmail_core.protocol.shard_records import Dealt, Request, Span
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.session.training_thread import Waiting
 
@@ -36,15 +40,34 @@ class NodeData:
     ) -> None:
         self._engine, self._host, self._share, self._claims = engine, engine.host, share, claims
         self._waiting, self._wait_for, self._wait_for_news = waiting, wait_for, wait_for_news
-        self.acts_as_one = claims._run.manifest.acts_as_one
+        self.acts_as_one = claims.takes_over
+        self._shards = ShardLog(self._host.mailbox, self._host.clock, engine.add_background_task)
 
     def agree(self, name: str, proposal: bytes, *, compresses: bool = True) -> bytes:
         work = agree_on_bytes(self._host.mailbox, self._host.clock, name, proposal, compresses=compresses)
         return cast(bytes, self._wait_for(work))
 
+    def look_up(self, name: str, *, waits: bool) -> str:
+        if waits:
+            self._wait_for(self._host.clock.sleep(PAID.floor))
+            self._wait_for(self._claims.refresh(PAID.floor))
+        return self.agree(name, b"").decode(errors="replace") or "null"
+
+    def deal(self, requests: Sequence[Request]) -> Json:
+        async def deal() -> Json:
+            steps = list(itertools.islice(itertools.chain(self._share.upcoming, self._claims.reserve), STEPS_AHEAD))
+            nodes, holders = self._engine.run_view.nodes, self._claims.assignment.holders
+            present = nodes.present_nodes() | {one.node for one in holders}
+            training = max(len(nodes.live_trainers()), len(self._claims.find_capacity().others) + 1)
+            readers = Readers(self._host.node, present, training)
+            divisions = await self._shards.deal(requests, readers, steps, self._share.done)
+            return [(one.steps[steps[0]], list(one.find_unmerged().items())) for one in divisions]
+
+        return cast(Json, self._wait_for(deal()))
+
     def describe_progress(self) -> Json:
         async def describe() -> Json:
-            assignment, elsewhere = self._claims._assignment, NO_STEPS
+            assignment, elsewhere = self._claims.assignment, NO_STEPS
             for holder in self._claims.find_capacity().training:
                 elsewhere |= holder.steps
             steps, free = assignment.job.steps, assignment.free.ranges
@@ -131,6 +154,15 @@ class JobData:
         agreed = [b""]
         self._on_leader(lambda node: agreed.append(node.agree(name, proposal, compresses=False)))
         return agreed[-1]
+
+    def look_up(self, name: str, *, waits: bool = False) -> Json:
+        return _parse(name, self._on_leader(lambda node: node.look_up(name, waits=waits)))
+
+    def deal(self, requests: Sequence[Request]) -> list[Dealt]:
+        return [  # other processes get lists
+            ([Span(*span) for span in spans], {(lap, part): first for (lap, part), first in unmerged})
+            for spans, unmerged in self._on_leader(lambda node: node.deal(requests))
+        ]
 
     def find_progress(self) -> Progress:
         *ranges, front, has_company = self._on_leader(NodeData.describe_progress)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias, TypeVar
 
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.shard_records import Dealt, Request
 from gradientmail_core.protocol.step_sets import StepSet
 
 T = TypeVar("T")
@@ -70,6 +71,12 @@ class JobSteps(Protocol):
 
     def agree_on_bytes(self, name: str, proposal: bytes) -> bytes:
         """Do that for large data that can't be compressed. Only the first process gets the result."""
+
+    def look_up(self, name: str, *, waits: bool = False) -> Json:
+        """Return what the nodes have agreed on under this name, or None. If it ``waits``, it first pauses a moment."""
+
+    def deal(self, requests: Sequence[Request]) -> list[Dealt]:
+        """Give the step in training its samples of a divided stream, for each process that reads."""
 
     def find_progress(self) -> Progress:
         """Return where the job is."""

@@ -42,6 +42,12 @@ class EpochOrder:
             marks.append(4 * len(words) + kind)
         return cls(np.frombuffer(marks, np.uint32), np.frombuffer(words, np.uint32))
 
+    @classmethod
+    def of_indices(cls, indices: Iterable[int], count: int, size: int) -> "EpochOrder":
+        """Read so many single indices into batches of one ``size``, which is quicker."""
+        ends = np.minimum(np.arange(size, count + size, size), count)
+        return cls((4 * ends + _LIST).astype(np.uint32), np.fromiter(indices, np.uint32, count))
+
     def __len__(self) -> int:
         return len(self.marks)
 

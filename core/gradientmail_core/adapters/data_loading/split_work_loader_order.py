@@ -6,6 +6,7 @@ any sampler, seeded or not, and a node alone reads its data as it would without 
 
 import itertools
 import logging
+import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence, Sized
 from dataclasses import replace
@@ -13,7 +14,7 @@ from functools import partial
 from typing import Final, TypeVar, cast
 
 import torch.distributed as dist
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource, JobSteps, Ranks, StepBatches, find_batches
 from gradientmail_core.adapters.data_loading.epoch_order import (
@@ -24,6 +25,7 @@ from gradientmail_core.adapters.data_loading.epoch_order import (
     to_json,
 )
 from gradientmail_core.adapters.data_loading.same_samples import check_samples
+from gradientmail_core.adapters.data_loading.sharded_source import ShardedSource
 from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQueueDataset
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource
 from gradientmail_core.adapters.data_loading.torch_loader_copies import (
@@ -92,6 +94,8 @@ def open_loader(
         )
     if batches is not None and _find_indexed(loader) is not None:
         return LoaderSource(loader, batches, accumulate, steps, ranks, reads_ahead=reads_ahead)
+    if _has_shards(loader) and (batches is None or steps * accumulate <= batches):
+        return ShardedSource(loader, accumulate, ranks)
 
     def open_pass(number: int) -> Iterator[object]:
         set_epoch(loader, number)
@@ -211,7 +215,7 @@ class LoaderSource(BatchSource):
         stock, needed = self._stock, self._count_needed(epoch)
         sampler = stock.sampler if stock.batch_sampler is None else stock.batch_sampler
         set_epoch(sampler, epoch)
-        order = EpochOrder.of(itertools.islice(sampler, needed + self._reads_ahead))
+        order = _draw(sampler, needed + self._reads_ahead)
         if not order:
             raise ConfigurationError(
                 f"The sampler has no batch in epoch {epoch}.", "Use one that can be read again, and not a generator."
@@ -265,6 +269,32 @@ def _find_indexed(loader: object) -> "DataLoader[object] | None":
     stock = unwrap(loader)
     is_indexed = isinstance(stock, DataLoader) and not isinstance(stock.dataset, IterableDataset)
     return cast("DataLoader[object]", stock) if is_indexed and not is_a(loader, "DataLoaderDispatcher") else None
+
+
+def _has_shards(loader: object) -> bool:
+    """Return whether this is a stream of ``datasets``. Subclasses may read it in their own way."""
+    stock, stream = unwrap(loader), getattr(sys.modules.get("datasets"), "IterableDataset", None)
+    return type(stock) is DataLoader and type(stock.dataset) is stream
+
+
+def _draw(sampler: Iterable[object], batches: int) -> EpochOrder:
+    """Return up to so many batches of ``sampler``."""
+    inner = getattr(sampler, "sampler", None)
+    is_usual = type(inner) is RandomSampler or type(inner).__name__ == "SeedableRandomSampler"
+    if (
+        type(sampler) is not BatchSampler
+        or not is_usual
+        or len((inner := cast(RandomSampler, inner)).data_source) >= 2**32
+    ):
+        return EpochOrder.of(itertools.islice(sampler, batches))
+    indices, wanted = iter(inner), batches * sampler.batch_size
+    order = EpochOrder.of_indices(
+        indices, min(wanted, len(sampler) * sampler.batch_size, len(inner)), sampler.batch_size
+    )
+    # At its end, PyTorch's sampler shuffles everything once more. That only matters for a generator that is used again.
+    if inner.generator is not None and wanted > len(inner):
+        deque(indices, maxlen=0)
+    return order
 
 
 def _packs(loader: "DataLoader[object]") -> bool:

@@ -1,0 +1,58 @@
+"""Finds out whether a stream can be divided by shards, and whether this node has that of the run."""
+
+from typing import Any
+
+from gradientmail_core.adapters.data_loading.batch_source import Json
+from gradientmail_core.adapters.data_loading.datasets_pipeline import NotDivisible, Pipeline
+from gradientmail_core.adapters.data_loading.random_states import find_own_generators, list_data_generators, preserved
+from gradientmail_core.adapters.data_loading.sample_digests import ROUNDED, Digests, find_changed
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.protocol.records import digest
+
+
+def describe_stream(dataset: object) -> tuple[Pipeline, dict[str, Json]]:
+    """Return the parts of ``dataset``, and what the nodes compare of it. Raises :class:`NotDivisible`."""
+    generators, reads = list_data_generators(), []
+    try:
+        pipeline = Pipeline(dataset)
+        names = pipeline.list_names()
+        with preserved(generators + find_own_generators(dataset)):
+            for seed in range(2):
+                for generator in generators:
+                    generator.seed(seed)
+                reads.append(pipeline.probe(names.index(min(names))))
+    except (AttributeError, NameError, TypeError, LookupError) as error:  # another version, or it needs a worker
+        raise NotDivisible(f"a single shard can't be read ({error!r})") from error
+    (rows, samples), (rows_again, samples_again) = reads
+    if rows != rows_again or len(samples) != len(samples_again):
+        raise NotDivisible("its rows are random")
+    random = {name for pair in zip(samples, samples_again, strict=True) for name in find_changed(*pair)}
+    return pipeline, {
+        "files": digest(repr((sorted(names), _drop_fractions(rows), pipeline.shards, pipeline.seeds))),
+        "order": digest(repr(names)),
+        "samples": _drop_fractions(samples),
+        "random": sorted(random),
+    }
+
+
+def is_same_stream(own: Any, first: Any, *, may_refuse: bool) -> bool:
+    """Compare two results of :func:`describe_stream`. Raises :class:`RunMismatch` for files in another order."""
+    if may_refuse and own["files"] == first["files"] and own["order"] != first["order"]:
+        raise RunMismatch(
+            "The order of the stream's files differs from the run's, so some samples would be trained twice, and "
+            "others never.",
+            "Sort the list of files. If each machine has its own order on purpose, pass own_order=False.",
+        )
+    random = {*own["random"], *first["random"]}
+    return (own["files"], own["order"], len(own["samples"])) == (
+        first["files"],
+        first["order"],
+        len(first["samples"]),
+    ) and all(find_changed(*pair) <= random for pair in zip(own["samples"], first["samples"], strict=True))
+
+
+def _drop_fractions(samples: list[Digests]) -> list[Digests]:
+    """Machines may round them differently, and these are too few samples to allow for that."""
+    return [
+        {name: text for name, text in sorted(one.items()) if not text.startswith(ROUNDED)} or one for one in samples
+    ]
