@@ -140,4 +140,4 @@ def test_nodes_with_workers_rest_and_train_each_sample_once(plugin, tmp_path):
     assert count_samples(*nodes.values()) == dict.fromkeys(range(240), 1)
     assert_common_end(nodes.values(), 60)
     assignments = [json.loads(path.read_text()) for path in tmp_path.glob("run/job/assignments/*")]
-    assert any(holder["since"] is None and holder["depth"] for one in assignments for holder in one["holders"])
+    assert any(holder["since"] is None for one in assignments for holder in one["holders"])

@@ -53,7 +53,7 @@ def assert_common_end(nodes, steps):
 
 @pytest.mark.parametrize("plugin", AVAILABLE)
 def test_three_nodes_of_different_speeds_train_each_sample_once_in_each_epoch(plugin, tmp_path):
-    speeds = {"a": {"batch_seconds": 0.02}, "b": {"batch_seconds": 0.04}, "c": {"batch_seconds": 0.1}}
+    speeds = {"a": {"batch_seconds": 0.02}, "b": {"batch_seconds": 0.04, "workers": 2}, "c": {"batch_seconds": 0.1}}
     nodes = run_nodes(tmp_path, {"plugin": plugin, "min_nodes": 3}, **speeds)
 
     assert count_samples(*nodes.values()) == dict.fromkeys(range(120), 3)

@@ -24,7 +24,7 @@ class Generator(NamedTuple):
 
     get_state: Callable[[], Any]
     set_state: Callable[[Any], object]
-    seed: Callable[[int], object] = lambda _: None
+    seed: Callable[[int], object]
     describe: Callable[[], object] = lambda: None
 
 
@@ -68,12 +68,11 @@ def find_own_generators(dataset: object) -> list[Generator]:
     for value in itertools.islice(queue, SEARCHED_OBJECTS):
         kind, parts = type(value), list[object]()
         if kind is random.Random:
-            found.append(Generator(value.getstate, value.setstate))
+            found.append(Generator(value.getstate, value.setstate, value.seed))
         elif kind in (np.random.RandomState, torch_generator):
-            found.append(Generator(value.get_state, value.set_state))
+            found.append(Generator(value.get_state, value.set_state, getattr(value, "manual_seed", value.seed)))
         elif kind is np.random.Generator:
-            bits = value.bit_generator
-            found.append(Generator(partial(getattr, bits, "state"), partial(setattr, bits, "state")))
+            found.append(_describe_bits(value.bit_generator))
         elif kind is FunctionType:
             parts = [value.__closure__, value.__defaults__, *map(value.__globals__.get, value.__code__.co_names)]
         elif issubclass(kind, type):
@@ -86,6 +85,11 @@ def find_own_generators(dataset: object) -> list[Generator]:
         seen.update(new)
         queue += new.values()
     return found
+
+
+def _describe_bits(bits: np.random.BitGenerator) -> Generator:
+    set_state = partial(setattr, bits, "state")
+    return Generator(lambda: bits.state, set_state, lambda seed: set_state(type(bits)(seed).state))
 
 
 def make_seed(*parts: object) -> int:

@@ -15,7 +15,12 @@ from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
 from gradientmail_core.adapters.data_loading.batch_source import JobSteps, Json, Ranks
-from gradientmail_core.adapters.data_loading.random_states import find_own_generators, list_data_generators, preserved
+from gradientmail_core.adapters.data_loading.random_states import (
+    Generator,
+    find_own_generators,
+    list_data_generators,
+    preserved,
+)
 from gradientmail_core.adapters.data_loading.sample_digests import ROUNDED, Digests, digest_fields, find_changed
 from gradientmail_core.errors import RunMismatch
 
@@ -80,15 +85,13 @@ def check_samples(dataset: Sequence[object], job: JobSteps, ranks: Ranks, run: R
 
 
 def take_probes(dataset: Sequence[object]) -> Probes:
-    """Read some samples twice, and leave all random generators as they were."""
+    """Read some samples, and leave all random generators as they were."""
     samples, random, end = list[Digests](), set[str](), time.monotonic() + PROBE_SECONDS
-    twice = (place for place in itertools.islice(_list_places(len(dataset)), MAX_PROBES) for _ in range(2))
-    with preserved(list_data_generators() + find_own_generators(dataset)):
-        reads = _read(dataset, twice)
-        for sample, again in zip(reads, reads, strict=False):
+    with preserved(generators := list_data_generators() + find_own_generators(dataset)):
+        for sample, again in _read(dataset, generators, itertools.islice(_list_places(len(dataset)), MAX_PROBES), 2):
             samples.append(sample)
             random |= find_changed(sample, again)
-            if len(samples) >= MIN_PROBES and time.monotonic() > end:
+            if random.issuperset(sample) or (len(samples) >= MIN_PROBES and time.monotonic() > end):
                 break
     return Probes(samples, sorted(random))
 
@@ -99,23 +102,33 @@ def _find_common_share(probes: Sequence[object], random: set[str], dataset: Sequ
     if not (wanted := len(missing)):
         return None
     count, end = 0, time.monotonic() + SEARCH_SECONDS
-    places = itertools.islice(_list_places(len(dataset)), max(EXPECTED_FINDS * len(dataset) // wanted, len(probes)))
-    with preserved(list_data_generators() + find_own_generators(dataset)):
-        for sample in _read(dataset, places):
+    limit = min(max(EXPECTED_FINDS * len(dataset) // wanted, len(probes)), len(dataset))
+    places = itertools.islice(_list_places(len(dataset)), limit)
+    with preserved(generators := list_data_generators() + find_own_generators(dataset)):
+        for [sample] in _read(dataset, generators, places, 1):
             missing.discard(_select(sample, random))
             count += 1
+            if wanted - len(missing) > COMMON_SHARE * wanted * limit / len(dataset):
+                break
             if time.monotonic() > end:
                 return None
     return (1 - len(missing) / wanted) * len(dataset) / count if count else None
 
 
-def _read(dataset: Sequence[object], places: Iterable[int]) -> Iterator[Digests]:
-    generators = list_data_generators()
-    for place in places:
+def _read(
+    dataset: Sequence[object], generators: Sequence[Generator], places: Iterable[int], times: int
+) -> Iterator[list[Digests]]:
+    """Read each sample so many ``times`` with one seed, so that all nodes augment it alike, at whichever index."""
+
+    def read(place: int, seed: int) -> object:
         for generator in generators:
-            generator.seed(0)  # so that all nodes augment a sample alike
+            generator.seed(seed)
+        return dataset[place]
+
+    for place in places:
         try:
-            yield digest_fields(dataset[place])
+            read(place, place % 2**32)  # a dataset may cache its first read, and would keep the same noise for all
+            yield [digest_fields(read(place, 0)) for _ in range(times)]
         except Exception:  # its sampler may have other kinds of indices; training reports real errors
             logger.debug("Sample %d can't be compared.", place, exc_info=True)
             return

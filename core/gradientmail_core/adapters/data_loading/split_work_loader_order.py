@@ -300,4 +300,5 @@ def _draw(sampler: Iterable[object], batches: int) -> EpochOrder:
 def _packs(loader: "DataLoader[object]") -> bool:
     """Return whether a sampler of the script decides how many batches there are."""
     sampler = getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)  # inside Accelerate's
-    return sampler is not None and type(sampler) is not BatchSampler
+    samplers = sampler, getattr(sampler, "sampler", loader.sampler)
+    return any(one is not None and not type(one).__module__.startswith(("torch.", "accelerate.")) for one in samplers)

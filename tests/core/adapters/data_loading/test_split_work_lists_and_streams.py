@@ -1,15 +1,18 @@
 import random
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
+from gradientmail_core.adapters.data_loading import kept_data
+from gradientmail_core.adapters.data_loading.batch_source import Ranks
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import (
-    Ranks,
     SequenceSource,
     StreamSource,
     fingerprint,
 )
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.protocol.step_sets import StepSet
 from tests.core.adapters.jobs import Steps
 
 
@@ -49,3 +52,40 @@ def test_generator_that_ends_too_early_is_an_error():
 def test_fingerprint_sees_nested_values_but_no_addresses():
     assert fingerprint({"a": [np.ones(2)], "b": object()}) == fingerprint({"b": object(), "a": [np.ones(2)]})
     assert fingerprint({"a": [np.ones(2)]}) != fingerprint({"a": [np.zeros(2)]})
+
+
+def open_counted(reads):
+    def read(_):
+        buffer = np.zeros(100, np.uint8)
+        for buffer[0] in range(100):
+            reads.append(buffer[0])
+            yield buffer
+
+    return StreamSource(read, 1, Ranks())
+
+
+@pytest.mark.parametrize(("room", "expected"), [(2000, 51), (100, 51 + 46)])
+def test_unmerged_batches_are_kept_as_far_as_there_is_room(room, expected, monkeypatch):
+    monkeypatch.setattr(kept_data, "KEPT_BYTES", room)
+    source, job = open_counted(reads := []), Steps([], {})
+    source.read(20, job)
+    job.progress = replace(job.progress, done=StepSet.between(0, 40))
+
+    assert [next(source.read(step, job).batches)[0] for step in (50, 40, 45)] == [50, 40, 45]
+    assert len(reads) == expected
+
+
+def test_late_node_reads_up_to_the_free_steps_first():
+    source, job = open_counted(reads := []), Steps([], {})
+    job.progress = replace(job.progress, front=70)
+    source.catch_up(job)
+    assert len(reads) == 70
+
+
+def test_what_steps_draw_leaves_the_stream_alone():
+    def read(steps):
+        source = StreamSource(lambda _: iter(random.random, None), 1, Ranks())
+        return [(next(source.read(step, job).batches), random.random())[0] for step in steps]
+
+    job = Steps([], {})
+    assert read([0, 1, 2, 3])[-1] == read([3])[-1]

@@ -6,9 +6,9 @@ import pytest
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 
-from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import Ranks
+from gradientmail_core.adapters.data_loading.batch_source import Ranks
 from gradientmail_core.adapters.data_loading.split_work_loader_order import open_loader
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.errors import ConfigurationError, RunMismatch
 from tests.core.adapters.jobs import Steps
 
 DATA: Any = torch.arange(12)
@@ -64,3 +64,58 @@ def test_tuples_stay_indices():
 def test_indices_that_cannot_be_sent_are_an_error():
     with pytest.raises(ConfigurationError, match="yields a slice"):
         read(DataLoader(DATA, 1, sampler=[slice(0, 2)]), [0], {})
+
+
+class Echo(torch.utils.data.Dataset):
+    def __getitem__(self, index):
+        return index
+
+
+def open_order(order, batches=None, **options):
+    loader = DataLoader(Echo(), batch_sampler=order, collate_fn=list, **options)
+    return open_loader(loader, batches=batches or len(order), accumulate=1, steps=100, ranks=Ranks())
+
+
+def test_indices_keep_their_types_on_another_node():
+    order, orders = [[[0], [1, 2]], [(3, [4, (5,)])], ["ä", 0.5], [-1, 2**40], [], [6, 7]], {}
+    Steps([0], orders).read(open_order(order))
+    assert Steps(range(6), orders).read(open_order([[0]] * 6)) == [[batch] for batch in order]
+
+
+def test_run_of_an_earlier_format_keeps_its_orders_as_json():
+    job = Steps([1, 2], {"epoch-0": "[1,[[[0],[[1,2],3]]]]"})
+    job.acts_as_one = False
+    assert job.read(open_order([[(4, 5)], [6]])) == [[[(1, 2), 3]], [[(4, 5)]]]
+    assert job.orders["epoch-1"] == "[1, [[[[4, 5]], [6]]]]"
+
+
+@pytest.mark.parametrize(
+    "words", [[], [1, 1, 2], [1, 1, 2, 0, 0], [1, 1, 2, 1, 1, 6, 7], [1, 1, 1, 1, 4], [2**32 - 1] * 9]
+)
+def test_damaged_order_is_a_clear_error(words):
+    with pytest.raises(RunMismatch, match="can't be read"):
+        Steps([0], {"epoch-0": np.array(words, "<u4").tobytes()}).read(open_order([[0]]))
+
+
+@pytest.mark.parametrize(("batches", "expected", "text"), [(4, [0, 1, 2, 0], "repeated"), (2, [0, 1], "left out")])
+def test_epoch_of_another_length_is_fitted_with_a_warning(batches, expected, text, caplog):
+    assert Steps(range(batches), {}).read(open_order([[0], [1], [2]], batches)) == [[[one]] for one in expected]
+    assert text in caplog.text
+
+
+@pytest.mark.parametrize("drop_last", [False, True])
+@pytest.mark.parametrize("size", [4, 5])
+def test_sampler_with_a_generator_has_its_stock_order_in_later_epochs(size, drop_last):
+    ours, stock = (DataLoader(DATA, size, True, drop_last=drop_last, generator=torch.Generator()) for _ in range(2))
+    job = Steps(range(2 * len(stock)), {})
+    job.has_jumped = False
+    steps = job.read(open_loader(ours, batches=len(ours), accumulate=1, steps=6, ranks=Ranks()))
+    assert [batch.tolist() for [batch] in steps] == [batch.tolist() for _ in range(2) for batch in stock]
+
+
+def test_prefetched_steps_can_be_taken_away_and_come_back():
+    source, job = open_order([[step] for step in range(20)], num_workers=1, prefetch_factor=4), Steps(range(20), {})
+    assert source.depth == 4
+    for job.current in (0, 3, 4, 15, 1):
+        assert list(source.read(job.current, job).batches) == [[job.current]]
+    source.close()
