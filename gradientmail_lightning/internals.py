@@ -76,6 +76,17 @@ def add_epochs(trainer: "Trainer", epochs: int) -> None:
     _add(trainer.fit_loop.epoch_progress.current, epochs)
 
 
+def forget_restart(trainer: "Trainer") -> None:
+    """Let a trainer begin with a new epoch, instead of finishing that of its checkpoint."""
+    loop, epoch = trainer.fit_loop, trainer.current_epoch
+    getattr(loop, "on_iteration_done", lambda: None)()  # from 2.5 on
+    loop._restarting = loop.epoch_loop.restarting = False
+    for inner in (loop.epoch_loop, loop.epoch_loop.val_loop):
+        getattr(inner, "on_iteration_done", lambda: None)()
+    for counters in (loop.epoch_progress.total, loop.epoch_progress.current):
+        vars(counters).update(dict.fromkeys(vars(counters), epoch))
+
+
 def skip_batches(trainer: "Trainer", batches: int) -> None:
     """Count ``batches`` of the epoch as trained, so that it ends earlier. Call it when its first batch starts."""
     _add(trainer.fit_loop.epoch_loop.batch_progress.total, batches)

@@ -138,14 +138,13 @@ class TrainerJob(JobLoop):
         if self.shared.evaluations is not None:
             self._attached.enter_context(self.evaluator.attached())
         super().begin()
-        self._move_to(self.shared.position)
-        self._move_epochs(self._position // self._epoch_steps)
+        self._skip_to_job()
 
     def catch_up(self) -> None:
         """When all callbacks have begun, give them the job's results so far, and wait for the first step."""
         with internals.interruptible_waits():
-            self.wait_for_step()
-        self._move_epochs(self._position // self._epoch_steps)
+            self._trainer.should_stop |= not self.shared.wait_for_step()
+        self._skip_to_job()
         self.decisions.first_step = self._position
 
     def finish_step(self) -> None:
@@ -198,6 +197,13 @@ class TrainerJob(JobLoop):
                 self.finish_step()
 
     # -- Lightning's counters ------------------------------------------------------------------------------
+
+    def _skip_to_job(self) -> None:
+        """Before the first step, move the trainer to the job's position, unless it has stopped just there."""
+        if self.shared.position != self._position:
+            internals.forget_restart(self._trainer)
+            self._move_to(self.shared.position)
+            self._move_epochs(self._position // self._epoch_steps)
 
     def _move_to(self, position: int) -> None:
         self._schedules.move_to(position)

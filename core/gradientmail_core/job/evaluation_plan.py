@@ -3,6 +3,7 @@
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from statistics import median
 from typing import Final
 
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -16,7 +17,7 @@ SLOW_FACTOR: Final = 2.0
 HEAD_START_SECONDS, HEAD_START_SHARE = 2.0, 0.25
 """The nodes that suit best get the time for a few requests, unless the job gets so far towards its next evaluation."""
 OVERDUE_FACTOR: Final = 4.0
-"""An evaluation that takes so many times as long as any before probably hangs. A wrong guess costs one more."""
+"""An evaluation that takes so many times as long as usual probably hangs. A wrong guess costs one more."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +52,7 @@ def has_idle_node(holders: Sequence[Holder], evaluating: Collection[str]) -> boo
     return any(one.is_resting and one.node not in evaluating and not is_slow(one, holders) for one in holders)
 
 
-def choose_patience(longest_seconds: float | None, attempts: int, timeouts: Timeouts) -> float:
-    """Return after how many seconds an evaluation is overdue that so many nodes have begun."""
-    usual = timeouts.progress if longest_seconds is None else max(OVERDUE_FACTOR * longest_seconds, timeouts.lease)
+def choose_patience(seconds: Sequence[float], attempts: int, timeouts: Timeouts) -> float:
+    """Return when an evaluation is overdue that so many nodes have begun, if earlier ones took these ``seconds``."""
+    usual = max(OVERDUE_FACTOR * median(seconds), timeouts.lease) if seconds else timeouts.progress
     return usual * OVERDUE_FACTOR ** min(attempts - 1, 8)

@@ -93,7 +93,7 @@ class JobEvaluations:
         self._attempts: dict[int, Attempt] = {}
         self._due_since = -1, 0.0
         self._news = asyncio.Event()
-        self._has_company = self._is_slow = self._has_skipped = False
+        self.has_company = self._is_slow = self._has_skipped = False
 
     async def open(self, steps: int) -> None:
         """Read what a job of so many ``steps`` has decided so far. Without a plan, the node only follows its stop."""
@@ -105,8 +105,8 @@ class JobEvaluations:
     @property
     def is_alone(self) -> bool:
         """Whether this node has never met another one. Its trainer then evaluates as without a run."""
-        self._has_company = self._has_company or bool({*self._run_view.nodes.live_trainers()} - {self._host.node})
-        return not self._has_company
+        self.has_company = self.has_company or bool({*self._run_view.nodes.live_trainers()} - {self._host.node})
+        return not self.has_company
 
     @property
     def undecided(self) -> list[int]:
@@ -176,7 +176,7 @@ class JobEvaluations:
         if isinstance(held := await self.models.hold(claim.step), Rejected):
             self.claimed = replace(claim, model=None)
             return None
-        self.claimed = replace(claim, model=held.model.id)
+        self.claimed = replace(claim, model=held.model.id, merged=held.model.merged)
         await self._append(self.claimed)
         return held.parameters
 
@@ -188,7 +188,8 @@ class JobEvaluations:
 
     def _choose_step(self, merged: int, until: int, *, is_waiting: bool) -> int | None:
         last = self.decisions.claims.get(self.decisions.last_step)
-        is_scored = last is not None and merged <= last.merged < self._steps
+        is_choosing = last is not None and last.model is None and last.step not in self.decisions.results
+        is_scored = is_choosing or (last is not None and merged <= last.merged < self._steps)
         if not (due := self.find_unclaimed(until)) or (is_scored and not is_waiting):
             return None
         step, now = due[-MAX_BACKLOG:][0], self._host.clock.now()
@@ -212,9 +213,11 @@ class JobEvaluations:
         is_known = heartbeat is not None and heartbeat.incarnation == claim.incarnation
         is_up = nodes.may_be_alive(claim.node, attempt.seen_at) if is_known else waited < timeouts.lease
         # Nodes that wrongly take each other for gone mustn't take turns without end.
-        is_gone = not is_up and waited >= (attempt.number - 1) * timeouts.heartbeat_interval
-        longest = max((one.seconds for one in self.decisions.results.values()), default=None)
-        is_overdue = waited >= evaluation_plan.choose_patience(longest, attempt.number, timeouts)
+        is_gone = (not is_up or claim.node in nodes.silent) and waited >= (
+            attempt.number - 1
+        ) * timeouts.heartbeat_interval
+        seconds = [one.seconds for one in self.decisions.results.values()]
+        is_overdue = waited >= evaluation_plan.choose_patience(seconds, attempt.number, timeouts)
         return claim.node == self._host.node or is_gone or is_overdue
 
     # -- deciding ------------------------------------------------------------------------------------------

@@ -10,6 +10,8 @@ from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.job.evaluations import JobEvaluations
 from gradientmail_core.job.pace import JobPace
 from gradientmail_core.job.position import Interval, choose_position
+from gradientmail_core.job.saving import MAX_LIMIT
+from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
@@ -85,7 +87,7 @@ class JobShare:
         self._worker, self._pace, self._claims = worker, worker.pace, worker.pace.claims
         self._intervals: Sequence[Interval] = ()
         self._begun = NO_STEPS
-        self._has_result = self.is_held_back = False
+        self._has_result = self._has_evaluated = self.is_held_back = False
         self._estimate = self.position = 0
         self.job = Job(0)
         self.stride = 1
@@ -230,6 +232,15 @@ class JobShare:
         self._worker.resume()
 
     @property
+    def should_publish(self) -> bool:
+        """Whether the run keeps a model for the step that has ended. A lone node merges too rarely for that."""
+        evaluations, position, steps = self.evaluations, self.position, self.job.steps
+        if evaluations is None or not 0 < position < steps or evaluations.has_company:
+            return False
+        before, saved = (evaluations.models.saving.find_last_step(step, steps) for step in (position - 1, position))
+        return saved - before >= steps / MAX_LIMIT
+
+    @property
     def stop_step(self) -> int | None:
         """The step after which the job was stopped early, if it was."""
         stop = self.evaluations.decisions.stop if self.evaluations is not None else None
@@ -241,8 +252,11 @@ class JobShare:
             return None
         is_trainers_turn = evaluations.is_alone and merged == self._trainers_turn
         if await evaluations.claim_due(merged, merged - is_trainers_turn):
-            self.is_held_back = True  # so the position catches up afterwards
+            self._has_evaluated = True
             return Work.EVALUATE
+        if self._has_evaluated:  # the others have trained meanwhile
+            await self._claims.refresh(PAID.floor)
+            self._has_evaluated, self._estimate = False, self._estimate_position()
         if evaluations.next_result is not None:
             return Work.DECIDE
         if self.stop_step is None:

@@ -78,7 +78,9 @@ class LeaderEvaluations:
         """Load the model of the claimed evaluation. Return its step, and whether the script has all earlier results."""
         claim = self._evaluations.claimed
         assert claim is not None, "the work was to evaluate"
-        self._hold(self._job.wait_for(self._evaluations.fetch_model()))
+        parameters = self._job.wait_for(self._evaluations.fetch_model())
+        self._waiting.update_model(self._share.publish)  # after the evaluation, its last steps would be stale
+        self._hold(parameters)
         return claim.step, self._evaluations.undecided[:1] == [claim.step]
 
     def publish(self, result: Result, *, stops: bool) -> None:

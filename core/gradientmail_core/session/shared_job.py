@@ -62,7 +62,7 @@ class SessionJob:
         self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
         self.timer = JobTimer(parts, self.share, worker.pace, started_at)
         self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
-        evaluations = self.share.evaluations
+        self._learner, evaluations = learner, self.share.evaluations
         self.evaluations = evaluations and LeaderEvaluations(self, evaluations, parts, joined.waiting, pause)
 
     def open(self, job: Job, earlier: StepSet, position: int, intervals: Sequence[Interval]) -> None:
@@ -125,6 +125,8 @@ class SessionJob:
             return await self.timer.read_background_clock()
 
         self.timer.times.add(seconds, self._run(finish()))
+        if self.share.should_publish:
+            self._waiting.update_model(self._learner.publish_trained)
 
     def _report_wait(self, seconds: float) -> None:
         share = self.share

@@ -143,6 +143,7 @@ class ScriptProcess:
         script, claim = self._script, self._evaluations.claimed
         assert claim is not None, "the work was to evaluate"
         parameters, started_at = await self._evaluations.fetch_model() or [], self._clock.now()
+        self._share.publish()
         await self._share.end_rest()
         self._engine.pause_training()
         self.evaluated.append(claim.step)

@@ -1,0 +1,74 @@
+import asyncio
+
+import pytest
+
+from gradientmail_core import DiLoCo
+from gradientmail_core.events import EvaluationSkipped, EvaluationTakenOver
+from gradientmail_core.protocol.decision_log import read_decisions
+from gradientmail_core.sim.evaluating_script import Script, check_scripts
+from gradientmail_core.sim.node import wait_until_done
+from tests.core.diloco.jobs import Cluster
+
+
+async def finish(nodes):
+    await wait_until_done(nodes)
+    assert not list(check_scripts([node.evaluating for node in nodes]))
+    return nodes[0].evaluating.results
+
+
+def count_events(nodes, kind):
+    return sum(isinstance(event, kind) for node in nodes for _, event in node.events)
+
+
+async def test_resting_nodes_evaluate(loop):
+    cluster = Cluster(loop, 80)
+    nodes = [cluster.start(name, script=Script(20, 3.0, 80)) for name in "abcde"]
+    results = await finish(nodes)
+
+    assert sorted(step for node in nodes for step in node.evaluating.evaluated) == [20, 40, 60, 80]
+    assert all(cluster.count(result.node) < 10 for result in results[:-1])
+
+
+async def test_slow_node_leaves_the_evaluations_to_others(loop):
+    cluster, script = Cluster(loop, 120), Script(40, 3.0, 80)
+    nodes = [cluster.start(name, seconds, script=script) for name, seconds in (("a", 0.5), ("slow", 2.0))]
+
+    assert [result.node for result in await finish(nodes)] == ["a"] * 3
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_abandoned_evaluation_is_repeated_on_the_same_model(loop, hangs):
+    cluster = Cluster(loop, 80)
+    nodes = {name: cluster.start(name, script=Script(20, 5.0, 20)) for name in "ab"}
+    while not any(node.evaluating and node.evaluating.evaluated for node in nodes.values()):
+        await asyncio.sleep(0.5)
+    [claim] = (await read_decisions(cluster.shared, nodes["a"].engine.run_id)).open_claims
+    failed = nodes.pop(claim.node)
+    failed.paused = True
+    if not hangs:
+        await failed.kill()
+    results = await finish(list(nodes.values()))
+    await failed.kill()
+
+    assert [result.step for result in results] == [20, 40, 60, 80]
+    assert (results[0].model, count_events(nodes.values(), EvaluationTakenOver)) == (claim.model, 1)
+    assert loop.time() < (160 if hangs else 110)
+
+
+async def test_rare_merges_show_no_false_plateau(loop):
+    cluster = Cluster(loop, 100, DiLoCo(sync_every=10, overlap_steps=None))
+    nodes = [cluster.start(name, script=Script(2, 0.1, 100)) for name in "ab"]
+    models = [result.metrics["digest"] for result in await finish(nodes)]
+
+    before_end = [model for model in models if model != models[-1]]
+    assert len(before_end) == len(set(before_end)) >= 3
+    assert 1 <= count_events(nodes, EvaluationSkipped) <= 2
+
+
+async def test_stop_ends_the_job_soon_and_a_late_node_trains_nothing(loop):
+    cluster, script = Cluster(loop, 1000), Script(20, 2.0, 20, patience=2)
+    results = await finish([cluster.start(name, script=script) for name in "abc"])
+
+    assert await finish([cluster.start("late", script=script)]) == results
+    assert (results[-1].step, cluster.count("late")) == (60, 0)
+    assert len(cluster.steps) < 85
