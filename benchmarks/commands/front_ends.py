@@ -5,7 +5,7 @@ from typing import Final
 
 from benchmarks.commands.case import Case
 
-_MODEL: Final = "$inputs/smol"
+_MODEL: Final = "$inputs/pythia"
 _ALL: Final = {
     "output_dir": "out",
     "seed": "$seed",
@@ -65,7 +65,6 @@ _AXOLOTL: Final = {
 }
 _SWIFT: Final = {
     "model": _MODEL,
-    "model_type": "llama",
     "template": "dummy",
     "check_model": False,
     "torch_dtype": "float32",

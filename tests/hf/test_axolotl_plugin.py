@@ -1,0 +1,45 @@
+"""The plugin follows Axolotl's config. ``make front-ends`` runs it in the real Axolotl."""
+
+import sys
+from importlib.metadata import EntryPoint
+from types import SimpleNamespace
+
+import pytest
+
+from gradientmail_core import ConfigurationError
+from gradientmail_hf import GradientMailCallback
+from tests.hf.nodes import make_trainer
+from tests.test_packaging import PROJECT
+
+(TARGET,) = PROJECT["entry-points"]["axolotl.plugins"].values()
+
+
+@pytest.fixture
+def plugin(monkeypatch):
+    monkeypatch.setitem(sys.modules, "axolotl.integrations.base", SimpleNamespace(BasePlugin=object))
+    monkeypatch.setenv("GRADIENTMAIL_MAILBOX", "memory://variable")
+    return EntryPoint("", TARGET, "").load()()
+
+
+@pytest.mark.parametrize(
+    ("config", "expected"),
+    [
+        ({}, []),
+        ({"gradientmail": False}, []),
+        ({"gradientmail": "memory://key"}, [("memory://key", True, 1)]),
+        ({"gradientmail": {"min_nodes": 2, "split_work": False}}, [("memory://variable", False, 2)]),
+        ({"plugins": [TARGET.replace(":", ".")]}, [("memory://variable", True, 1)]),
+    ],
+)
+def test_config_decides(plugin, tmp_path, config, expected):
+    trainer = make_trainer(tmp_path, [])
+    for _ in range(2):
+        plugin.post_trainer_create(config, trainer)
+    added = [one for one in trainer.callback_handler.callbacks if isinstance(one, GradientMailCallback)]
+    assert [(one.mailbox, one.split_work, one.min_nodes) for one in added] == expected
+
+
+@pytest.mark.parametrize(("name", "text"), [("nodes", "no setting nodes"), ("secret", "model cards")])
+def test_wrong_settings_are_refused_before_the_model_loads(plugin, name, text):
+    with pytest.raises(ConfigurationError, match=text):
+        plugin.register({"gradientmail": {name: "2"}})
