@@ -28,11 +28,11 @@ def train(mailbox, node, diverges_at, seed):
         optimizer, lambda step: 500 if step > diverges_at else 1 - step / STEPS
     )
     with Session(model, mailbox=mailbox, node=node, split_work=True, min_nodes=NODES) as session:
-        session.attach(optimizer)
         for step in session.split(range(STEPS)):
             compute_loss(model, step, 64).backward()
             time.sleep(0.04)
             optimizer.step()
+            session.step()
             optimizer.zero_grad()
             schedule.step()
 

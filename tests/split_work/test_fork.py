@@ -1,12 +1,17 @@
 """The way back, with real processes."""
 
 import json
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from torch.utils.data import DataLoader
 
-from gradientmail_core import load_latest
+from gradientmail_core import Session, load_latest
 from gradientmail_core.cli.main import run_command
+from gradientmail_core.session.download_without_joining import download_model
 from gradientmail_core.session.forking import fork_run
+from gradientmail_core.sim.node import ToyModel
 from tests.forked_python import ForkedPython
 from tests.split_work import diverging
 from tests.split_work.test_plugins import AVAILABLE, ROOT, assert_common_end, run_nodes, select
@@ -43,7 +48,7 @@ def test_fork_trains_the_remaining_batches_at_their_rates(plugin, tmp_path):
     old.mkdir()
     new.mkdir()
     before = run_nodes(old, common, a={}, b={})
-    steps = [model["step"] for model in read_kept(old / "run")]
+    steps = [model["step"] for model in read_kept(old / "run") if 0 < model["step"] < 90]
     assert steps == ([18, 36, 54, 72] if plugin == "plain" else [30, 60])
     fork = fork_run(old / "run", new / "run", step=steps[1])
     after = run_nodes(new, common, a={}, b={})
@@ -52,4 +57,29 @@ def test_fork_trains_the_remaining_batches_at_their_rates(plugin, tmp_path):
     first, second = ([one for lines in run.values() for one in select(lines, "batch")] for run in (before, after))
     trained = {tuple(batch["samples"]) for batch in second}
     assert len(trained) == fork.left and trained < {tuple(batch["samples"]) for batch in first}
-    assert max(batch["rate"] for batch in second) == pytest.approx(0.1 * fork.left / 90, abs=0.005)
+    # In a plain loop, a late node learns from its first step how the script moves the schedule.
+    rates = [one["rate"] for lines in after.values() for one in select(lines, "batch")[plugin == "plain" :]]
+    assert max(rates) == pytest.approx(0.1 * fork.left / 90, abs=0.005)
+
+
+@pytest.mark.soak
+def test_fork_continues_a_divided_stream_with_the_samples_that_its_model_lacks(tmp_path):
+    from datasets import Dataset
+
+    def train(mailbox, node):
+        stream, model, seen = Dataset.from_dict({"id": range(400)}).to_iterable_dataset(4), ToyModel(1, 400), []
+        with Session(model, mailbox=mailbox, node=node, split_work=True, min_nodes=2) as session:
+            for batch in session.split(DataLoader(stream, 4), steps=100):
+                seen += batch["id"].tolist()
+                model.values["block.0.weight"][batch["id"].numpy()] += 1
+                time.sleep(0.05)
+                session.step()
+        return seen
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(train, [tmp_path / "old"] * 2, "ab"))
+        fork_run(tmp_path / "old", tmp_path / "new", step=40)
+        one, other = pool.map(train, [tmp_path / "new"] * 2, "ab")
+    values = download_model(tmp_path / "old", step=40).tensors["block.0.weight"]
+    assert (tmp_path / "old/job/shards").exists()
+    assert {*one, *other} == {sample for sample in range(400) if not values[sample]}

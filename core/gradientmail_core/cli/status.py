@@ -42,7 +42,7 @@ def show_status(
     lease_timeout: LeaseTimeout = DEFAULT_LEASE,
     json_file: JsonFile = None,
 ) -> None:
-    """Show which nodes train, what was merged, and which models are kept.
+    """Show which nodes train, and what was merged and kept.
 
     Writes nothing to the mailbox.
 

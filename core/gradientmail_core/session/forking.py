@@ -1,7 +1,10 @@
 """Creates a run that continues another one's job from a kept model. The other run is only read."""
 
+import asyncio
+import json
 import os
 import random
+import zlib
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -9,6 +12,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, probe_capabilities
 from gradientmail_core.errors import ConfigurationError, MailboxError, RunMismatch
 from gradientmail_core.events import suggest_url
+from gradientmail_core.inspect.history import PARALLEL_READS
 from gradientmail_core.inspect.kept_lookup import StoredModel, check_choice, find_stored_model
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
@@ -23,6 +27,8 @@ from gradientmail_core.protocol.keys import JOB, MANIFEST
 from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES
 from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Section
+from gradientmail_core.protocol.shard_records import MAX_DIVISION_BYTES, division_key, parse_count
+from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.download_without_joining import open_all_stages, resolve_mailbox
 from gradientmail_core.session.signed_objects import protect_mailbox
 
@@ -89,6 +95,30 @@ def _describe_taken(url: str) -> RunMismatch:
     )
 
 
+async def _find_division(mailbox: Mailbox, left: StepSet) -> int | None:
+    """Return the number of the last division of a stream that has dropped none of the steps that are ``left``."""
+    found, dealt, first = None, set[int](), 0
+    while True:
+        numbers = range(first, first + min(first + 1, PARALLEL_READS))
+        bodies = await asyncio.gather(*(bounded_get(mailbox, division_key(one), MAX_DIVISION_BYTES) for one in numbers))
+        for number, body in zip(numbers, bodies, strict=True):
+            if body is None:
+                return found
+            if (steps := _list_dealt_steps(body)) is not None:
+                if any(StepSet.between(step, step + 1) & left for step in dealt - steps):
+                    return found
+                found, dealt = number, steps
+        first = numbers.stop
+
+
+def _list_dealt_steps(body: bytes) -> set[int] | None:
+    try:
+        divisions = json.loads(zlib.decompressobj().decompress(body, MAX_DIVISION_BYTES))
+        return {parse_count(step) for step, _ in divisions[0]["steps"]}
+    except (zlib.error, ValueError, TypeError, LookupError, RecursionError):
+        return None
+
+
 class ForkWriter:
     """Writes a new run with this ``model`` to the mailbox of the ``host``. The manifest comes last."""
 
@@ -122,6 +152,8 @@ class ForkWriter:
         await self._copy(description_key(old.run), description_key(run), MAX_DESCRIPTION_BYTES)
         orders = await list_all(model.host.mailbox, f"{JOB}orders/")
         await transfer_each(orders, lambda entry: self._copy(entry.key, entry.key, MAX_ORDER_BYTES))
+        if (number := await _find_division(model.host.mailbox, left)) is not None:
+            await self._copy(division_key(number), division_key(0), MAX_DIVISION_BYTES)
         mailbox = adapt_mailbox(host, capabilities)
         for key, body in ((assignment_key(0), assignment.encode()), (MANIFEST, manifest.encode())):
             if not isinstance(await create_once(mailbox, host.clock, key, body, MAX_MANIFEST_BYTES), Created):
