@@ -120,7 +120,8 @@ class SnapshotCollector:
         collected, latest, nodes = self._round.collected, self._state.latest, self._run_view.nodes
         if not self._run.manifest.acts_as_one:
             return without_outliers(collected, latest.version + 1, latest.estimates, self.parameter_norm)
-        return refuse_unusual(collected, latest.checks, self._state.layout, nodes.live_trainers())
+        joining = (node for node in nodes.present_nodes() if nodes.known.heartbeats[node].state == "j")
+        return refuse_unusual(collected, latest.checks, self._state.layout, {*nodes.live_trainers(), *joining})
 
     def _update_quorum(self, now: float) -> None:
         collected, latest = self._round.collected, self._state.latest

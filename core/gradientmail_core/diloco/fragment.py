@@ -224,6 +224,8 @@ class Fragment:
             )
         own_tokens = next((one.tokens for one in record.participants if one.node == self._host.node), None)
         suspect = latest.checks.find_suspect(self._host.node) if is_poison(refusal) else None
+        if suspect is not None and suspect.merges:  # an earlier refusal: this time, the merge itself wasn't finite
+            suspect = None
         await self._deliver(
             LoadedCommit(
                 latest,
@@ -233,7 +235,7 @@ class Fragment:
                 merge_outcome,
                 own_tokens,
                 is_own_training=is_own_training,
-                must_leave=suspect is not None and suspect.must_leave,
+                suspect=suspect,
             )
         )
         round.ended.set()

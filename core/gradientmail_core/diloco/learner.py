@@ -272,9 +272,9 @@ class Learner:
                 self._lags.append(before.local_step - outstanding.local_step)
         after = mark_aligned(before, commit.latest, kept, steps_since_commit)
         self.state, event = account_for_commit(before, after, commit)
-        self._must_leave |= commit.must_leave
-        # A commit with checks counts the refusals itself. Here, one hard batch would count once for each fragment.
-        if commit.merged or record is None or record.checks is None or commit.refusal == "nonfinite":
+        self._must_leave |= commit.suspect is not None and commit.suspect.must_leave
+        # A commit with checks counts the refusals itself. Here, one bad step would count once for each fragment.
+        if commit.suspect is None:
             self.state = count_poisoned(self.state, commit.merged, commit.refusal)
         self._on_tokens_accounted(event)
         self._ages[fragment] += 1

@@ -10,7 +10,7 @@ from gradientmail_core.diloco.aligner import (
 )
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.protocol.update_checks import Rate
+from gradientmail_core.protocol.update_checks import Rate, Suspect
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import ModelArray, RoundedSpan
 
@@ -59,7 +59,7 @@ class LoadedCommit:
     are older ones. ``outcome`` is set if the alignment predicts the next commit (``Eager``). ``is_own_training`` is
     True if the parameters are those that this node's snapshot was taken from, perhaps rounded. ``change`` is what the
     engine has prepared for the training thread. While that was away, so many commits have ``passed`` without reaching
-    the model, with so many ``passed_tokens``. The node ``must_leave`` if it was refused too often.
+    the model, with so many ``passed_tokens``. ``suspect`` is this node, if the commit counts a refusal against it.
     """
 
     latest: LatestCommit
@@ -71,7 +71,7 @@ class LoadedCommit:
     skipped_version: int | None = None
     is_own_training: bool = False
     change: PreparedChange | None = None
-    must_leave: bool = False
+    suspect: Suspect | None = None
     passed: int = 0
     passed_tokens: int = 0
 

@@ -58,7 +58,7 @@ class Evidence:
         rates = [one.rate.value for group in groups for one in group if one.rate is not None]
         if self.is_alone(update.size.node):
             own = [[one] for one in self.checks.recent if one.node == update.size.node]
-            return compute_excess(update.size, [*groups, *own])
+            return compute_excess(update.size, own or groups)  # it merges far less often than they did
         return compute_excess(limit_rate(update.size, max([self.checks.highest_rate, *rates])), groups)
 
     def find_suspect(self, update: Update) -> Suspect | None:

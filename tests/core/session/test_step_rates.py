@@ -1,0 +1,50 @@
+import pytest
+import torch
+
+import gradientmail_core as gm
+from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.events import UpdateUnchecked
+from gradientmail_core.protocol.update_checks import Rate
+from gradientmail_core.session.shared_job import set_scaling
+from gradientmail_core.session.step_rates import find_rate, watch_rates
+
+
+@pytest.mark.parametrize(
+    ("name", "rate"),
+    [("AdamW", Rate(0.5, True)), ("SGD", Rate(0.5, False)), ("Adagrad", Rate(0.5, True)), ("Rprop", None)],
+)
+def test_rate_is_the_highest_one_with_its_scaling(name, rate) -> None:
+    optimizer = getattr(torch.optim, name)([{"params": [torch.zeros(1)], "lr": lr} for lr in (0.25, 0.1)])
+    set_scaling(Scaling(4, 4))
+    watch_rates(None)
+    optimizer.step()
+    found = find_rate()
+    set_scaling()
+    assert found == rate and find_rate() is None
+
+
+def test_rate_of_mlx() -> None:
+    optimizers = pytest.importorskip("mlx.optimizers")
+    from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers
+
+    optimizer = optimizers.Adam(1024.0, bias_correction=True)
+    scaled = ScaledOptimizers()
+    scaled.set_scaling(Scaling(4, 4))
+    watch_rates(scaled)
+    found = find_rate()
+    scaled.set_scaling()
+    assert found.value == 2 * optimizer.learning_rate.item()
+
+
+@pytest.mark.parametrize("noise", [0.0, 0.1])
+def test_only_machine_is_warned_of_noise(noise) -> None:
+    torch.manual_seed(0)
+    model, events = torch.nn.Linear(16, 16), []
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    with gm.Session(model, mailbox=gm.MemoryMailbox(), split_work=True, node="a", callbacks=[events.append]) as session:
+        for _ in session.split(range(5)):
+            model(torch.ones(16)).sum().backward()
+            optimizer.step()
+            model.weight.data += noise * torch.randn(16, 16)
+            session.step()
+    assert events.count(UpdateUnchecked("a")) == bool(noise)
