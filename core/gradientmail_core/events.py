@@ -500,7 +500,7 @@ class NodeFaulty:
         return (
             f"node {self.node} may be faulty: the job has refused {self.refusals} of its updates as far too large or "
             f"not finite, and trains their steps again. {'That node has to leave. ' if self.must_leave else ''}"
-            "Check its GPU, or replace the machine"
+            "Check its GPU, or replace the machine. If several nodes are named, check the learning rate and the data"
         )
 
 

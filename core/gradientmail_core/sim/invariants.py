@@ -33,6 +33,7 @@ from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.diloco.commit_reader import VersionSource, load_parameters
 from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
 from gradientmail_core.engine.initial_model_transfer import BaseReader, list_held_parts
+from gradientmail_core.errors import SessionFailed
 from gradientmail_core.events import Event, NodeGone, RoundTakenOver, SnapshotRefused
 from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.fragment_plan import manifest_layouts
@@ -199,7 +200,8 @@ class InvariantChecker:
     async def check_final_state(self) -> None:
         """Check the whole commit log, all processes and the parameters of nodes that left."""
         for node in self._launched:
-            if node.failure is not None:
+            had_to_leave = isinstance(node.failure, SessionFailed) and node.learner and node.learner.poisoned
+            if node.failure is not None and not had_to_leave:
                 self.report_violation(f"{node.name} failed: {node.failure!r}")
         if not await self._is_created():
             return self.report_violation("no run was created")

@@ -7,6 +7,7 @@ Each fragment of the model has one value for each step, which only that step cha
 2. These parameters contain every step in every fragment.
 3. No fragment merges a step twice. A step is trained again only if the training before wasn't merged, or was overdue.
 4. The position that trainers show never goes back by more than a step, and ends at the job's last step.
+5. The noise of a faulty machine is never merged, and no healthy one is suspected.
 """
 
 import asyncio
@@ -29,6 +30,7 @@ from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.sim import random_runs, scenario
 from gradientmail_core.sim.node import NodeProcess, SimulatedNode, ToyModel, TrainedStep
+from gradientmail_core.sim.noisy_machine import NoisyMachine
 from gradientmail_core.sim.random_runs import DEADLINE_SECONDS, RandomRun, RunResult
 from gradientmail_core.sim.scenario import FAULT_SECONDS, Fault, HangTrainer, Scenario, SlowTrainer
 from gradientmail_core.sim.stored_run import read_commit_log
@@ -97,6 +99,7 @@ class RandomJob(RandomRun):
         self._processes: list[SimulatedNode] = []
         self._trainings: list[tuple[NodeProcess, TrainedStep]] = []
         self._snapshots: dict[tuple[NodeProcess, int], StepSet] = {}
+        self._noisy = NoisyMachine(drawn, self._job.steps)
         self._invariants.may_leave = True
 
     def _make_node(self, number: int) -> SimulatedNode:
@@ -120,6 +123,7 @@ class RandomJob(RandomRun):
                 self._invariants.report_violation(f"{node.name} {violation}")
 
         node.on_snapshot = note_snapshot
+        self._noisy.watch(number, node)
 
     async def _finish(self) -> None:
         if self._scenario.seed % 3 == 0:
@@ -134,6 +138,7 @@ class RandomJob(RandomRun):
         moved = _find_moved_steps(await _read_assignments(self.shared, records[0].run)) if records else NO_STEPS
         for violation in (
             *_check_models(finished),
+            *self._noisy.find_violations(records, self._processes),
             *self._check_repetitions(records, moved),
             *self._check_positions(finished, moved),
         ):
