@@ -1,6 +1,6 @@
 """Measures how much memory a node adds to a training, in sizes of its model.
 
-    python benchmarks/memory.py [--millions 48] [--dtype bfloat16] [--steps 40] [--store s3] [--json FILE]
+    python benchmarks/memory.py [--millions 48] [--dtype bfloat16] [--store s3] [--split-work] [--json FILE]
 
 First a process trains alone. Then two processes train the same way as nodes of a run. What a node adds is the
 difference between the largest amounts of memory. It counts memory that the system can't take back without swap, which
@@ -38,7 +38,7 @@ class Peaks:
     files: dict[str, int] = field(default_factory=lambda: dict.fromkeys(PHASES, 0))
 
 
-def train(millions: int, dtype: str, steps: int, mailbox: str | None) -> None:
+def train(millions: int, dtype: str, steps: int, mailbox: str | None, splits_work: bool) -> None:
     """Train a model of random matrices, and print when a phase begins."""
     import torch
 
@@ -62,9 +62,12 @@ def train(millions: int, dtype: str, steps: int, mailbox: str | None) -> None:
         if mailbox is not None:
             # The nodes wait for each other, so that they merge together however slow the machine is.
             settings = gm.DiLoCo(sync_every=SYNC_EVERY, overlap_steps=OVERLAP_STEPS, quorum_size=2)
-            session = stack.enter_context(gm.Session(model, mailbox=mailbox, algorithm=settings, min_nodes=2))
+            if splits_work:  # all fragments are in flight at once
+                settings = gm.DiLoCo(quorum_size=2, prefer="speed")
+            session = gm.Session(model, mailbox=mailbox, algorithm=settings, min_nodes=2, split_work=splits_work)
+            stack.enter_context(session)
         print("training", flush=True)
-        for step in range(steps):
+        for step, _ in enumerate(session.split(range(2 * steps)) if session and splits_work else range(steps)):
             started = time.monotonic()
             if step % BACKWARD_EVERY == 0:
                 for gradient in gradients:
@@ -74,7 +77,7 @@ def train(millions: int, dtype: str, steps: int, mailbox: str | None) -> None:
             if session is not None:
                 session.step(1)
         print("end", flush=True)
-    if session is not None and session.token_accounting.merged != steps:
+    if session is not None and not splits_work and session.token_accounting.merged != steps:
         raise SystemExit("Some steps were not merged.")
 
 
@@ -123,9 +126,10 @@ def open_store(kind: str) -> Iterator[tuple[str, dict[str, str]]]:
             yield folder, dict(os.environ)
 
 
-def measure(millions: int, dtype: str, steps: int, store: str) -> dict[str, object]:
+def measure(millions: int, dtype: str, steps: int, store: str, splits_work: bool = False) -> dict[str, object]:
     """What a node adds, in sizes of the model, in total and for each phase."""
     arguments = ["--train", f"--millions={millions}", f"--dtype={dtype}", f"--steps={steps}"]
+    arguments += ["--split-work"] if splits_work else []
     environment = {"OMP_NUM_THREADS": "1", "PYTHONPATH": os.pathsep.join([str(ROOT / "core"), str(ROOT)])}
     (alone,) = run_processes(1, arguments, {**os.environ, **environment})
     with open_store(store) as (url, credentials):
@@ -148,14 +152,15 @@ def main() -> None:
     parser.add_argument("--dtype", choices=WIDTHS, default="bfloat16")
     parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--store", choices=("s3", "directory"), default="s3")
+    parser.add_argument("--split-work", action="store_true", help="the nodes share a job")
     parser.add_argument("--json", type=Path, help="file that the result is added to")
     parser.add_argument("--train", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--mailbox", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.train:
-        train(options.millions, options.dtype, options.steps, options.mailbox)
+        train(options.millions, options.dtype, options.steps, options.mailbox, options.split_work)
         return
-    figures = measure(options.millions, options.dtype, options.steps, options.store)
+    figures = measure(options.millions, options.dtype, options.steps, options.store, options.split_work)
     print(json.dumps(figures, indent=1))
     if options.json is not None:
         earlier = json.loads(options.json.read_text())["rows"] if options.json.exists() else []
