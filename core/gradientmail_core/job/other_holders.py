@@ -100,12 +100,13 @@ class OtherHolders:
         run_view.set_stalled(late=frozenset(node for node in is_late if is_late[node]))
 
     def advance(self, holder: Holder, until: float) -> Holder:
-        """Return a holder as it probably was at a later time. With prefetched steps, it may not write for long."""
+        """Return a holder as it probably was when the assignment came. With prefetched steps, it writes rarely."""
         if not holder.prefetched or not holder.step_seconds:
             return holder
         trained = (until - self._written_at.get(holder.process, until)) / holder.step_seconds
         left = round(max(holder.untrained - trained, 0))
-        return replace(holder, untrained=left, prefetched=left)
+        steps = next(one.steps for one in self._assignment.holders if one.process == holder.process)
+        return replace(holder, steps=steps, untrained=left, prefetched=left)
 
     def find_working_nodes(self) -> set[str]:
         """Return the other nodes that would train a free step, even if they hold none."""

@@ -134,7 +134,7 @@ async def test_prefetching_changes_neither_time_nor_position(loop, slowdown):
 
     assert cluster.steps == list(range(100))
     assert loop.time() < 100 / (2 + 2 / slowdown) + 4 + speeds["b"]
-    assert max(abs(step.position - count) for count, (_, step) in enumerate(cluster.trained[:85], 1)) <= 6
+    assert max(abs(step.position - count) for count, (name, step) in enumerate(cluster.trained, 1) if name == "a") <= 5
 
 
 async def test_refused_steps_go_to_another_node(loop):
