@@ -35,6 +35,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.protocol.upload_compression import PayloadUploader
+from gradientmail_core.sim.evaluating_script import Script, ScriptProcess
 from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout, Schema, TensorSpec
@@ -209,6 +210,8 @@ class SimulatedNode(SimulatedProcess):
     expects_preemption: bool = True
     records_events: bool = True
     job: Job | None = None
+    script: Script | None = None
+    evaluating: ScriptProcess | None = None
     prefetched: int = 0
     rest_seconds: float = WAIT_POLL_SECONDS
     on_job_step: Callable[[TrainedStep], None] = lambda step: None
@@ -352,6 +355,10 @@ class SimulatedNode(SimulatedProcess):
     async def _train_job(self, engine: Node, learner: StridingLearner, job: Job, noise: np.random.Generator) -> None:
         share = JobShare(JobWorker(engine, learner, lambda work: work()))
         await share.open(job)
+        if self.script is not None:
+            self.evaluating = ScriptProcess(
+                self.script, engine, share, lambda: self.paused, lambda: self.ends_at is not None
+            )
         share.expect_prefetching(self.prefetched)
         while self.ends_at is None and (work := await share.next_work()) is not Work.FINISH:
             if engine.failure is not None:
@@ -372,9 +379,15 @@ class SimulatedNode(SimulatedProcess):
                 share.count_begun()
                 await self._count_step(engine, learner)
                 await share.finish_step(seconds)
+                if self.evaluating is not None:
+                    await self.evaluating.finish_step()
+            elif self.evaluating is not None and work is not Work.REST:
+                await self.evaluating.carry_out(work)
             elif share.rest():
                 await self.clock.sleep(self.rest_seconds)
                 self.stall_seconds += self.rest_seconds
+        if self.evaluating is not None:
+            await self.evaluating.conclude()
 
     def notice_preemption(self, seconds: float) -> None:
         """End training after the current step, because the process will be killed in so many seconds."""

@@ -29,6 +29,7 @@ from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.sim import random_runs, scenario
+from gradientmail_core.sim.evaluating_script import check_scripts, draw_script
 from gradientmail_core.sim.node import NodeProcess, SimulatedNode, ToyModel, TrainedStep
 from gradientmail_core.sim.noisy_machine import NoisyMachine
 from gradientmail_core.sim.random_runs import DEADLINE_SECONDS, RandomRun, RunResult
@@ -108,6 +109,7 @@ class RandomJob(RandomRun):
         node.scale = self._scenario.parameters / node.model.schema.elements or 1.0
         node.on_job_step = lambda step: self._trainings.append((node.process, step))
         node.prefetched = random.Random(f"loader {self._scenario.seed}").choice(PREFETCHED)
+        node.script = draw_script(self._scenario.seed, self._job.steps)
         self._processes.append(node)
         return node
 
@@ -136,8 +138,12 @@ class RandomJob(RandomRun):
             finished = [self.nodes[0]]
         records = await read_commit_log(self.shared)
         moved = _find_moved_steps(await _read_assignments(self.shared, records[0].run)) if records else NO_STEPS
+        scripts = [node.evaluating for node in self._processes if node.evaluating is not None]
+        if any(script.stop_step is not None for script in scripts):
+            finished = []  # the job ends before its last step, with a kept model that the scripts compare
         for violation in (
-            *_check_models(finished),
+            *check_scripts(scripts),
+            *(_check_models(finished) if finished else ()),
             *self._noisy.find_violations(records, self._processes),
             *self._check_repetitions(records, moved),
             *self._check_positions(finished, moved),
