@@ -91,7 +91,7 @@ def train(
         run.set_options(locals())
     else:
         run = given = plugin.SessionOptions(session)
-        run.evaluate = evaluate
+        run.evaluate, run.own_order = evaluate, own_order
         _warn_ignored(
             **given.compare_protection(secret, encrypt=encrypt),
             min_nodes=min_nodes != plugin.DEFAULT_MIN_NODES,

@@ -245,7 +245,7 @@ def _share(node: NodeSession, options: TrainerOptions, plan: JobPlan, earlier: S
 
 
 def _check_same_stage(shared: SharedJob, unfrozen: list[str]) -> None:
-    if shared.agree("unfrozen", own := " ".join(sorted(unfrozen))) != own:
+    if shared.data.agree("unfrozen", own := " ".join(sorted(unfrozen))) != own:
         raise RunMismatch(
             f"This machine has unfrozen {unfrozen[0]}, and another one other parameters, so their models would differ.",
             "Unfreeze the same ones on every machine. If they are drawn at random, use the same seed everywhere.",
