@@ -47,6 +47,7 @@ class Trial:
 
     Times are shares of the job: the fault ``begins``, the last node ``joins``, and all but the first one ``leave``.
     One batch in 50 has labels that are ``hardness`` times too large. Node 0 creates the run and aggregates first.
+    After the first quarter, the ``easy_share`` of the batches has next to no gradient, as in a classifier that fits.
     """
 
     nodes: int
@@ -58,6 +59,7 @@ class Trial:
     joins: float = 0.0
     leave: float = math.inf
     hardness: float = 1.0
+    easy_share: float = 0.0
     schedule: str = "linear"
     optimizer: str = "AdamW"
     has_embedding: bool = False
@@ -86,6 +88,8 @@ HEALTHY: Final = {
     "sparse embedding": Trial(0, has_embedding=True, joins=0.5, fragments=2),
     "one stays": Trial(0, leave=0.4, schedule="restarts", hardness=30),
     "SGD": Trial(0, optimizer="SGD", schedule="restarts", hardness=5),
+    "SGD, mostly easy batches": Trial(0, optimizer="SGD", easy_share=0.85),
+    "mostly easy batches": Trial(0, easy_share=0.85, joins=0.5),
     "RMSprop": Trial(0, optimizer="RMSprop", joins=0.6),
 }
 
@@ -128,7 +132,8 @@ class Student(ToyModel):
     def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
         trial, done = self._trial, (self.step.position - 1) / self._trial.steps
         hardness = trial.hardness if step % 50 == 49 else 1.0
-        torch.autograd.backward(self.compute_loss(32, 1 + step + trial.seed * 10**6, hardness))
+        share = 1e-4 if 4 * step > trial.steps and random.Random(step).random() < trial.easy_share else 1.0
+        torch.autograd.backward(share * self.compute_loss(32, 1 + step + trial.seed * 10**6, hardness))
         self._optimizer.param_groups[0]["lr"] = RATE * SCHEDULES[trial.schedule](done)
         set_scaling(self.step.scaling)
         watch_rates()

@@ -37,14 +37,18 @@ def limit_rate(size: UpdateSize, highest_rate: float) -> UpdateSize:
     return replace(size, rate=replace(size.rate, value=MAX_RATE_GROWTH * highest_rate))
 
 
-def compute_excess(size: UpdateSize, groups: Sequence[Sequence[UpdateSize]]) -> float:
+def compute_excess(size: UpdateSize, groups: Sequence[Sequence[UpdateSize]], highest_pace: float) -> float:
     """Return the update's distance as a multiple of the most that its rate, or one of the ``groups``, explains.
 
     Above 1, it is unusual. The result is 0 if there is nothing to compare with.
     """
     limits = [_find_limit(size, moved) for group in groups if (moved := [one for one in group if one.distance > 0])]
-    if size.rate is not None and is_bounded(size):
-        limits.append(FREE_RATES * size.rate.value * size.steps**FREE_EXPONENT)
+    free = math.inf if size.rate is None else FREE_RATES * size.rate.value * size.steps**FREE_EXPONENT
+    if is_bounded(size):
+        limits.append(free)
+    elif limits and size.pace:
+        # A model that fits most batches has tiny gradients, and now and then one as large as at the start.
+        limits.append(min(PLAIN_FACTOR * highest_pace / size.pace * size.distance, free))
     limit = max(limits, default=math.inf)
     return size.distance / limit if limit else math.inf if size.distance else 0.0
 

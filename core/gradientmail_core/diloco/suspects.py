@@ -54,12 +54,12 @@ class Evidence:
 
     def find_excess(self, update: Update) -> float:
         """Return how many times as large the update is as it may be."""
-        groups = self._list_witnesses(update)
+        groups, pace = self._list_witnesses(update), self.checks.highest_pace
         rates = [one.rate.value for group in groups for one in group if one.rate is not None]
         if self.is_alone(update.size.node):
             own = [[one] for one in self.checks.recent if one.node == update.size.node]
-            return compute_excess(update.size, own or groups)  # it merges far less often than they did
-        return compute_excess(limit_rate(update.size, max([self.checks.highest_rate, *rates])), groups)
+            return compute_excess(update.size, own or groups, pace)  # it merges far less often than they did
+        return compute_excess(limit_rate(update.size, max([self.checks.highest_rate, *rates])), groups, pace)
 
     def find_suspect(self, update: Update) -> Suspect | None:
         """Return the update's node as a suspect if the update has to be refused."""
@@ -117,11 +117,13 @@ def update_checks(evidence: Evidence, refused: Sequence[Suspect]) -> UpdateCheck
     merged = [one for one in evidence.updates if one.size.node not in names]
     earlier = (_follow_suspect(one, merged) for one in checks.suspects if one.node not in names)
     unchecked = (one.size.node for one in merged if is_bounded(one.size) and evidence.find_excess(one) > LONE_EXCESS)
+    paces = sorted(one.size.pace for one in merged if not is_bounded(one.size))
     return UpdateChecks(
         recent=_remember(checks.recent, [one.size for one in merged if one.size.distance > 0]),
         highest_rate=max([checks.highest_rate, *(one.size.rate.value for one in merged if one.size.rate)]),
         suspects=(*(one for one in earlier if one.refusals or one.steps), *refused)[-MAX_SUSPECTS:],
         unchecked=next(unchecked, checks.unchecked),
+        highest_pace=max([checks.highest_pace, *paces[:-1]]),
     )
 
 

@@ -1,5 +1,6 @@
 """What a shared job stores to find faulty machines: the sizes of recent updates, and whose updates were refused."""
 
+import math
 from dataclasses import dataclass
 from typing import Final
 
@@ -30,6 +31,12 @@ class UpdateSize:
     distance: float
     steps: int
     rate: Rate | None = None
+
+    @property
+    def pace(self) -> float:
+        """The distance of one step, in rates if these are known. With SGD, that is the size of a gradient."""
+        unit = math.sqrt(self.steps) * (1.0 if self.rate is None else self.rate.value)
+        return min(self.distance / unit, LARGEST) if unit else LARGEST
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +70,14 @@ class UpdateChecks:
     * ``highest_rate``: that of all merged updates.
     * ``suspects``: one for each node, the last refused one last.
     * ``unchecked``: the last node of which an unusual update was merged, because no other node could repeat its steps.
+    * ``highest_pace``: the highest :attr:`UpdateSize.pace` that two nodes have reached in one round.
     """
 
     recent: tuple[UpdateSize, ...] = ()
     highest_rate: float = 0.0
     suspects: tuple[Suspect, ...] = ()
     unchecked: str | None = None
+    highest_pace: float = 0.0
 
     def find_suspect(self, node: str) -> Suspect | None:
         return next((one for one in self.suspects if one.node == node), None)
@@ -90,6 +99,7 @@ def parse_checks(fields: Fields) -> UpdateChecks | None:
     return UpdateChecks(
         recent=tuple(map(_parse_size, checks.objects("recent", MAX_SIZES))),
         highest_rate=_parse_amount(checks, "highest_rate"),
+        highest_pace=_parse_amount(checks, "highest_pace"),
         suspects=tuple(map(_parse_suspect, checks.objects("suspects", MAX_SUSPECTS))),
         unchecked=checks.text("unchecked", longest=64) if checks.has_value("unchecked") else None,
     )

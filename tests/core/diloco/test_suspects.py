@@ -59,6 +59,14 @@ def test_hard_batch_is_merged_when_another_node_confirms_it() -> None:
     assert not rounds.alarms and not rounds.checks.suspects
 
 
+@pytest.mark.parametrize("rate", [SGD, None])
+def test_gradients_as_large_as_at_the_start_stay_usual(rate) -> None:
+    rounds = Rounds("ab", rate)
+    for distance in (0.01, *[1e-6] * 8):
+        rounds.refuse(a=distance, b=distance)
+    assert not rounds.refuse(a=0.05) and rounds.refuse(a=0.2) == "a"
+
+
 def test_rare_refusals_are_forgotten() -> None:
     rounds = Rounds("ab")
     for _ in range(5):
