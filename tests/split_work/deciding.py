@@ -37,6 +37,8 @@ class Deciding(Training):
     dies_in_evaluation: bool = False
     leaves_at: int = 0
     resumes: bool = False
+    unfreezes_at: int = 0
+    is_manual: bool = False  # Lightning's module steps its optimizer and its scheduler
 
     @property
     def options(self):
@@ -56,6 +58,7 @@ class Deciding(Training):
         return 0 < self.patience <= len(losses) - 1 - losses.index(min(losses))
 
     def make_optimizer(self, table):
+        table.extra = torch.nn.Parameter(torch.ones(2), requires_grad=False)
         table.optimizer = torch.optim.SGD(table.parameters(), lr=0.5)
         return table.optimizer, ReduceLROnPlateau(table.optimizer, factor=0.5, patience=0)
 
@@ -120,6 +123,7 @@ def train_hf(training):
 
         def on_step_end(self, args, state, control, **_):
             control.should_training_stop |= 0 < training.leaves_at <= state.global_step
+            model.extra.requires_grad_(0 < training.unfreezes_at <= state.global_step)
 
     def compute_metrics(predictions):
         if len(predictions.label_ids) > 2:
@@ -135,7 +139,7 @@ def train_hf(training):
         per_device_train_batch_size=training.batch, save_strategy=strategy, eval_steps=training.every,
         save_steps=training.every, save_total_limit=2, eval_on_start=not training.by_epoch and not training.resumes,
         greater_is_better=False, max_grad_norm=0.0, remove_unused_columns=False, disable_tqdm=True, use_cpu=True,
-        **(decisions if training.decides else {}),
+        gradient_accumulation_steps=training.accumulate, **(decisions if training.decides else {}),
     )  # fmt: skip
     callbacks = [Watcher(), *([GradientMailCallback(**training.options)] if training.has_run else [])]
     if training.patience and not training.own_callback:
@@ -162,11 +166,16 @@ def train_lightning(training):
     class Module(lightning.LightningModule):
         def __init__(self):
             super().__init__()
-            self.table = Table(training)
+            self.table, self.automatic_optimization = Table(training), not training.is_manual
+            self.parts = training.make_optimizer(self.table)
 
         def training_step(self, batch):
             self.log("trained", 1.0, on_epoch=True)
-            return self.table(batch)
+            if not training.is_manual:
+                return self.table(batch)
+            self.zero_grad()
+            self.manual_backward(self.table(batch)["loss"])
+            return self.optimizers().step()
 
         def validation_step(self, batch):
             is_check = self.trainer.sanity_checking
@@ -174,10 +183,17 @@ def train_lightning(training):
 
         def on_train_batch_end(self, *_):
             self.trainer.should_stop |= 0 < training.leaves_at <= self.global_step
+            self.table.extra.requires_grad_(0 < training.unfreezes_at <= self.global_step)
+
+        def on_validation_epoch_end(self):
+            if training.is_manual and not self.trainer.sanity_checking:
+                self.lr_schedulers().step(self.trainer.callback_metrics["loss"])
 
         def configure_optimizers(self):
-            optimizer, scheduler = training.make_optimizer(self.table)
-            rhythm = {} if training.by_epoch else {"interval": "step", "frequency": training.every}
+            optimizer, scheduler = self.parts
+            rhythm = (
+                {} if training.by_epoch else {"interval": "step", "frequency": training.every * training.accumulate}
+            )
             return [optimizer], [{"scheduler": scheduler, "monitor": "loss", **rhythm}] * training.decides
 
     class Watcher(lightning.Callback):
@@ -205,7 +221,8 @@ def train_lightning(training):
     trainer = lightning.Trainer(
         strategy=strategy(**training.options) if training.has_run else "auto", accelerator="cpu",
         devices=training.world, max_epochs=training.epochs, logger=Logger(), enable_model_summary=False,
-        val_check_interval=None if training.by_epoch else training.every,
+        val_check_interval=None if training.by_epoch else training.every * training.accumulate,
+        accumulate_grad_batches=training.accumulate,
         callbacks=[Watcher(), best, *last, *[stopping] * bool(training.patience)],
     )  # fmt: skip
     module, held_out = Module(), DataLoader(list(range(training.world)))

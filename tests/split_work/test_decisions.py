@@ -165,3 +165,14 @@ def test_all_processes_of_a_node_decide_alike(job):
 
     ranks = [[line for line in a if line["rank"] == rank] for rank in (0, 1)]
     assert_like_stock([*ranks, b], job.run_here("stock", **settings))
+
+
+@pytest.mark.parametrize(
+    ("plugin", "settings"),
+    [soak(plugin, {"unfreezes_at": 42}) for plugin in TRAINERS]
+    + [soak(plugin, {"by_epoch": False, "accumulate": 2, "samples": 236, "epochs": 2}) for plugin in TRAINERS]
+    + [soak("lightning", {"is_manual": True})],
+    ids=str,
+)
+def test_other_loops_decide_as_on_one_machine(job, settings):
+    assert_like_stock(job.run_nodes(TOGETHER | settings, a={}, b={}), job.run_here("stock", **settings))

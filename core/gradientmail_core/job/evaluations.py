@@ -92,7 +92,7 @@ class JobEvaluations:
         self._steps = self._known_results = 0
         self._attempts: dict[int, Attempt] = {}
         self._due_since = -1, 0.0
-        self._news = asyncio.Event()
+        self._news, self._appending = asyncio.Event(), asyncio.Lock()
         self.has_company = self._is_slow = self._has_skipped = False
 
     async def open(self, steps: int) -> None:
@@ -177,7 +177,7 @@ class JobEvaluations:
             self.claimed = replace(claim, model=None)
             return None
         self.claimed = replace(claim, model=held.model.id, merged=held.model.merged)
-        await self._append(self.claimed)
+        self._start_task(self._append(self.claimed))
         return held.parameters
 
     async def publish(self, result: Result) -> None:
@@ -269,8 +269,9 @@ class JobEvaluations:
         return min([host.timeouts.heartbeat_interval, *map(polling.pause, distances)])
 
     async def _append(self, entry: Entry) -> None:
-        while self.decisions.accepts(entry) and not await self._try_append(entry):
-            pass
+        async with self._appending:
+            while self.decisions.accepts(entry) and not await self._try_append(entry):
+                pass
 
     async def _try_append(self, entry: Entry) -> bool:
         """Make this the next entry. Return False, with the newest decisions, if another node was first."""
