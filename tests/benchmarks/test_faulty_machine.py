@@ -6,12 +6,14 @@ import pytest
 from benchmarks.faulty_machine import HEALTHY, Trial, run_trial
 
 
-@pytest.mark.parametrize("trial", [Trial(2, noise=10), Trial(4, noise=30, faulty=1, begins=0.4, fragments=2)])
+@pytest.mark.parametrize(
+    "trial", [Trial(2, noise=10), Trial(2, noise=10, joins=0.3), Trial(4, noise=30, faulty=1, begins=0.4, fragments=2)]
+)
 def test_faulty_node_leaves_and_the_model_is_as_good(trial) -> None:
     trial = replace(trial, steps=100)
     outcome = run_trial(trial)
     assert outcome.named == outcome.failed == {str(trial.faulty)}
-    assert outcome.loss < 1.2 * run_trial(replace(trial, noise=0, nodes=trial.nodes - 1)).loss
+    assert outcome.loss < 1.2 * run_trial(replace(trial, noise=0, joins=0, nodes=trial.nodes - 1)).loss
 
 
 def test_last_node_stops_rather_than_finish_with_noise() -> None:

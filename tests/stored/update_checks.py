@@ -6,7 +6,7 @@ from gradientmail_core.protocol.update_checks import Rate, Suspect, UpdateChecks
 from tests.core.protocol.records import ROUND, SNAPSHOT
 
 SIZE = UpdateSize("a", 0.5, 2, Rate(0.1, True))
-CHECKS = UpdateChecks((SIZE,), 0.1, (Suspect(SIZE, StepSet.between(0, 2)),), "a")
+CHECKS = UpdateChecks((SIZE,), 0.1, (Suspect(SIZE, StepSet.between(0, 2)),), "a", 1.0, SIZE)
 
 
 def list_stored():

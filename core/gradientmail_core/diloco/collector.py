@@ -121,7 +121,8 @@ class SnapshotCollector:
         if not self._run.manifest.acts_as_one:
             return without_outliers(collected, latest.version + 1, latest.estimates, self.parameter_norm)
         joining = (node for node in nodes.present_nodes() if nodes.known.heartbeats[node].state == "j")
-        return refuse_unusual(collected, latest.checks, self._state.layout, {*nodes.live_trainers(), *joining})
+        trainers = {*nodes.live_trainers(), *joining}
+        return refuse_unusual(collected, latest.checks, self._state.layout, trainers, latest.version + 1)
 
     def _update_quorum(self, now: float) -> None:
         collected, latest = self._round.collected, self._state.latest

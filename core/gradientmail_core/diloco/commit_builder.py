@@ -363,6 +363,8 @@ def make_round_record(
         )
         if not run.settings.sync_every:
             due_step = avoid_the_end(due_step, last_step, estimates.lag_steps, passed_step)
+    if collected.checks is not None and collected.checks.held is not None and not collected.checks.recent:
+        due_step = max(due_step, reached_step + reached_step // 8)  # without a merge, no timings space the rounds
     weights = _compute_weights(run, latest, collected.accepted)
     participants = tuple(
         Participant(

@@ -30,6 +30,9 @@ LONE_EXCESS: Final = 2.0
 """No other node can confirm an update of the last one, so it gets this much more room."""
 CERTAIN_EXCESS: Final = 100.0
 """No hard batch explains this."""
+HOLDING_SECONDS, HOLDING_VERSIONS = 600.0, 60
+"""Machines that were started with the first one have joined after so much of its training. The second limit is for a
+node that waits for its merge instead of training."""
 MAX_STEP_RANGES: Final = 64  # keeps the record small
 
 
@@ -52,8 +55,23 @@ class Evidence:
     def is_alone(self, node: str) -> bool:
         return self.nodes <= {node}
 
+    def find_held(self) -> UpdateSize | None:
+        """Return the run's first update if its node's training should wait for a witness, unmerged.
+
+        A script may change the weights on purpose, so nothing is undone. But merged noise would stay for good.
+        """
+        if len(self.updates) != 1 or self.checks.recent or any(self._list_witnesses(update := self.updates[0])):
+            return None
+        return self.checks.held or (update.size if self.find_excess(update) > LONE_EXCESS else None)
+
     def find_excess(self, update: Update) -> float:
         """Return how many times as large the update is as it may be."""
+        held = self.checks.held
+        if held is None or held.node != update.size.node:
+            return self._compare(update)
+        return max(self._compare(update), self._compare(replace(update, size=held)))  # many steps hide noise
+
+    def _compare(self, update: Update) -> float:
         groups, pace = self._list_witnesses(update), self.checks.highest_pace
         rates = [one.rate.value for group in groups for one in group if one.rate is not None]
         if self.is_alone(update.size.node):
@@ -79,7 +97,7 @@ class Evidence:
         """Return groups of other nodes' updates: the earlier ones, the present ones, and each one of the same steps."""
         node = update.size.node
         suspects = [one for one in self.checks.suspects if one.node != node and not one.must_leave]
-        earlier = [one for one in self.checks.recent if one.node != node]
+        earlier = [one for one in self.checks.recent or [self.checks.held] if one is not None and one.node != node]
         present = {one.node: one for one in earlier if one.node in self.nodes}
         present |= {one.size.node: one.size for one in self.updates if one.size.node != node}
         for one in suspects:  # a change that concerns all nodes reaches them in different rounds
@@ -89,11 +107,14 @@ class Evidence:
 
 
 def refuse_unusual(
-    collected: CollectedSnapshots, checks: UpdateChecks, layout: FragmentLayout, nodes: Collection[str]
+    collected: CollectedSnapshots, checks: UpdateChecks, layout: FragmentLayout, nodes: Collection[str], version: int
 ) -> CollectedSnapshots:
-    """Refuse the unusual snapshots of a round, and add the checks for its commit. ``nodes`` could train."""
+    """Refuse the unusual snapshots for a ``version``, and add the checks for its commit. ``nodes`` could train."""
     updates = [_measure(snapshot, layout) for snapshot in collected.accepted]
     evidence = Evidence(updates, checks, frozenset({*nodes, *(one.size.node for one in updates)}))
+    may_hold = version <= HOLDING_VERSIONS and all(map(_can_wait, collected.accepted))
+    if may_hold and not collected.refused and (held := evidence.find_held()) is not None:
+        return replace(collected, accepted=(), checks=replace(checks, held=held))  # as if it had missed the round
     suspects = {one.node: one for one in map(evidence.find_suspect, updates) if one is not None}
     refused = [
         Refusal(one.record.node, one.record.incarnation, one.digest, _name_reason(suspects[one.record.node]))
@@ -117,12 +138,14 @@ def update_checks(evidence: Evidence, refused: Sequence[Suspect]) -> UpdateCheck
     merged = [one for one in evidence.updates if one.size.node not in names]
     earlier = (_follow_suspect(one, merged) for one in checks.suspects if one.node not in names)
     unchecked = (one.size.node for one in merged if is_bounded(one.size) and evidence.find_excess(one) > LONE_EXCESS)
+    judged = names | {one.size.node for one in merged}
     paces = sorted(one.size.pace for one in merged if not is_bounded(one.size))
     return UpdateChecks(
         recent=_remember(checks.recent, [one.size for one in merged if one.size.distance > 0]),
         highest_rate=max([checks.highest_rate, *(one.size.rate.value for one in merged if one.size.rate)]),
         suspects=(*(one for one in earlier if one.refusals or one.steps), *refused)[-MAX_SUSPECTS:],
         unchecked=next(unchecked, checks.unchecked),
+        held=None if checks.held is None or checks.held.node in judged else checks.held,
         highest_pace=max([checks.highest_pace, *paces[:-1]]),
     )
 
@@ -141,6 +164,11 @@ def _measure(snapshot: AcceptedSnapshot, layout: FragmentLayout) -> Update:
     record = snapshot.record
     size = UpdateSize(record.node, float(f"{math.sqrt(mean):.3g}"), record.steps, record.rate)
     return Update(size, record.job_steps or NO_STEPS)
+
+
+def _can_wait(snapshot: AcceptedSnapshot) -> bool:
+    record = snapshot.record
+    return not record.has_stopped_training and record.steps * record.step_seconds < HOLDING_SECONDS
 
 
 def _name_reason(suspect: Suspect) -> RefusalReason:

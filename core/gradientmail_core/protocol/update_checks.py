@@ -71,6 +71,7 @@ class UpdateChecks:
     * ``suspects``: one for each node, the last refused one last.
     * ``unchecked``: the last node of which an unusual update was merged, because no other node could repeat its steps.
     * ``highest_pace``: the highest :attr:`UpdateSize.pace` that two nodes have reached in one round.
+    * ``held``: the run's first update, while it waits for a witness because its rate doesn't explain it.
     """
 
     recent: tuple[UpdateSize, ...] = ()
@@ -78,6 +79,7 @@ class UpdateChecks:
     suspects: tuple[Suspect, ...] = ()
     unchecked: str | None = None
     highest_pace: float = 0.0
+    held: UpdateSize | None = None
 
     def find_suspect(self, node: str) -> Suspect | None:
         return next((one for one in self.suspects if one.node == node), None)
@@ -100,6 +102,7 @@ def parse_checks(fields: Fields) -> UpdateChecks | None:
         recent=tuple(map(_parse_size, checks.objects("recent", MAX_SIZES))),
         highest_rate=_parse_amount(checks, "highest_rate"),
         highest_pace=_parse_amount(checks, "highest_pace"),
+        held=_parse_size(checks.object("held")) if checks.has_value("held") else None,
         suspects=tuple(map(_parse_suspect, checks.objects("suspects", MAX_SUSPECTS))),
         unchecked=checks.text("unchecked", longest=64) if checks.has_value("unchecked") else None,
     )
