@@ -178,7 +178,7 @@ def evaluate_and_schedule(trainer: Trainer, ignored_keys: list[str] | None, *, i
 def save_weights(trainer: Trainer, checkpoint: str) -> None:
     """Write the model into the ``checkpoint`` of the trainer's step, so that it can be loaded as the best one."""
     if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:  # these load it from files of their own
-        type(trainer)._save_checkpoint(trainer, cast(nn.Module, trainer.model_wrapped), None)
+        type(trainer)._save_checkpoint(trainer, trainer.model_wrapped, None)
     else:
         trainer.save_model(checkpoint, _internal_call=True)
         if trainer.args.should_save and not os.path.exists(state := os.path.join(checkpoint, "trainer_state.json")):

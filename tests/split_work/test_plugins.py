@@ -66,7 +66,8 @@ def test_three_nodes_of_different_speeds_train_each_sample_once_in_each_epoch(pl
         assert rates[-1] == pytest.approx(0.1 / 90)
         assert f"trained {len(own)} of the " in select(nodes[name], "summary")[0]["text"]
     if plugin != "plain":
-        assert {line["step"] for line in select(nodes["a"], "evaluation")} >= set(range(20, 71, 10))
+        evaluated = {line["step"] for lines in nodes.values() for line in select(lines, "evaluation")}
+        assert evaluated >= set(range(10, 91, 10))
         assert {line["loss"] for line in select(nodes["a"], "log")} <= {5.0}
         saved = " ".join(path.name for path in (tmp_path / "a").iterdir())
         assert all(str(step) in saved for step in (30, 60, 90))
