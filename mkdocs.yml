@@ -100,6 +100,7 @@ nav:
       - The job:
           - split-work.md
           - how-to/data.md
+          - how-to/evaluation.md
       - During and after it:
           - how-to/monitoring.md
           - how-to/spot-machines.md
@@ -133,6 +134,9 @@ nav:
       - Protocol:
           - protocol.md
           - job-protocol.md
+          - protocol/evaluations.md
+          - protocol/kept-models.md
+          - protocol/faulty-machines.md
       - simulator.md
       - contributing.md
       - changelog.md

@@ -126,26 +126,11 @@ def render_prices(figures: Figures) -> str:
     return f"{markdown_table(head, rows)}\n{setup}"
 
 
-def render_scripts(figures: Figures) -> str:
-    """A table of the held-out losses of other projects' scripts, with one node and with two, and the gain."""
-    rows = [
-        [
-            f"`{row['path']}`",
-            format_number(row, "steps", 0),
-            *(format_number(row, training, 3) for training in ("alone", "together", "longer")),
-            format_number(row, "gain", 2),
-        ]
-        for row in get_objects(figures, "scripts")
-    ]
-    return markdown_table(["script", "steps", "one node", "two nodes", "one node, twice the steps", "gain"], rows)
-
-
 RENDERERS: dict[str, Callable[[Figures], str]] = {
     "demo": render_demo,
     "memory": render_memory,
     "utilization": render_utilization,
     "prices": render_prices,
-    "scripts": render_scripts,
 }
 
 
