@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from gradientmail_core.diloco.commit_reader import VersionSource, load_version
 from gradientmail_core.diloco.kept_models import SWEEP_SECONDS, SWEEP_VERSIONS
 from gradientmail_core.job.saving import find_saved_step
-from gradientmail_core.protocol.kept_records import KeptList, kept_key, make_empty_list, parse_kept_list
+from gradientmail_core.protocol.kept_records import KeptList, KeptModel, kept_key, make_empty_list, parse_kept_list
 from gradientmail_core.protocol.keys import BLOBS, commit_key, parse_blob_round
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.sim.deletion_checks import DeletionChecker
@@ -28,6 +28,7 @@ class KeptChecker:
         self._count = 0
         self._list: KeptList | None = None
         self._unneeded_since: dict[str, tuple[float, int]] = {}
+        self._loaded: dict[KeptModel, set[str]] = {}
         self._version = 0
 
     async def find_violations(self, sources: Sequence[VersionSource]) -> AsyncIterator[str]:
@@ -35,11 +36,16 @@ class KeptChecker:
         if not sources or not sources[0].manifest.acts_as_one:
             return
         kept, violations = await self._follow_lists(sources[0])
+        keys = [entry.key async for entry in sources[0].mailbox.list(BLOBS)]
         for model in kept.models:
+            if model in self._loaded and self._loaded[model].issubset(keys):
+                continue
+            # Loading takes time, and only the loss of a payload up to the model's versions can change the result.
+            places = {key: divmod(parse_blob_round(key) or 0, len(sources)) for key in keys}
+            self._loaded[model] = {key for key, (version, p) in places.items() if version <= model.versions[p]}
             for source, version in zip(sources, model.versions, strict=True):
                 if isinstance(await load_version(source, version), Rejected):
                     violations.append(f"the kept model of step {model.step} has lost a payload")
-        keys = [entry.key async for entry in sources[0].mailbox.list(BLOBS)]
         for violation in (*violations, *self._find_leaks(sources[0], kept, keys)):
             yield violation
 
