@@ -110,7 +110,7 @@ def _scale(optimizer: Optimizer) -> None:
 
 def _note_rates(optimizer: Optimizer) -> None:
     # Reading a rate that is on the GPU would end the capture of a CUDA graph.
-    if _step.rates is not None and not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):
+    if _step.rates is not None and not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):  # type: ignore[no-untyped-call]
         _step.rates[id(optimizer)] = list(map(_read_rate, optimizer.param_groups))
 
 

@@ -37,14 +37,14 @@ class NoisyQuadratic(ToyModel):
         elements: int = 16,
     ) -> None:
         super().__init__(tensors=4, elements=elements)
-        self.rate, self.curvature, self.sigma, self.minimum = rate, curvature, sigma, minimum
+        self._step_size, self.curvature, self.sigma, self.minimum = rate, curvature, sigma, minimum
 
     def train(self, noise: np.random.Generator) -> None:
         """One training step."""
         for value in self.values.values():
             scaled_noise = self.sigma * noise.standard_normal(value.shape, np.float32)
             gradient = self.curvature * (value - self.minimum) + scaled_noise
-            value -= np.float32(self.rate) * gradient.astype(np.float32)
+            value -= np.float32(self._step_size) * gradient.astype(np.float32)
 
     def flatten(self) -> FlatArray:
         """All parameters as one vector."""
