@@ -139,7 +139,7 @@ class DistributedSession(Session):
             raise SessionClosed("load_state_dict() after join().", "Load the state first, then join.")
         self._saved_state = state
 
-    def expect_last_step(self, step: int | None) -> None:
+    def expect_last_step(self, step: float | None) -> None:
         self._run_on_leader(lambda session: session.expect_last_step(step))
 
     # -- shared work ---------------------------------------------------------------------------------------

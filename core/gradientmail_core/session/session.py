@@ -652,14 +652,14 @@ class Session:
         """For each fragment, the version of the merged parameters that the model has received last."""
         return self._state.joined.learner.versions if self._state.joined is not None else ()
 
-    def expect_last_step(self, step: int | None) -> None:
+    def expect_last_step(self, step: float | None) -> None:
         """Tell the session at which step training ends, or None if that is open.
 
         The last merges then leave less noise in the model. This helps most if the learning rate is constant.
         """
-        is_open, is_fraction = step == math.inf, isinstance(step, float) and math.isfinite(step)
-        step = None if is_open else math.ceil(step or 0) if is_fraction else step
-        self._engine.run_view.last_step = check_limit("the last step", step)
+        if isinstance(step, float) and step >= 0:
+            step = None if step == math.inf else math.ceil(step)
+        self._engine.run_view.last_step = cast("int | None", check_limit("the last step", step))
 
     @property
     def merged_tokens(self) -> int:
