@@ -1,9 +1,9 @@
 """How much sooner do several machines finish a job whose data is dear to read?
 
-    python benchmarks/streams.py [--machines 4] [--workers 0] [--kinds shards shuffled indexed plain]
+    python benchmarks/streams.py [--machines 4] [--workers 0] [--kinds shards shuffled mapped indexed plain]
 
 The machines are processes on a directory. Steps and reads are sleeps, and a batch costs 30 % of a step. The job is
-exactly one pass over uneven shards, and all of the cost is in reading a row, so that every repeated read counts.
+exactly one pass over uneven shards. The cost is in reading a row, or with ``mapped`` in the stream's ``map``.
 """
 
 import argparse
@@ -24,7 +24,7 @@ from gradientmail_core import Session
 
 BATCH: Final = 4
 READ_SHARE: Final = 0.3
-KINDS: Final = ("shards", "shuffled", "indexed", "plain")
+KINDS: Final = ("shards", "shuffled", "mapped", "indexed", "plain")
 FORK: Final = multiprocessing.get_context("fork")
 
 
@@ -59,7 +59,7 @@ class Plain(IterableDataset[dict[str, int]]):
         return (self._rows[number] for number in range(first, len(self._rows), stride))
 
 
-def read_shards(rows: Rows, shards: list[tuple[int, int]]) -> Iterator[dict[str, int]]:
+def read_shards(rows: Rows | list[dict[str, int]], shards: list[tuple[int, int]]) -> Iterator[dict[str, int]]:
     return (rows[number] for shard in shards for number in range(*shard))
 
 
@@ -68,6 +68,10 @@ def make_data(kind: str, rows: Rows, shards: int) -> Any:
         return rows if kind == "indexed" else Plain(rows)
     ends = list(itertools.accumulate((3 + shard % 3 for shard in range(shards)), initial=0))
     parts = list(itertools.pairwise(len(rows) * end // ends[-1] for end in ends))
+    if kind == "mapped":
+        free = [{"number": number} for number in range(len(rows))]
+        stream = datasets.IterableDataset.from_generator(partial(read_shards, free), gen_kwargs={"shards": parts})
+        return stream.shuffle(seed=0, buffer_size=16).map(lambda row: rows[row["number"]])
     stream = datasets.IterableDataset.from_generator(partial(read_shards, rows), gen_kwargs={"shards": parts})
     return stream.shuffle(seed=0, buffer_size=16) if kind == "shuffled" else stream
 

@@ -1,5 +1,6 @@
 """What ``split_work`` promises about data, with each plugin."""
 
+import importlib
 import json
 
 import pytest
@@ -21,10 +22,6 @@ SHARDS = {"stream": True, "shards": 8, "epochs": 1, "every": 1000}
 
 def soak_except(quick, plugins):
     return [pytest.param(plugin, marks=() if plugin == quick else pytest.mark.soak) for plugin in plugins]
-
-
-def count_reads(folder):
-    return sum(path.read_text().count("\n") for path in folder.glob("*.reads"))
 
 
 @pytest.mark.parametrize("plugin", AVAILABLE)
@@ -72,6 +69,7 @@ def test_augmented_data_is_shared_and_each_step_has_its_own_noise(plugin, tmp_pa
     ids=str,
 )
 def test_one_node_has_the_stock_batches_and_noise(plugin, settings, tmp_path):
+    importlib.import_module("lightning")  # that draws random numbers
     settings = {"samples": 32, "epochs": 2, "seed": 1, "dropout": True, "draws_noise": True} | settings
     for name, has_run in (("stock", False), ("alone", True)):
         train(Training(plugin, str(tmp_path), name, has_run=has_run, **settings))
@@ -101,7 +99,7 @@ def test_late_node_divides_the_rest_of_a_stream(plugin, workers, tmp_path):
     assert count_samples(*nodes.values()) == dict.fromkeys(range(640), 1)
     assert len(select(nodes["late"], "batch")) > 5
     assert_common_end(nodes.values(), 160)
-    print("READS", count_reads(tmp_path), len(select(nodes["late"], "batch")))
+    assert any(tmp_path.glob("run/job/shards/*"))
 
 
 @pytest.mark.soak

@@ -101,8 +101,7 @@ class Training:
         shards = list(itertools.pairwise(borders))
         if self.world > 1:
             shards = [(first, self.samples, self.shards) for first in range(self.shards)]
-        log = f"{self.folder}/{self.name}.reads"
-        data = datasets.IterableDataset.from_generator(read_shards, gen_kwargs={"shards": shards, "log": log})
+        data = datasets.IterableDataset.from_generator(read_shards, gen_kwargs={"shards": shards})
         data = data.shuffle(seed=3, buffer_size=8).map(lambda row: {"sample": row["number"]})
         if self.world > 1 and self.plugin != "hf":
             return datasets.distributed.split_dataset_by_node(data, self.rank, self.world)
@@ -117,11 +116,9 @@ class Training:
         return DataLoader(data, self.batch, shuffle, sampler, num_workers=self.workers, collate_fn=stack)
 
 
-def read_shards(shards, log):
+def read_shards(shards):
     for shard in shards:
         for number in range(*shard):
-            with Path(log).open("a") as file:
-                file.write(f"{number}\n")
             yield {"number": number}
 
 

@@ -8,7 +8,11 @@ import copy
 import itertools
 import math
 import os
+import sys
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, TypeAlias
@@ -27,6 +31,8 @@ PROBED_ROWS: Final = 4
 """Enough to tell most filters apart, with which a script gives each machine other rows."""
 TABLE_ROWS: Final = 32
 """A table can be a whole file. In slices, the rows that weren't needed yet stay free for other nodes."""
+ITEMS_AHEAD: Final = 32
+"""A thread reads so many rows or slices of a shard in advance, so that steps don't wait for a download."""
 
 _SOURCES: Final = {"ExamplesIterable": "generate_examples_fn", "ArrowExamplesIterable": "generate_tables_fn"}
 _SHUFFLE, _MIX, _SKIP = "BufferShuffledExamplesIterable", "InterleavedShardsExamplesIterable", "SkipExamplesIterable"
@@ -59,6 +65,7 @@ class Pipeline:
             raise NotDivisible("it has only one shard")
         self.has_fixed_shards = ranks is None
         """False if another epoch gives this process other shards."""
+        self._reads_ahead = False
         self._has_tables = _name(self._source) == "ArrowExamplesIterable"
         shuffles = [step for step in self._steps if _name(step) == _SHUFFLE]
         self.seeds = [int(copy.deepcopy(step.generator).integers(2**32)) for step in shuffles]
@@ -99,9 +106,22 @@ class Pipeline:
         lists = [value for _, value in sorted(self._source.kwargs.items()) if isinstance(value, list)]
         return [describe(parts) for parts in zip(*lists, strict=True)]
 
+    def choose_reading(self, shard: int) -> None:
+        """Read rows in a thread from now on, unless that fails or uses global generators. It seeds these."""
+
+        def draw_after(work: Callable[[], object]) -> list[str]:
+            for generator in (generators := list_data_generators()):
+                generator.seed(make_seed())
+            work()
+            return [repr(digest_fields(generator.get_state())) for generator in generators]
+
+        with ThreadPoolExecutor(1) as thread, suppress(Exception):  # such as a connection that belongs to its thread
+            after = draw_after(lambda: thread.submit(_Cursor(self.read_items(shard)).skip, 1).result())
+            self._reads_ahead = after == draw_after(lambda: None)
+
     def probe(self, shard: int) -> tuple[list[Digests], list[Digests]]:
         """Return digests of a shard's first rows, and of the samples that are made of them."""
-        items = list(_Cursor(self, shard).take(PROBED_ROWS))
+        items = list(_Cursor(self.read_items(shard)).take(PROBED_ROWS))
         rows = [row for _, part in items for row in (part.to_pylist() if self._has_tables else [part])]
         return list(map(digest_fields, rows)), list(map(digest_fields, self._make_samples(items, 0)))
 
@@ -111,8 +131,14 @@ class Pipeline:
 
     def read(self, shard: int, lap: int, first_row: int, first_block: int) -> Iterator[tuple[int, object]]:
         """Yield the samples of a shard with their blocks, which count from ``first_row``. It seeds the generators."""
-        rows = _Cursor(self, shard)
-        rows.skip(max(first_row, self._skipped_rows.get(shard, 0)) + first_block * self._block_rows)
+
+        def read_rest() -> Iterator[tuple[Item, int]]:
+            whole = _Cursor(self.read_items(shard))
+            whole.skip(start)
+            yield from ((item, len(item[1]) if self._has_tables else 1) for item in whole.take(sys.maxsize))
+
+        start = max(first_row, self._skipped_rows.get(shard, 0)) + first_block * self._block_rows
+        rows = _Cursor(_read_ahead(read_rest()) if self._reads_ahead else read_rest())
         for block in itertools.count(first_block):
             if rows.has_ended:
                 return
@@ -135,7 +161,7 @@ class Pipeline:
         """The rows of each shard that ``skip()`` holds out, usually for validation."""
         left, skipped = sum(step.n for step in self._steps if _name(step) == _SKIP), {}
         for shard in self.shards if left else ():
-            skipped[shard] = _Cursor(self, shard).skip(left)
+            skipped[shard] = _Cursor(self.read_items(shard)).skip(left)
             if not (left := left - skipped[shard]):
                 break
         return skipped
@@ -164,8 +190,8 @@ class Pipeline:
 class _Cursor:
     """Hands out the rows of a shard."""
 
-    def __init__(self, pipeline: Pipeline, shard: int) -> None:
-        self._items, self._rows, self.has_ended = pipeline.read_items(shard), 0, False
+    def __init__(self, items: Iterator[tuple[Item, int]]) -> None:
+        self._items, self._rows, self.has_ended = items, 0, False
         self._rest: tuple[Item, int] | None = None
 
     def take(self, count: int) -> Iterator[Item]:
@@ -196,6 +222,17 @@ class _Watched:
     def __call__(self, shards: list[int]) -> Iterator[Item]:
         for shard in shards:
             yield from self.admit(shard, self.pipeline.read_items(shard))
+
+
+def _read_ahead(items: Iterator[tuple[Item, int]]) -> Iterator[tuple[Item, int]]:
+    thread = ThreadPoolExecutor(1, "gradientmail-shard")
+    try:
+        coming = deque(thread.submit(lambda: next(items, None)) for _ in range(ITEMS_AHEAD))
+        while (item := coming.popleft().result()) is not None:
+            coming.append(thread.submit(lambda: next(items, None)))
+            yield item
+    finally:
+        thread.shutdown(wait=False, cancel_futures=True)
 
 
 def _name(step: object) -> str:

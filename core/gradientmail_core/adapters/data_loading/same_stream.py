@@ -10,6 +10,10 @@ from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.records import digest
 
 
+_PROBE_ERRORS = (AssertionError, AttributeError, LookupError, NameError, RuntimeError, TypeError, ValueError)
+"""From another version of ``datasets``, or a function that needs a worker or more rows. Not from the network."""
+
+
 def describe_stream(dataset: object) -> tuple[Pipeline, dict[str, Json]]:
     """Return the parts of ``dataset``, and what the nodes compare of it. Raises :class:`NotDivisible`."""
     generators, reads = list_data_generators(), []
@@ -17,11 +21,12 @@ def describe_stream(dataset: object) -> tuple[Pipeline, dict[str, Json]]:
         pipeline = Pipeline(dataset)
         names = pipeline.list_names()
         with preserved(generators + find_own_generators(dataset)):
+            pipeline.choose_reading(0)
             for seed in range(2):
                 for generator in generators:
                     generator.seed(seed)
                 reads.append(pipeline.probe(names.index(min(names))))
-    except (AttributeError, NameError, TypeError, LookupError) as error:  # another version, or it needs a worker
+    except _PROBE_ERRORS as error:
         raise NotDivisible(f"a single shard can't be read ({error!r})") from error
     (rows, samples), (rows_again, samples_again) = reads
     if rows != rows_again or len(samples) != len(samples_again):

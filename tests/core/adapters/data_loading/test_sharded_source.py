@@ -3,6 +3,7 @@ import itertools
 import json
 import multiprocessing
 import random
+import threading
 from collections import Counter
 
 import pytest
@@ -26,13 +27,14 @@ UNEVEN = (0, 7, 7, 150, 171, 260, 333, 400)
 
 
 class Calls:
-    rows = maps = 0
+    rows, maps = [], 0
 
 
 def read_rows(shards):
+    rows = Calls.rows
     for shard in shards:
         for number in range(*shard):
-            Calls.rows += 1
+            rows.append(number)
             yield {"n": number}
 
 
@@ -151,9 +153,10 @@ def test_rows_are_read_once_and_a_restart_maps_only_a_block_again():
     run, stream = Run(), make_stream(range(0, 8001, 1000)).map(count_map)
     for name in "abcd":
         Node(run, name, stream)
-    Calls.rows = 0
+    rows = Calls.rows = []
     samples = run.train(range(360))
-    assert Calls.rows == len(set(samples)) == 1440
+    assert len(set(samples)) == 1440
+    assert len(set(rows)) == len(rows) <= 1440 + 4 * 32
 
     run.nodes.clear()
     Node(run, "e", stream)
@@ -190,6 +193,24 @@ def test_files_in_another_order_are_refused_and_own_data_is_read_whole(caplog):
     assert Node(run, "c", make_stream((500, 600, 700))).train([5, 9]) == list(range(500, 508))
     assert Node(run, "d", make_stream().filter(lambda row: row["n"] % 2)).train([5]) == [1, 3, 5, 7]
     assert caplog.text.count("stream differs") == 2
+
+
+def read_with_global_seed(shards):
+    random.seed(shards[0])
+    yield from ({"n": threading.current_thread() is threading.main_thread()} for _ in range(9))
+
+
+def read_in_main_thread(shards):
+    assert threading.current_thread() is threading.main_thread()
+    yield from [{"n": 1}] * 9
+
+
+@pytest.mark.parametrize("read", [read_with_global_seed, read_in_main_thread])
+def test_rows_that_need_the_training_thread_are_read_there(read):
+    run = Run()
+    for name in "ab":
+        Node(run, name, datasets.IterableDataset.from_generator(read, gen_kwargs={"shards": [0, 1]}))
+    assert run.train([0]) == [1] * 4
 
 
 def test_stream_without_samples_is_an_error():
