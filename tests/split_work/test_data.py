@@ -104,6 +104,17 @@ def test_late_node_divides_the_rest_of_a_stream(plugin, workers, tmp_path):
 
 @pytest.mark.soak
 @pytest.mark.parametrize("plugin", TORCH)
+def test_late_node_catches_up_with_any_stream_before_it_claims(plugin, tmp_path):
+    common = {"plugin": plugin, "stream": True, "samples": 640, "epochs": 1, "batch_seconds": 0.1, "every": 80}
+    nodes = run_nodes(tmp_path, common, a={}, late={"joins_after": "a", "joins_at": 20})
+
+    assert [line["has_claimed"] for line in select(nodes["late"], "catching up")] == [False]
+    assert select(nodes["late"], "batch")
+    assert count_samples(*nodes.values()) == dict.fromkeys(range(640), 1)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", TORCH)
 def test_others_continue_the_shards_of_a_killed_node(plugin, tmp_path):
     common = SHARDS | {
         "plugin": plugin,

@@ -92,7 +92,7 @@ class Training:
     def dataset(self):
         if self.shards:
             return self.sharded_stream()
-        return Stream(self.samples) if self.stream else Samples(self)
+        return Stream(self) if self.stream else Samples(self)
 
     def sharded_stream(self):
         import datasets.distributed
@@ -161,11 +161,19 @@ class Sequences(Samples):
 class Stream(IterableDataset):
     """Shuffles with a global generator, and has no length."""
 
-    def __init__(self, samples):
-        self.samples = samples
+    def __init__(self, training):
+        self.setup = training
 
     def __iter__(self):
-        return iter(np.random.permutation(self.samples).tolist())
+        return map(self.read, itertools.count(1), np.random.permutation(self.setup.samples).tolist())
+
+    def read(self, count, sample):
+        if count == self.setup.joins_at:
+            assignments = [path.read_text() for path in Path(self.setup.folder).glob("run/job/assignments/[0-9]*")]
+            self.setup.write(
+                "catching up", has_claimed=any(f'"node":"{self.setup.name}"' in one for one in assignments)
+            )
+        return sample
 
 
 class Table(torch.nn.Module):

@@ -4,7 +4,9 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import cast
+
+from torch.utils.data import DataLoader
 
 from gradientmail_core.adapters.data_loading.batch_source import JobSteps, Ranks
 from gradientmail_core.adapters.data_loading.datasets_pipeline import Pipeline
@@ -37,7 +39,7 @@ class DividedStream:
     ) -> None:
         self._loader, self._pipeline, self._ranks, self._cut = loader, pipeline, ranks, cut
         self._repeat_cut, self._accumulate, self._joined = repeat_cut, accumulate, joined
-        self._stock: Any = unwrap(loader)
+        self._stock = cast("DataLoader[object]", unwrap(loader))
         self._reading_ranks = 1 if is_a(loader, "DataLoaderDispatcher") else ranks.size
         self._size: int = self._stock.batch_size or 1
         self._readers = ShardReaders(self._open_part)
@@ -95,4 +97,4 @@ class DividedStream:
         read = partial(self._pipeline.read, shard, span.lap, first_row, span.block)
         if not self._stock.num_workers:
             return read()
-        return read_in_worker(self._stock, read, max(self._stock.prefetch_factor, self._accumulate * self._joined))
+        return read_in_worker(self._stock, read, max(self._stock.prefetch_factor or 1, self._accumulate * self._joined))

@@ -9,7 +9,6 @@ from gradientmail_core.adapters.data_loading.sample_digests import ROUNDED, Dige
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.records import digest
 
-
 _PROBE_ERRORS = (AssertionError, AttributeError, LookupError, NameError, RuntimeError, TypeError, ValueError)
 """From another version of ``datasets``, or a function that needs a worker or more rows. Not from the network."""
 

@@ -108,12 +108,13 @@ class StreamSource(BatchSource):
     def _read_until(self, step: int, job: JobSteps, seconds: float) -> bool:
         """Pass the batches before ``step``. Return False if that takes more than so many seconds."""
         progress, end = self._follow(job), time.monotonic() + seconds
-        while self._is_common and self._next_step < step:
+        while self._next_step < step:
             if any(self._ranks.gather(time.monotonic() > end)):
                 return False
             group = self._read_group(job, progress)
             if not self._is_common and self._groups is not None:
                 self._groups = itertools.chain([group], self._groups)
+                break
         return True
 
     def _follow(self, job: JobSteps) -> Progress:

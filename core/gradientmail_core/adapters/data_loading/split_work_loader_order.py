@@ -279,13 +279,9 @@ def _has_shards(loader: object) -> bool:
 
 def _draw(sampler: Iterable[object], batches: int) -> EpochOrder:
     """Return up to so many batches of ``sampler``."""
-    inner = getattr(sampler, "sampler", None)
+    inner = cast(RandomSampler, getattr(sampler, "sampler", None))
     is_usual = type(inner) is RandomSampler or type(inner).__name__ == "SeedableRandomSampler"
-    if (
-        type(sampler) is not BatchSampler
-        or not is_usual
-        or len((inner := cast(RandomSampler, inner)).data_source) >= 2**32
-    ):
+    if type(sampler) is not BatchSampler or not is_usual or len(inner.data_source) >= 2**32:
         return EpochOrder.of(itertools.islice(sampler, batches))
     indices, wanted = iter(inner), batches * sampler.batch_size
     order = EpochOrder.of_indices(

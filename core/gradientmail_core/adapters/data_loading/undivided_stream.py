@@ -5,7 +5,7 @@ import multiprocessing
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from torch.utils.data import DataLoader
 
@@ -30,7 +30,7 @@ class UndividedStream:
     """A copy of ``loader`` with so many ``workers``. Accelerate may join several (``joined``) of its batches to one."""
 
     def __init__(self, loader: Iterable[object], pipeline: Pipeline, workers: int, joined: int) -> None:
-        self._stock: Any = unwrap(loader)
+        self._stock = cast("DataLoader[object]", unwrap(loader))
         self._gate = _Gate(self._stock, pipeline.all_shards)
         parts = {"dataset": pipeline.watch(self._gate.admit), "collate_fn": self._gate.collate, "in_order": True}
         if workers != self._stock.num_workers:
