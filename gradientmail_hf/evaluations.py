@@ -61,7 +61,8 @@ class TrainerEvaluator(plugin.Evaluator):
                 del history[length:]
         if decides:
             self._note_best(outcome.result)
-        return outcome
+        # A callback may add the monitored metric, such as a perplexity.
+        return outcome._replace(is_complete=all(one.name in outcome.result.metrics for one in outcome.result.monitors))
 
     def replay(self, result: Result) -> bool:
         trainer, stops = self._trainer, False

@@ -60,6 +60,8 @@ class HfAccess(TorchAccess):
         if self.options.remote_checkpoint_every is not None:
             check_remote_checkpoints(processes.size, uses_deepspeed=adapter.uses_deepspeed)
             self.checkpoint = TrainerCheckpoint(trainer, model, wrapped, self._data_position, is_ignored=is_ignored)
+            if self.options.split_work:  # the run keeps it
+                self.checkpoint.omitted.pop("the best checkpoint", None)
             # A new process gets to a later stage in the same way, and would ignore its checkpoint, too.
             self.restores_later_stages = not is_ignored
         return processes

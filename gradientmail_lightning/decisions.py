@@ -81,11 +81,15 @@ class TrainerDecisions:
             self.wants_stop |= trainer.should_stop
 
     @contextmanager
-    def ending_epoch(self, *, is_held_back: bool) -> Iterator[None]:
+    def ending_epoch(self, *, is_held_back: bool, is_alone: bool) -> Iterator[None]:
         """The context of the trainer's own end of an epoch."""
 
         def end_epoch(callback: Any, stock: Callable[..., object], *arguments: object) -> None:
-            if not (is_held_back and self.is_shared(callback.monitor)):
+            is_shared = self.is_shared(callback.monitor)
+            if not is_shared and not is_alone:  # a few steps of one node are too noisy to end the job
+                self._warn_about_own(type(callback).__name__, callback.monitor)
+                stock(*arguments)
+            elif not (is_held_back and is_shared):
                 self.watch_stop(stock, *arguments)
 
         with ExitStack() as stack:
@@ -94,16 +98,12 @@ class TrainerDecisions:
             for one in self.readers:
                 stack.enter_context(replacing(one, on_train_epoch_end=partial(self.watch_stop, one.on_train_epoch_end)))
             yield
+        for config in () if is_alone else self.find_own_plateaus():
+            self._warn_about_own(type(config.scheduler).__name__, config.monitor)
 
     def find_own_plateaus(self) -> list[Any]:
         """Return the schedulers that follow a metric of this node's training."""
-        own = [config for config in self.plateaus if not self.is_shared(config.monitor)]
-        for config in own:
-            self._tell_once(
-                f"ReduceLROnPlateau follows {config.monitor}, which each machine measures on its own steps, so their "
-                "learning rates may differ. Let it monitor a metric of the validation."
-            )
-        return own
+        return [config for config in self.plateaus if not self.is_shared(config.monitor)]
 
     def catch_up(self, step: int) -> None:
         """Make the calls up to ``step`` that were held back, with the metrics that the trainer has now."""
@@ -152,6 +152,12 @@ class TrainerDecisions:
             ):
                 metric = trainer.callback_metrics[config.monitor or ""]
                 trainer.lightning_module.lr_scheduler_step(config.scheduler, metric)
+
+    def _warn_about_own(self, name: str, monitor: str) -> None:
+        self._tell_once(
+            f"{name} follows {monitor}, which each machine measures on its own steps, so it decides only for this "
+            "machine. To decide for the job, let it monitor a metric of the validation."
+        )
 
     def _tell_once(self, text: str) -> None:
         if text not in self._told:

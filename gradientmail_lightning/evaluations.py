@@ -82,13 +82,13 @@ class TrainerEvaluator(plugin.Evaluator):
             with internals.interruptible_waits():
                 self._shared.wait_for_results(step)
         self._is_held_back = not self._take_turn("epoch", step)
-        with decisions.ending_epoch(is_held_back=self._is_held_back):
+        with decisions.ending_epoch(is_held_back=self._is_held_back, is_alone=self._shared.is_alone):
             stock()
         if decisions.stops_at(step):
             self._shared.stop(step)
         if not self._trainer.fit_loop.done:  # a stop mustn't come when the next epoch has begun
             with internals.interruptible_waits():
-                self._trainer.should_stop |= not self._job.shared.wait_for_step()
+                self._trainer.should_stop |= not self._job.wait_for_step()
 
     def _update_schedulers(self, stock: Callable[..., None], interval: str, update_plateau_schedulers: bool) -> None:
         configs = self._trainer.lr_scheduler_configs

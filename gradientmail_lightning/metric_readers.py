@@ -23,13 +23,8 @@ def is_monitoring(callback: object) -> bool:
 
 def reads_metrics(owner: object, *hooks: str) -> bool:
     """Return whether one of the ``hooks`` of a script's callback or module reads metrics, also through its methods."""
-    if any(is_a(owner, kind) for kind in ("EarlyStopping", "ModelCheckpoint", "ProgressBar", "SessionHooks")):
-        return False
-    seen, names = set[str](), set(hooks)
-    while names := names - seen:
-        seen |= names
-        names = {found for name in names for code in _find_code(owner, name) for found in _list_names(code)}
-    return bool(seen & _METRICS)
+    is_known = any(is_a(owner, kind) for kind in ("EarlyStopping", "ModelCheckpoint", "ProgressBar", "SessionHooks"))
+    return not is_known and bool(_find_used_names(owner, *hooks) & _METRICS)
 
 
 def only_reads_results(callback: object) -> bool:
@@ -38,7 +33,16 @@ def only_reads_results(callback: object) -> bool:
     One that takes part may swap weights at the start, and back at the end. Its end must not be repeated alone.
     """
     takes_part = any(next(_find_code(callback, hook), None) for hook in _EARLIER_HOOKS)
-    return reads_metrics(callback, *RESULT_HOOKS) and not takes_part
+    adds_metrics = _find_used_names(callback, "on_validation_epoch_end") & {"log", "log_dict"}
+    return reads_metrics(callback, *RESULT_HOOKS) and not takes_part and not adds_metrics
+
+
+def _find_used_names(owner: object, *hooks: str) -> set[str]:
+    seen, names = set[str](), set(hooks)
+    while names := names - seen:
+        seen |= names
+        names = {found for name in names for code in _find_code(owner, name) for found in _list_names(code)}
+    return seen
 
 
 def _find_code(owner: object, name: str) -> Iterator[CodeType]:

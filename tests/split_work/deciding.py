@@ -117,6 +117,7 @@ def train_hf(training):
 
         def on_evaluate(self, args, state, control, metrics, **_):
             if "eval_first_sum" in metrics:
+                metrics["eval_derived"] = 2 * metrics["eval_first_score"]
                 training.note_result(state.global_step, metrics["eval_first_score"], metrics["eval_first_sum"])
                 self.losses.append(metrics["eval_first_score"])
                 control.should_training_stop |= training.own_callback and training.is_out_of_patience(self.losses)
@@ -133,7 +134,8 @@ def train_hf(training):
 
     model, strategy = Scored(training), "epoch" if training.by_epoch else "steps"
     optimizer, scheduler = training.make_optimizer(model)
-    decisions = {"metric_for_best_model": "first_score", "load_best_model_at_end": training.loads_best}
+    monitor = "first_score" if training.by_epoch else "derived"
+    decisions = {"metric_for_best_model": monitor, "load_best_model_at_end": training.loads_best}
     args = TrainingArguments(
         f"{training.folder}/{training.name}", num_train_epochs=training.epochs, eval_strategy=strategy,
         per_device_train_batch_size=training.batch, save_strategy=strategy, eval_steps=training.every,

@@ -93,7 +93,7 @@ class JobEvaluations:
         self._attempts: dict[int, Attempt] = {}
         self._due_since = -1, 0.0
         self._news, self._appending = asyncio.Event(), asyncio.Lock()
-        self.has_company = self._is_slow = self._has_skipped = False
+        self.has_company = self._is_slow = self._has_skipped = self._takes_turns = False
 
     async def open(self, steps: int) -> None:
         """Read what a job of so many ``steps`` has decided so far. Without a plan, the node only follows its stop."""
@@ -147,12 +147,12 @@ class JobEvaluations:
         while self.claimed is None and self.next_result is None:
             abandoned = next(filter(self._is_abandoned, self.decisions.open_claims), None)
             step = abandoned.step if abandoned else self._choose_step(merged, until, is_waiting=is_waiting)
-            if step is None:
+            if step is None or (self._takes_turns and step > min(self.undecided, default=step)):
                 break
             first = next(iter(self.find_unclaimed(until)), step)
             if not await self.claim(step, merged):
                 continue
-            if abandoned is not None:
+            if abandoned is not None and abandoned.incarnation != self._host.incarnation:
                 self._host.emit(EvaluationTakenOver(abandoned.node, step))
             elif first < step and not self._has_skipped:
                 self._has_skipped = True
@@ -185,6 +185,10 @@ class JobEvaluations:
         claim, self.claimed = self.claimed, None
         assert claim is not None, "a claim comes first"
         await self._append(replace(result, node=claim.node, model=claim.model))
+
+    def postpone(self) -> None:
+        """Make the claimed evaluation, and all further ones, only when the script has the earlier results."""
+        self.claimed, self._takes_turns = None, True
 
     def _choose_step(self, merged: int, until: int, *, is_waiting: bool) -> int | None:
         last = self.decisions.claims.get(self.decisions.last_step)

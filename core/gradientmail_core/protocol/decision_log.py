@@ -242,6 +242,7 @@ async def read_decisions(
 
 
 async def _read_entry(mailbox: Mailbox, run: str, key: str) -> Entry | Rejected | None:
+    entry: Entry | Rejected | None = None
     for _ in range(READ_ATTEMPTS):
         body = await bounded_get(mailbox, key, MAX_ENTRY_BYTES)
         if not isinstance(entry := None if body is None else parse_entry(body, run), Rejected):

@@ -93,6 +93,10 @@ class LeaderEvaluations:
             self.stop(result.step)
         self._job.wait_for(self._evaluations.publish(result))
 
+    def postpone(self) -> None:
+        self.restore_model()
+        self._waiting.loop.call(self._evaluations.postpone)
+
     def decide(self, step: int, *, stops: bool) -> None:
         self._job.wait_for(self._evaluations.decide(step, stops=stops))
 

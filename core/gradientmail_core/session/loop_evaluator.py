@@ -28,7 +28,7 @@ class LoopEvaluator(Evaluator):
         monitor: str | None,
         mode: str,
     ) -> None:
-        if not callable(function) or not (on_result is None or callable(on_result)):
+        if not all(map(callable, [function] if on_result is None else [function, on_result])):
             raise ConfigurationError(
                 "evaluate() takes functions, because the job decides when and where to call them.",
                 "Write loader.evaluate(lambda: validate(model)).",

@@ -18,10 +18,14 @@ MAX_LISTED_VALUES = 10_000
 
 
 class Outcome(NamedTuple):
-    """The ``result`` of an evaluation, and whether the script ``stops`` after it."""
+    """The ``result`` of an evaluation, and whether the script ``stops`` after it.
+
+    Unless it ``is_complete``, the evaluation is repeated when the script has all earlier results.
+    """
 
     result: Result
     stops: bool = False
+    is_complete: bool = True
 
 
 class Evaluator(ABC):
@@ -140,7 +144,10 @@ class SharedEvaluations:
 
     def _evaluate(self, step: int, evaluate: Callable[[], Outcome], *, decides: bool) -> None:
         started_at = time.monotonic()
-        result, stops = evaluate()
+        result, stops, is_complete = evaluate()
+        if not self._ask(lambda _: is_complete):
+            self._ask(LeaderEvaluations.postpone)
+            return
         result = replace(result, seconds=time.monotonic() - started_at)
         self._ask(lambda leader: leader.publish(result, stops=stops))
         if decides:

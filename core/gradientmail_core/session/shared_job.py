@@ -63,7 +63,7 @@ class SessionJob:
         self.timer = JobTimer(parts, self.share, worker.pace, started_at)
         self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
         self._learner, evaluations = learner, self.share.evaluations
-        self.evaluations = evaluations and LeaderEvaluations(self, evaluations, parts, joined.waiting, pause)
+        self.evaluations = LeaderEvaluations(self, evaluations, parts, joined.waiting, pause) if evaluations else None
 
     def open(self, job: Job, earlier: StepSet, position: int, intervals: Sequence[Interval]) -> None:
         if self.share.is_open:

@@ -126,6 +126,10 @@ class SplitData(Generic[T]):
 
         Call it before the session closes. The model keeps these parameters then.
         """
+        if self._unfinished is not None and self.position == self.steps:  # the loop was left in its last step
+            self._finish_step()
+            if not self._shared.wait_for_step():
+                self._end()
         evaluations = self._shared.evaluations
         if evaluations is None or not self._has_ended or not (best := evaluations.find_best()):
             raise ConfigurationError(
@@ -174,6 +178,10 @@ class SplitData(Generic[T]):
             is_epoch_end = not is_last and self._epoch * shared.job.epoch_steps <= shared.position < self.steps
             if is_epoch_end and (shared.evaluations is None or shared.wait_for_step()):  # a stop ends this epoch
                 return
+        self._end()
+
+    def _end(self) -> None:
+        shared = self._shared
         if shared.evaluations is not None:
             shared.evaluations.conclude()
         self._has_ended = True
@@ -189,7 +197,13 @@ class SplitData(Generic[T]):
             from gradientmail_core.adapters.torch_deepspeed import find_schedules
             from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers
 
-            self._schedules = ScriptSchedules([*find_schedulers(), *find_schedules()])
+            schedulers = find_schedulers()
+            self._schedules = ScriptSchedules([*schedulers, *find_schedules()])
+            if self._evaluator is None and any(hasattr(one, "patience") for one in schedulers):
+                logger.warning(
+                    "GradientMail: each machine steps ReduceLROnPlateau with its own evaluations, so their learning "
+                    "rates may differ. Step it in on_result of loader.evaluate(...), which all machines share."
+                )
 
     def _finish_step(self) -> None:
         for _ in self._unfinished or ():

@@ -40,3 +40,20 @@ def test_metrics_become_plain_values():
     metrics = {"a": np.float32(0.5), "b": {1: torch.ones(2)}, "c": None, "image": object(), "all": np.ones(20_000)}
 
     assert copy_metrics(metrics) == {"a": 0.5, "b": {"1": [1.0, 1.0]}, "c": None}
+
+
+def test_best_model_follows_a_loop_that_is_left_in_its_last_step(steps):
+    steps.evaluate(lambda: {"score": steps.position}, every=4, monitor="score", mode="max")
+    for _ in steps:
+        if steps.position == steps.steps:
+            break
+
+    assert steps.load_best() == 6
+
+
+def test_plateau_without_shared_evaluations_gets_a_warning(steps, caplog):
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD([torch.zeros(1)]))
+    for _ in steps:
+        scheduler.step(1.0)
+
+    assert caplog.text.count("loader.evaluate(") == 1
