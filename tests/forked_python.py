@@ -13,7 +13,6 @@ import runpy
 import signal
 import subprocess
 import sys
-import traceback
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
@@ -159,7 +158,7 @@ def _run_as_main(command: Sequence[str]) -> None:
                 sys.path.insert(0, str(Path(script).parent))
                 _variables.update(runpy.run_path(script, run_name="__main__"))
     except Exception:
-        traceback.print_exc()  # torch reports only the first rank that ended, which may be another one
+        sys.excepthook(*sys.exc_info())  # torch reports only the first rank that ended, which may be another one
         sys.exit(1)
 
 
