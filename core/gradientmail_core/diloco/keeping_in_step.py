@@ -38,6 +38,14 @@ def can_keep_in_step(latest: LatestCommit, step_seconds: float) -> bool:
     return latest.has_job_rhythm and is_shared and latest.steps_until_due == 1 and is_quick and is_similar
 
 
+def is_settled(seconds_since_crash: float, step_seconds: float) -> bool:
+    """Return whether the nodes have stayed for as long as it takes to earn the wait that brings them in step.
+
+    Each crash and each replacement puts them out of step. If that happens more often, they would wait in vain.
+    """
+    return ALLOWED_SHARE * seconds_since_crash >= ALLOWED_STEPS * step_seconds
+
+
 def count_seconds_until_step(latest: LatestCommit, now: float) -> float:
     """Return for how long a node that has rested waits, so that it begins in step with the others."""
     seconds = latest.estimates.step_seconds

@@ -47,6 +47,8 @@ class Membership:
         self.listed_heartbeats: list[HeartbeatKey] = []
         self.silent = self.late = frozenset[str]()
         """The nodes of a shared job whose pulse has stopped, and those whose training stands still."""
+        self.silenced_at = -math.inf
+        """When this node last noticed that the pulse of one that trained has stopped."""
         self._announced: set[str] = set()
         self._live_learners: LiveLearners | None = None
         self._leaving: tuple[Mapping[str, HeartbeatKey], set[str]] | None = None
