@@ -80,6 +80,7 @@ class LeaderEvaluations:
         assert claim is not None, "the work was to evaluate"
         parameters = self._job.wait_for(self._evaluations.fetch_model())
         self._waiting.update_model(self._share.publish)  # after the evaluation, its last steps would be stale
+        self._job.pauses.publish()  # also those that have to wait for a round
         self._hold(parameters)
         return claim.step, self._evaluations.undecided[:1] == [claim.step]
 

@@ -399,10 +399,13 @@ class Session:
             with session.pause():
                 evaluate(model)
 
-        The node keeps aggregating for the others.
+        The node keeps aggregating for the others. With ``split_work``, it first publishes what it has trained.
         """
         joined = self._state.require_joined()
         learner, loop = joined.learner, joined.waiting.loop
+        job = None if self._pause_depth else self._state.job
+        if job is not None:
+            job.pauses.begin()
         self._pause_depth += 1
         if self._pause_depth == 1:
             loop.call_soon(self._engine.pause_training)
@@ -410,6 +413,8 @@ class Session:
             yield
         finally:
             self._pause_depth -= 1
+            if job is not None:
+                job.pauses.end()
             if self._pause_depth == 0 and not self._state.has_ended:
                 learner.reset_step_timer()
                 loop.call_soon(self._engine.resume_training)

@@ -19,6 +19,7 @@ from gradientmail_core.job.share import JobShare, Step, Work
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.session.job_data import JobData, NodeData
+from gradientmail_core.session.job_pauses import JobPauses
 from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.leader_evaluations import LeaderEvaluations
@@ -58,6 +59,7 @@ class SessionJob:
         assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
         worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
         self.share = JobShare(worker)
+        self.pauses = JobPauses(parts, engine, learner, joined.waiting)
         self._rates = learner.rates
         self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
         self.timer = JobTimer(parts, self.share, worker.pace, started_at)
@@ -104,6 +106,7 @@ class SessionJob:
     def begin_step(self) -> Step:
         step = self.wait_for(self.share.begin_step())
         self.timer.times.time_copies(self.share.prepare_step)
+        self.pauses.is_between_steps = False
         return step
 
     def count_step(self) -> None:
@@ -115,6 +118,7 @@ class SessionJob:
             )
         self._rates.add(find_rate())
         self.share.count_begun()
+        self.pauses.note_step()
 
     def finish_step(self) -> None:
         seconds = self.timer.measure_step()
