@@ -134,6 +134,7 @@ nav:
       - Protocol:
           - protocol.md
           - job-protocol.md
+          - protocol/data.md
           - protocol/evaluations.md
           - protocol/kept-models.md
           - protocol/faulty-machines.md
