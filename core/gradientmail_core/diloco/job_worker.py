@@ -55,6 +55,7 @@ class JobWorker:
 
     def expect_steps(self, count: int) -> None:
         self._learner.steps_left = count
+        self._learner.crashed_at = self._node.run_view.nodes.silenced_at
         self._node.run_view.last_step = self._learner.state.global_step + count
 
     def rest(self, skipped: StepSet) -> None:

@@ -103,6 +103,8 @@ class Learner:
         self._overlap_steps = None if overlap_steps == AUTOMATIC else overlap_steps
         self._may_wait = overlap_steps == AUTOMATIC
         self._keeps_in_step = False
+        self.crashed_at = -float("inf")
+        """When another node was last found to have crashed."""
         self._step_waits = keeping_in_step.Waits()
         self._waiting = WaitingState()
         self._slowest_step_seconds = 0.0
@@ -179,7 +181,8 @@ class Learner:
         changed = self.align() if self._inbox else False
         if self.state.local_step >= self._next_due_step or self._early_fragments:
             self._publish_due()
-        if self._keeps_in_step and self.steps_left and is_blocked(self.state, 1):
+        is_ahead = self._keeps_in_step and self.steps_left and is_blocked(self.state, 1)
+        if is_ahead and keeping_in_step.is_settled(self._now() - self.crashed_at, self._step_seconds):
             self._step_waits = keeping_in_step.start_wait(self._step_waits, self._now(), self._step_seconds)
         return changed
 
