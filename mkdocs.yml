@@ -65,7 +65,8 @@ markdown_extensions:
   - toc: {permalink: true}
 
 exclude_docs: |
-  *.py
+  /*.py
+  __pycache__/
   results/*.json
 
 validation:

@@ -138,7 +138,8 @@ def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Fil
         if parts[0] != "..":
             return link[0]
         pages = {"README.md": "index.md", "examples": "tutorials/index.md"}
-        return f"[{link[1]}]({pages[parts[1]]})" if parts[1] in pages else link[1]
+        found = pages.get("/".join(parts[1:]))
+        return f"[{link[1]}]({get_relative_url(found, page.file.src_uri)})" if found else link[1]
 
     return OUTSIDE_LINK.sub(map_link, markdown)
 

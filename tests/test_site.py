@@ -20,9 +20,9 @@ ROOT = Path(__file__).resolve().parent.parent
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The site. Building it fails if there is any warning, such as about a link."""
+    """The site. Building it fails if there is any warning, such as about a link; --quiet would hide those."""
     folder = tmp_path_factory.mktemp("site")
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(folder)]
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(folder)]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr[-3000:]
     return folder
@@ -35,6 +35,7 @@ def test_pages_from_the_code(site: Path) -> None:
     assert "sync_every" in api and ":class:" not in api
     index = (site / "search" / "search_index.js").read_text(encoding="utf-8")
     assert "Another process runs as node" in index, "error messages can be searched"
+    assert (site / "tutorials" / "plain_loop.py").exists()
     assert "(get-started.md.txt)" in (site / "llms.txt").read_text(encoding="utf-8")
 
 
