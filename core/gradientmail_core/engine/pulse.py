@@ -65,6 +65,7 @@ class Pulse:
     ) -> None:
         self._run_view, self._host = run_view, run_view.host
         self._heartbeats, self._start_task = heartbeats, start_task
+        self._sent_at = self._host.clock.now()
         run_view.pulse_seconds = choose_pulse_interval(self._host.timeouts, self._host.prices, budget)
 
     def start(self) -> None:
@@ -77,8 +78,12 @@ class Pulse:
         while True:
             running = [task for task in running if not task.done()]
             if len(running) < MAX_LATE_HEARTBEATS - 1:  # a request that hangs mustn't silence the node
-                running.append(self._start_task(self._heartbeats.send()))
+                running.append(self._start_task(self._send()))
             await self._host.clock.sleep(self._run_view.pulse_seconds)
+
+    async def _send(self) -> None:
+        await self._heartbeats.send()
+        self._sent_at = self._host.clock.now()
 
     async def _keep_listening(self) -> None:
         host, nodes, interval = self._host, self._run_view.nodes, self._run_view.pulse_seconds
@@ -89,8 +94,8 @@ class Pulse:
             await host.clock.sleep(interval)
             if nodes.present_nodes() - {host.node}:
                 await self._heartbeats.list_nodes()
-            # The store may have been down for all, and the others find out later that it is back.
-            if (delay := host.clock.now() - started_at - interval) > interval:
+            # The store may have failed all nodes, if only their writes, and the others find out later that it is back.
+            if (delay := host.clock.now() - min(started_at, self._sent_at) - interval) > interval:
                 trusted_at = max(trusted_at, host.clock.now() + seconds + min(delay, host.timeouts.lease / 2))
             found = find_silences(silences, nodes.known, nodes.listed_at, seconds)
             if host.clock.now() < trusted_at or self._heartbeats.are_missing:

@@ -236,14 +236,16 @@ class JobClaims:
     # -- being late ------------------------------------------------------------------------------------------
 
     async def watch_training(self, is_blocked: Callable[[], bool], find_sent: Callable[[], StepSet]) -> None:
-        """Keep reading the assignment, and say there if this node is late. It isn't while a merge blocks it."""
+        """Keep reading the assignment, and say there if this node is late. Waits for the run don't count."""
         clock, pulse = self._host.clock, self._run_view.pulse_seconds
         while not self._run_view.leaving:
             await clock.sleep(pulse)
             if not self._others.find_working_nodes() and self._sent is None:
                 continue
+            started_at = clock.now()
             await self.refresh(pulse / 2)
-            if is_blocked() or self._is_asking:
+            is_store_down = clock.now() - started_at > self.patience / 2
+            if is_blocked() or self._is_asking or is_store_down:
                 self._asked_at = clock.now()
             if clock.now() - self._asked_at > self.patience and self._taken and self._sent != (sent := find_sent()):
                 self._sent = sent

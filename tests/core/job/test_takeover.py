@@ -146,3 +146,22 @@ async def test_refused_steps_go_to_another_node(loop):
 
     trainers = {"".join(name for name, one in cluster.trained if one.step == step) for step in range(40)}
     assert trainers == {"a", "b", "ba"}
+
+
+async def test_store_that_takes_no_writes_silences_nobody(loop):
+    cluster, is_back = Cluster(loop, 30, FAST), asyncio.Event()
+    nodes = start(cluster, "ab")
+    await train_until(cluster, 24)
+    stock = cluster.shared.put
+
+    async def put(key, body):
+        await is_back.wait()
+        await stock(key, body)
+
+    cluster.shared.put = put
+    await asyncio.sleep(25)
+    assert not any(node.engine.run_view.nodes.silent for node in nodes)
+    is_back.set()
+    await wait_until_done(nodes)
+
+    assert cluster.steps == list(range(30))
