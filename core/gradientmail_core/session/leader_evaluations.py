@@ -12,6 +12,7 @@ from gradientmail_core.job.share import JobShare, Work
 from gradientmail_core.protocol.decision_log import Result, encode_entry, parse_entry
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.session.evaluation_weights import write_parameters
+from gradientmail_core.session.job_pauses import JobPauses
 from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts
@@ -27,6 +28,7 @@ class _Job(Protocol):
 
     share: JobShare
     timer: JobTimer
+    pauses: JobPauses
 
     def wait_for(self, work: Coroutine[object, None, T]) -> T: ...
 

@@ -149,7 +149,7 @@ class ScriptProcess:
         self.evaluated.append(claim.step)
         ends_at = started_at + (HANG_SECONDS if self._engine.host.random.random() < script.hanging else script.seconds)
         while (self._clock.now() < ends_at or self._is_paused()) and not self._is_ending():
-            await self._clock.sleep(min(script.seconds / 2, 1.0))
+            await self._clock.sleep(min(max(ends_at - self._clock.now(), REST_SECONDS), 1.0))
         self._engine.resume_training()
         if not self._is_ending():
             # The digest is the noise, so two evaluations of different models never agree.
