@@ -38,7 +38,10 @@ UNMERGED_SHARE, MIN_UNMERGED = 0.1, 8
 """Steps stay unmerged for up to twice the delay, so nodes within the capacity don't reach this share of the job, or so
 many steps each. If they do, they wait."""
 TRIAL_STEPS, TRIAL_SPACING = 3, 0.02
-"""A spare node trains so many steps, because it may be the fastest. Such nodes do so this share of the job apart."""
+"""A spare node trains so many steps, because it may be the fastest. Such nodes do so this share of the job apart.
+
+A fresh optimizer makes little of their samples: five trials in 300 steps cost a whole causal model as much as leaving
+out a tenth of the job. So in a short job, they are far enough apart to stay within the unknown share."""
 
 
 def count_carried_nodes(steps: int, delay: float, progress: float = 1.0, trend: float | None = None) -> float:
@@ -140,7 +143,8 @@ class Capacity:
     def needs_trial(self, trained: int) -> bool:
         """Return whether a resting node that has ``trained`` so many steps makes another one, to learn its speed."""
         spare = self.find_spare_nodes() if trained < TRIAL_STEPS and self.measures.delay else ()
-        return self.own.node in spare and self.progress >= (1 + spare.index(self.own.node)) * TRIAL_SPACING
+        spacing = max(TRIAL_SPACING, TRIAL_STEPS / (UNKNOWN_SHARE * self.steps))
+        return self.own.node in spare and self.progress >= TRIAL_SPACING + spare.index(self.own.node) * spacing
 
     def find_spare_nodes(self) -> tuple[str, ...]:
         """Return the nodes that the job won't need."""
