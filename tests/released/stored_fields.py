@@ -11,6 +11,7 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 from typing import get_args
+from unittest import mock
 
 import numpy as np
 import torch
@@ -18,10 +19,12 @@ import torch
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.algorithms import default_codec
+from gradientmail_core.engine import run_creation
 from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.session.once import Once
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.kernels import checksum
 from gradientmail_core.tensors.schema import ROLES, FragmentLayout, Piece
@@ -179,7 +182,7 @@ def write_format_3():
     for name, record in (examples | {"assignment": assignment}).items():
         yield from list_fields(name, json.loads(record.encode()))
         yield f"{name} has format {json.loads(record.encode())['format']}"
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, mock.patch.object(run_creation, "UNITED_JOB_FORMAT", 4):
         loader = torch.utils.data.DataLoader(range(4), batch_size=2, shuffle=True)
         with gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()) as session:
             for _ in session.split(loader, steps=2):
@@ -212,6 +215,11 @@ def write_format_5():
 
 
 def write_format_6():
+    from tests.stored import data, decisions, kept_models, takeover, update_checks, verdict  # they import this module
+
+    for feature in (data, decisions, kept_models, takeover, update_checks, verdict):
+        yield from feature.list_stored()
+    yield f"key {Once('upload').key}"
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()).join().close()
         yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
