@@ -39,7 +39,7 @@ GRID: Final = (
     Series("encoder", LONG, 10, fleets=(2, 4)),
     Series("causal", SHORT, 1, fleets=(2, 8)),
     Series("causal", SHORT, 1, has_best_rate=True, fleets=(2, 8)),
-    Series("causal", LONG, 1, fleets=(8,)),
+    Series("causal", LONG, 1, fleets=(4, 8)),
     Series("causal", LONG, 10, fleets=(2,)),
     Series("epochs", SHORT, 0.1),
     Series("dpo", SHORT, 0.03, methods=("changing",)),

@@ -38,6 +38,7 @@ class Result:
         seconds: From the start of training until the last node has left.
         node_steps: The steps that each node made.
         is_one_model: Whether all nodes that stayed ended with the same parameters.
+        alarms: How often a node warned of a faulty machine; only counted on virtual time.
         commit: The version of this repository.
     """
 
@@ -49,6 +50,7 @@ class Result:
     is_one_model: bool = True
     hardware: str = ""
     commit: str = ""
+    alarms: int | None = None
 
 
 Rows: TypeAlias = Mapping[Trial, Result]

@@ -24,6 +24,7 @@ from gradientmail_core import DiLoCo, FactoredGossip
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_step_scaling import find_rate, set_scaling, watch_rates
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
+from gradientmail_core.events import Event, NodeFaulty, UpdateUnchecked
 from gradientmail_core.mailbox import prices
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.memory import MemoryMailbox
@@ -53,6 +54,7 @@ class TrainedModel(ToyModel):
         self._loop = PlainLoop(Script(job.task, trial.steps, trial.rate, trial.seed), job)
         self._adapter, self._step = TorchModel(job.model), TrainedStep(0, 0, 0)
         self.schema, self.frozen_fingerprint = self._adapter.schema, None
+        self.alarms = 0
 
     def read(self, layout: FragmentLayout, out: FlatArray) -> None:
         self._adapter.read(layout, out)
@@ -62,6 +64,9 @@ class TrainedModel(ToyModel):
 
     def reset_optimizer(self) -> None:
         self._loop.optimizer.state.clear()
+
+    def count_alarm(self, event: Event) -> None:
+        self.alarms += isinstance(event, NodeFaulty | UpdateUnchecked)
 
     def follow_job(self, step: TrainedStep) -> None:
         """Note how far the job is, which decides the next step's learning rate, and how that step is scaled."""
@@ -93,6 +98,7 @@ def train_virtually(trial: Trial, folder: Path | None) -> Result:
         seconds=round(seconds, 1),
         node_steps=tuple(model.steps for model in models),
         is_one_model=len({compute_digest(model.job) for model in stayed}) == 1,
+        alarms=sum(model.alarms for model in models),
     )
 
 
@@ -132,7 +138,7 @@ async def _simulate(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedMod
             task.batch, prices=prices.R2, scale=scale, min_nodes=first, model=models[number], job=job,
             on_job_step=models[number].follow_job, policy=RetryPolicy(deadline=math.inf), records_events=False,
             uploader=PayloadUploader(simulated_size=count_bytes), expects_preemption=False,
-            rest_seconds=task.step_seconds / 4,
+            rest_seconds=task.step_seconds / 4, on_event=models[number].count_alarm,
         ).launch()  # fmt: skip
 
     nodes = list(map(launch, range(first)))
