@@ -92,7 +92,10 @@ class TrainerJob(JobLoop):
     def is_at_epoch_end(self) -> bool:
         """Whether the last step has taken the job to the end of an epoch."""
         epoch_steps = self._job.epoch_steps or self._job.steps
-        return bool(self._counted_steps) and self._trainer.state.global_step % epoch_steps == 0
+        state = self._trainer.state
+        # With packing, the job may have one epoch more than this Trainer's loop.
+        is_extended = state.num_train_epochs * epoch_steps <= state.global_step < self._job.steps
+        return bool(self._counted_steps) and state.global_step % epoch_steps == 0 and not is_extended
 
     def take_batches(self) -> list[object] | None:
         """Begin this node's next step, and return its batches; None if the job is over."""
