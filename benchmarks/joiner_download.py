@@ -92,8 +92,8 @@ class WatchedJob(FleetRun):
             await asyncio.sleep(0.05)
         joiner = self.stores[late].traffic.bytes_down
         await wait_until_done(self.live_nodes())
-        sizes = (size / model for size in (sum(self._worst), joiner, self.traffic.bytes_up))
-        return Downloads(*sizes, len(self._committed) / self._fragments, self.loop.time())
+        worst, joined, uploads = (size / model for size in (sum(self._worst), joiner, self.traffic.bytes_up))
+        return Downloads(worst, joined, uploads, len(self._committed) / self._fragments, self.loop.time())
 
 
 def measure(job: PlanRequest, settings: DiLoCo) -> Downloads:

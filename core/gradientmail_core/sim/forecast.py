@@ -15,8 +15,9 @@ from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, FIRST_LE
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.algorithms.settings_json import change_setting
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
-from gradientmail_core.diloco.merge_cost import MergeCost, estimate_idle_cost
+from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.diloco.merge_warnings import find_budget_limit
+from gradientmail_core.engine.pulse import choose_pulse_interval
 from gradientmail_core.events import BudgetLimitsMerges
 from gradientmail_core.job import capacity
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -50,6 +51,8 @@ GROWTH: Final = 0.05
 """The rest of a long job is computed in pieces, each of which adds this part to its steps."""
 MAX_CYCLE_SECONDS: Final = 30.0
 """Longer transfers, and the steps with them, are simulated faster: nodes poll while they wait, which takes long."""
+IDLE_REQUESTS: Final = 1.5
+"""For each paid one: a heartbeat and a listing come with a deletion."""
 RARER: Final = (4, 16)
 """The run's own interval is compared with these multiples. Shorter ones are beyond its link or budget, or don't pay."""
 
@@ -163,13 +166,15 @@ def forecast_job(request: PlanRequest) -> Forecast:
     later_seconds = (later_steps + crashed_steps) * request.step_seconds + _time_evaluations(request, own_steps)
     later_seconds += later_merges * timing.interval * timing.pause_seconds * speed
     seconds = timing.seconds * speed + later_seconds
-    idle_dollars = estimate_idle_cost(prices, Timeouts()) / SECONDS_PER_DAY
+    idle_writes = _count_idle_writes(request, settings) / SECONDS_PER_DAY
+    idle_dollars = prices.cost(idle_writes, 0, 0)
     simulated_dollars, training_dollars = (
         prices.cost(each.puts + each.lists, each.gets, 0) / nodes for each in (traffic, timing.training_traffic)
     )
     training_seconds = timing.seconds - timing.joining_seconds - timing.leaving_seconds
     merge_dollars = max(training_dollars - idle_dollars * training_seconds, 0.0) / max(timing.merges, 1.0)
-    merge_requests = timing.training_traffic.requests / nodes / max(timing.merges, 1.0)
+    busy_requests = timing.training_traffic.requests / nodes - IDLE_REQUESTS * idle_writes * training_seconds
+    merge_requests = max(busy_requests, 0.0) / max(timing.merges, 1.0)
     return Forecast(
         request=request,
         seconds=seconds,
@@ -188,6 +193,12 @@ def forecast_job(request: PlanRequest) -> Forecast:
         settings=settings,
         rhythms=tuple(_list_rhythms(replace(request, nodes=training), settings, middle, merge_requests, merge_dollars)),
     )
+
+
+def _count_idle_writes(request: PlanRequest, settings: DiLoCo) -> float:
+    """Return the heartbeats and listings of a node in a day. Its pulse comes on top of the usual ones."""
+    pulse_seconds = choose_pulse_interval(Timeouts(), request.prices, settings.budget)
+    return 2 * SECONDS_PER_DAY * (1 / pulse_seconds + 1 / Timeouts().heartbeat_interval)
 
 
 def _find_useful_share(request: PlanRequest, interval: float) -> float:
@@ -213,6 +224,7 @@ def _list_rhythms(
     """Yield the run's ``own`` interval and some longer ones, from a node's requests in a merge and their price."""
     cost, prices = MergeCost(settings, request.parameters, request.nodes, FORMATS[0]), request.prices
     wanted = job_rhythm.find_wanted_interval(request.steps // 2, request.nodes)
+    idle_writes = _count_idle_writes(request, settings)
     for factor in (1, *RARER):
         interval = factor * round(own)
         seconds = (wanted if factor == 1 else interval) * request.step_seconds
@@ -226,9 +238,9 @@ def _list_rhythms(
             useful_share=_find_useful_share(request, interval),
             bytes_up=merges * (delta + copies),
             bytes_down=bytes_down,
-            requests=merges * merge_requests,
+            requests=merges * merge_requests + IDLE_REQUESTS * idle_writes,
             egress_dollars=prices.cost(0, 0, bytes_down),
-            request_dollars=merges * merge_dollars + estimate_idle_cost(prices, Timeouts()),
+            request_dollars=merges * merge_dollars + prices.cost(idle_writes, 0, 0),
         )
 
 
