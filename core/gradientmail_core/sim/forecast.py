@@ -197,7 +197,7 @@ def forecast_job(request: PlanRequest) -> Forecast:
 
 def _count_idle_writes(request: PlanRequest, settings: DiLoCo) -> float:
     """Return the heartbeats and listings of a node in a day. Its pulse comes on top of the usual ones."""
-    pulse_seconds = choose_pulse_interval(Timeouts(), request.prices, settings.budget)
+    pulse_seconds = choose_pulse_interval(Timeouts(), request.prices, settings.budget) or math.inf
     return 2 * SECONDS_PER_DAY * (1 / pulse_seconds + 1 / Timeouts().heartbeat_interval)
 
 
