@@ -12,6 +12,8 @@ from torch.utils.data import DataLoader
 from benchmarks.finetune.jobs import IGNORED, Batch, Job, Sample
 from benchmarks.finetune.tasks import Task
 
+WORKERS: Final = 2
+"""As in common recipes. Their steps are claimed in advance."""
 WARMUP_SHARE, MAX_GRADIENT_NORM = 0.1, 1.0
 
 
@@ -96,6 +98,8 @@ def _make_arguments(script: Script, make: Callable[..., object]) -> dict[str, An
         tempfile.mkdtemp(),
         max_steps=script.steps,
         per_device_train_batch_size=script.task.batch,
+        dataloader_num_workers=WORKERS,
+        dataloader_multiprocessing_context="fork",
         learning_rate=script.rate,
         warmup_steps=script.warmup_steps,
         max_grad_norm=MAX_GRADIENT_NORM,
@@ -141,7 +145,9 @@ def _build_lightning(script: Script, job: Job) -> Callable[[], object]:
         enable_model_summary=False,
     )
     samples: Any = job.samples
-    loader = DataLoader(samples, script.task.batch, shuffle=True, collate_fn=job.collate)
+    loader = DataLoader(
+        samples, script.task.batch, True, num_workers=WORKERS, collate_fn=job.collate, multiprocessing_context="fork"
+    )
     return lambda: trainer.fit(Module(), loader)
 
 
