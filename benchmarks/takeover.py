@@ -11,9 +11,11 @@ from itertools import product
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.mailbox.prices import R2
-from gradientmail_core.sim.faulty_jobs import explain_seconds, time_replacements, time_trouble
+from gradientmail_core.sim.faulty_jobs import Trouble, explain_seconds, time_replacements, time_trouble
 from gradientmail_core.sim.fleet import Fleet
 from gradientmail_core.sim.settings_search import make_fleet
+
+TROUBLES: tuple[Trouble, ...] = ("crash", "hang", "slow")
 
 
 def measure_faults(fleet: Fleet, steps: int) -> None:
@@ -23,7 +25,7 @@ def measure_faults(fleet: Fleet, steps: int) -> None:
         f"no fault: {healthy.seconds:.0f} s, {len(healthy.trained) - steps} repeated, gap {healthy.longest_gap:.0f} s"
     )
     print("fault   at  seconds  explained  beyond  allowed  repeated steps  longest gap between merges")
-    for trouble, progress in product(("crash", "hang", "slow"), (0.02, 0.5, 0.95)):
+    for trouble, progress in product(TROUBLES, (0.02, 0.5, 0.95)):
         job = time_trouble(fleet, steps, trouble, progress, node=fleet.seed % fleet.nodes)
         explained = healthy.seconds + explain_seconds(fleet, steps, trouble, progress)
         print(

@@ -27,9 +27,11 @@ BREAK_MARGIN: Final = 1.5
 """A node that came back after a silence may from then on be silent for so many times as long."""
 
 
-def choose_pulse_interval(timeouts: Timeouts, prices: Prices, budget: float | None) -> float:
-    """Return the seconds between two heartbeats, and between two listings of them."""
+def choose_pulse_interval(timeouts: Timeouts, prices: Prices, budget: float | None) -> float | None:
+    """Return the seconds between two heartbeats, and between two listings of them; None without the budget."""
     affordable = prices.cost(2 * SECONDS_PER_DAY, 0, 0) / (BUDGET_SHARE * budget) if budget else 0.0
+    if affordable > timeouts.heartbeat_interval:
+        return None
     return min(max(PULSE_SECONDS, timeouts.lease / PULSES_PER_LEASE, affordable), timeouts.heartbeat_interval)
 
 
@@ -66,10 +68,13 @@ class Pulse:
         self._run_view, self._host = run_view, run_view.host
         self._heartbeats, self._start_task = heartbeats, start_task
         self._sent_at = self._host.clock.now()
-        run_view.pulse_seconds = choose_pulse_interval(self._host.timeouts, self._host.prices, budget)
+        self._interval = choose_pulse_interval(self._host.timeouts, self._host.prices, budget)
 
     def start(self) -> None:
-        """Run for as long as the node does."""
+        """Run for as long as the node does. Without the budget for a pulse, only leases show a crash."""
+        if self._interval is None:
+            return
+        self._run_view.pulse_seconds = self._interval
         self._start_task(self._keep_sending())
         self._start_task(self._keep_listening())
 

@@ -78,12 +78,13 @@ def choose_claim_size(
     is_warming_up: bool = False,
     has_run_out: bool = False,
     can_give_back: bool = False,
+    waiting: int = 0,
 ) -> int:
     """Return how many of the ``free`` steps of a job of so many ``steps`` a node claims that has ``trained`` some.
 
     A node that ``is_warming_up`` may be much faster than it seems. One that ``has_run_out`` of steps has moved its
     schedule to the end, from where it can't go back. So it leaves the rest to faster nodes. One that
-    ``can_give_back`` steps risks little with a large claim.
+    ``can_give_back`` steps risks little with a large claim. So many other nodes are ``waiting`` for their first one.
     """
     first = min(max(steps // CLAIMS_PER_JOB, 2), FIRST_STEPS)  # a trainer asks for a second step before it trains one
     if not free or own.step_seconds <= 0:
@@ -95,7 +96,8 @@ def choose_claim_size(
         return 0
     by_time = max(CLAIM_SECONDS, len(others)) / own.step_seconds  # many nodes claim more rarely, to collide less
     # Only one claim succeeds at a time. If claims lasted shorter than one of each node takes, they would queue up.
-    by_turns = (len(others) + 1) * claim_seconds / own.step_seconds
+    by_turns = (len(others) + 1 + waiting) * claim_seconds / own.step_seconds
+    by_turns *= LATENCY_MARGIN if waiting else 1  # these have more to read, and would lose every race
     size = min(max(min(by_time, round(share * steps / CLAIMS_PER_JOB)), by_turns), share * free / 2)
     # Training shouldn't wait for claims. But the first steps say little about the speed.
     least = count_steps_ahead(own.step_seconds, claim_seconds) + 1

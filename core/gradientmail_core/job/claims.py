@@ -217,9 +217,8 @@ class JobClaims:
 
     def _count_fair_steps(self) -> float:
         """Return this node's share of the remaining steps. Nodes that have found none to claim count, too."""
-        (rest, share), holders = self.estimate_rest(), self._assignment.holders
-        idle = self._others.find_working_nodes() - {one.node for one in holders}
-        return rest / (1 / share + len(idle))
+        rest, share = self.estimate_rest()
+        return rest / (1 / share + len(self._others.find_empty_handed()))
 
     def _count_surplus(self) -> int:
         untrained = len(self._keep_own()) + self._taken - self.trained
@@ -400,6 +399,7 @@ class JobClaims:
             is_warming_up=claim_sizes.is_warming_up(self._step_times),
             has_run_out=self._has_run_out,
             can_give_back=self.takes_over,
+            waiting=len(self._others.find_empty_handed() & {*self._run_view.nodes.live_learners()}) * self.takes_over,
         )
         own = capacity.own
         if not count or not own.prefetched:

@@ -113,6 +113,10 @@ class OtherHolders:
         nodes = self._run_view.nodes
         return {*nodes.live_trainers()} - nodes.silent - nodes.late - {self._host.node}
 
+    def find_empty_handed(self) -> set[str]:
+        """Return the working nodes that hold no step."""
+        return self.find_working_nodes() - {one.node for one in self._assignment.holders}
+
     # -- nodes that are stalled ------------------------------------------------------------------------------
 
     def is_silent(self, holder: Holder) -> bool:
