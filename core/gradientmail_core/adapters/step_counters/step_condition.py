@@ -18,6 +18,7 @@ from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Final
 
+from gradientmail_core.adapters.step_counters.expression import compute, is_computable
 from gradientmail_core.adapters.step_counters.source import parse_code
 
 STEP, UNKNOWN, BATCH = "step", "unknown", "batch_idx"
@@ -119,9 +120,6 @@ class ConditionReader(ast.NodeTransformer):
     def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
         return _name(STEP) if node.attr == self._counter else self.generic_visit(node)
 
-    def visit_Subscript(self, node: ast.Subscript) -> ast.expr:
-        return ast.Call(self.bind(_get_item), [self._expand(node.value), self._expand(node.slice)], [])
-
     def visit_NamedExpr(self, node: ast.NamedExpr) -> ast.expr:
         return self._expand(node.value)
 
@@ -135,19 +133,15 @@ class ConditionReader(ast.NodeTransformer):
                 return self.generic_visit(node)
         return _name(UNKNOWN)
 
-    def visit_comprehension(self, node: ast.comprehension) -> ast.AST:
-        return _name(UNKNOWN)  # it could use up an iterator
-
     def _expand(self, node: ast.expr) -> ast.expr:
         expanded: ast.expr = self.visit(copy.deepcopy(node))
         return expanded
 
     def _compile(self, expanded: ast.expr) -> Callable[[int], object] | None:
-        if not _list_names(expanded) & {UNKNOWN, BATCH}:
-            with suppress(SyntaxError):
-                function: Callable[[int], object] = eval(f"lambda {STEP}: ({ast.unparse(expanded)})", self._objects)
-                return function
-        return None
+        if _list_names(expanded) & {UNKNOWN, BATCH} or not is_computable(expanded):
+            return None
+        used = {name: self._objects[name] for name in _list_names(expanded) - {STEP}}  # nothing else is kept alive
+        return lambda step: compute(expanded, lambda name: used.get(name, step))
 
     def _describe(self, node: ast.AST, exact: ast.Compare, *, has_else: bool) -> Iterator[StepCondition]:
         expanded = self._expand(exact)
@@ -169,7 +163,7 @@ class ConditionReader(ast.NodeTransformer):
     def _look_up(self, expanded: ast.expr) -> object:
         """Return what is called, unless that takes a property, which could open a logger's connection."""
         if not isinstance(expanded, ast.Attribute):
-            return None if (compute := self._compile(expanded)) is None else compute(0)
+            return None if (find := self._compile(expanded)) is None else find(0)
         owner = self._look_up(expanded.value)
         is_computed = isinstance(getattr(type(owner), expanded.attr, None), property | cached_property)
         return None if is_computed else getattr(owner, expanded.attr)
@@ -204,11 +198,6 @@ def _list_assignments(node: ast.AST) -> list[tuple[str, ast.expr]]:
         ):
             return [(name, value)]
     return []
-
-
-def _get_item(items: Mapping[object, object], key: object) -> object:
-    """Return ``items[key]`` without adding it to a ``defaultdict``."""
-    return items.get(key) if isinstance(items, dict) else items[key]
 
 
 def _name(name: str) -> ast.Name:
