@@ -95,7 +95,8 @@ for step in session.join().split(list(range(40)), epochs=1):
             session.step()
     status = capsys.readouterr().out
     assert "b: " in status and "trained 0 steps" not in status
-    assert any("once it has been silent for 3 s (lease_timeout)" in str(event) for event in events)
+    texts = " ".join(map(str, events))
+    assert "unmerged steps of node b" in texts and "If a node has crashed" not in texts
     [summary] = [event for event in events if isinstance(event, JobSummary)]
     assert (summary.lost_nodes, summary.missing_steps) == (("b",), 0)
 

@@ -1,6 +1,7 @@
 import pytest
 
 from gradientmail_core.diloco import job_ledger
+from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.sim.random_jobs import draw_scenario
 from gradientmail_core.sim.scenario import PoisonModel
@@ -58,11 +59,21 @@ def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
     assert any("lacks the steps" in text for seed in seeds for text in run_seed(seed, "split_work").violations)
 
 
+@pytest.mark.soak
+def test_step_that_changes_a_fragment_twice_is_found(monkeypatch):
+    monkeypatch.setattr(JobWorker, "prepare_step", lambda worker, step: None)
+    assert "wrong count" in find_violation(range(30))
+
+
 def test_merged_step_that_is_trained_again_is_found(monkeypatch):
-    take = JobClaims.take
+    take, review = JobClaims.take, JobClaims.review
 
     async def take_first_again(claims, lost):
         return 0 if claims.trained == 10 else await take(claims, lost)
 
+    async def keep_all(claims, upcoming):
+        return upcoming if 0 in upcoming else await review(claims, upcoming)
+
+    monkeypatch.setattr(JobClaims, "review", keep_all)
     monkeypatch.setattr(JobClaims, "take", take_first_again)
     assert "repeated step 0" in find_violation(range(30))

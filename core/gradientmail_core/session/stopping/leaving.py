@@ -297,6 +297,7 @@ class Exit:
             return
         is_torn = self._state.waiting is not None and self._state.waiting.is_model_torn
         if can_close_at_exit(self._parts.model, ends_on_sigterm=self._ends_on_sigterm, is_model_torn=is_torn):
-            self._session.close()
+            with suppress(SystemExit):  # after SIGTERM; multiprocessing would make it exit code 1
+                self._session.close()
         else:
             self.abort("the program ended before close()", is_interrupted=ends_by_control_c())
