@@ -130,7 +130,7 @@ class Pipeline:
         return self._rebuild(_Watched(self, admit), {"shards": list(range(self.all_shards))}, self._steps)
 
     def read(self, shard: int, lap: int, first_row: int, first_block: int) -> Iterator[tuple[int, object]]:
-        """Yield the samples of a shard with their blocks, which count from ``first_row``. It seeds the generators."""
+        """Return the samples of a shard with their blocks, which count from ``first_row``. It seeds the generators."""
 
         def read_rest() -> Iterator[tuple[Item, int]]:
             whole = _Cursor(self.read_items(shard))
@@ -139,6 +139,9 @@ class Pipeline:
 
         start = max(first_row, self._skipped_rows.get(shard, 0)) + first_block * self._block_rows
         rows = _Cursor(_read_ahead(read_rest()) if self._reads_ahead else read_rest())
+        return self._read_blocks(rows, shard, lap, first_block)
+
+    def _read_blocks(self, rows: "_Cursor", shard: int, lap: int, first_block: int) -> Iterator[tuple[int, object]]:
         for block in itertools.count(first_block):
             if rows.has_ended:
                 return
@@ -225,14 +228,19 @@ class _Watched:
 
 
 def _read_ahead(items: Iterator[tuple[Item, int]]) -> Iterator[tuple[Item, int]]:
+    """Begin at once, so that a step enters all its shards at the same time."""
     thread = ThreadPoolExecutor(1, "gradientmail-shard")
-    try:
-        coming = deque(thread.submit(lambda: next(items, None)) for _ in range(ITEMS_AHEAD))
-        while (item := coming.popleft().result()) is not None:
-            coming.append(thread.submit(lambda: next(items, None)))
-            yield item
-    finally:
-        thread.shutdown(wait=False, cancel_futures=True)
+    coming = deque(thread.submit(lambda: next(items, None)) for _ in range(ITEMS_AHEAD))
+
+    def deliver() -> Iterator[tuple[Item, int]]:
+        try:
+            while (item := coming.popleft().result()) is not None:
+                coming.append(thread.submit(lambda: next(items, None)))
+                yield item
+        finally:
+            thread.shutdown(wait=False, cancel_futures=True)
+
+    return deliver()
 
 
 def _name(step: object) -> str:
