@@ -12,7 +12,7 @@ def call_in_worker(loader: "DataLoader[object]", work: Callable[[Sequence[object
     """Return ``work(dataset)`` from a process that is set up like the workers of ``loader``."""
     [result] = DataLoader(
         loader.dataset,
-        batch_sampler=[[]],
+        batch_sampler=[_NoIndices()],
         num_workers=1,
         collate_fn=_Call(work),
         worker_init_fn=_Setup(loader.worker_init_fn),
@@ -20,6 +20,13 @@ def call_in_worker(loader: "DataLoader[object]", work: Callable[[Sequence[object
         generator=torch.Generator(torch.get_default_device()),  # it would draw from the script's
     )
     return result
+
+
+class _NoIndices(list[int]):
+    """An empty batch. Axolotl replaces PyTorch's fetcher by one that looks at the first index, to tell packs apart."""
+
+    def __getitem__(self, _: object) -> Any:
+        return None
 
 
 @dataclass(frozen=True, slots=True)
