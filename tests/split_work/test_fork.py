@@ -56,7 +56,9 @@ def test_fork_trains_the_remaining_batches_at_their_rates(plugin, tmp_path):
     assert_common_end(after.values(), 90)
     first, second = ([one for lines in run.values() for one in select(lines, "batch")] for run in (before, after))
     trained = {tuple(batch["samples"]) for batch in second}
-    assert len(trained) == fork.left and trained <= {tuple(batch["samples"]) for batch in first}
+    # mlx-lm has the same batches in each epoch, and the steps that are left may belong to two.
+    assert len(second if plugin == "mlx" else trained) == fork.left
+    assert trained <= {tuple(batch["samples"]) for batch in first}
     # In a plain loop, a late node learns from its first step how the script moves the schedule.
     rates = [one["rate"] for lines in after.values() for one in select(lines, "batch")[plugin == "plain" :]]
     assert max(rates) == pytest.approx(0.1 * fork.left / 90, abs=0.005)
