@@ -5,8 +5,11 @@ from importlib.metadata import EntryPoint
 from types import SimpleNamespace
 
 import pytest
+from torch.utils.data import DataLoader
+from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
 from gradientmail_core import ConfigurationError
+from gradientmail_core.adapters.data_loading.torch_worker_calls import call_in_worker
 from gradientmail_hf import GradientMailCallback
 from tests.hf.nodes import make_trainer
 from tests.test_packaging import PROJECT
@@ -43,3 +46,9 @@ def test_config_decides(plugin, tmp_path, config, expected):
 def test_wrong_settings_are_refused_before_the_model_loads(plugin, name, text):
     with pytest.raises(ConfigurationError, match=text):
         plugin.register({"gradientmail": {name: "2"}})
+
+
+def test_samples_are_compared_under_a_fetcher_that_looks_for_packs(monkeypatch):
+    stock = _MapDatasetFetcher.fetch
+    monkeypatch.setattr(_MapDatasetFetcher, "fetch", lambda self, batch: batch[0] or stock(self, batch))
+    assert call_in_worker(DataLoader([1, 2], num_workers=1, multiprocessing_context="fork"), sum) == 3

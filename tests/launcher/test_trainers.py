@@ -81,10 +81,9 @@ def count_steps(output):
 
 @pytest.mark.parametrize("trainer", ["transformers", "lightning"])
 def test_two_nodes_share_an_unchanged_script(tmp_path, trainer):
-    nodes = launch(tmp_path, *TWO, "python", "-c", JOB, trainer, "a"), fork(tmp_path, JOB, trainer, "b", nodes=2)
-    output, _ = finish(*nodes)
+    output, _ = finish(*(fork(tmp_path, JOB, trainer, name, nodes=2) for name in "ab"))
     assert find_fault(read_trained(tmp_path, "a"), read_trained(tmp_path, "b")) is None
-    assert "without joining" not in output and "no effect" not in output
+    assert "no effect" not in output
 
 
 @pytest.mark.soak
@@ -114,6 +113,7 @@ def test_trl_sft(tmp_path):
     words += ["--use_cpu", "--bf16=false", "--max_steps=6", "--report_to=none"]
     (output,) = finish(launch(tmp_path, "--", "trl", "sft", *words, HF_HOME=str(tmp_path / "cache")))
     assert count_steps(output) == [6] and (tmp_path / "out" / "model.safetensors").exists()
+    assert "without joining" not in output
 
 
 def test_mlx_lm_lora(tmp_path):

@@ -63,7 +63,7 @@ class Hooks:
             "torch.optim.optimizer": self._guard_torch,
             "mlx.optimizers.optimizers": self._guard_mlx,
             "datasets.arrow_dataset": lambda module: _seed_numpy_in(module.Dataset, "train_test_split", "shuffle"),
-            "sklearn.model_selection": lambda module: _seed_numpy_in(module, "train_test_split"),
+            "sklearn.model_selection._split": lambda module: _seed_numpy_in(module, "train_test_split"),
             "torch.utils.data.dataset": _seed_random_split,
             "gradientmail_core.session.session": lambda module: self._notice_join(module.Session),
             "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
