@@ -127,6 +127,11 @@ class Membership:
         """Return the nodes that train, wait or pause, in name order. A node pauses during validation, for example."""
         return self._nodes_in(LEARNING_STATES | PAUSED_STATES)
 
+    def crashed_nodes(self) -> list[str]:
+        """Return the nodes whose pulse has stopped while they trained, waited or paused."""
+        states = LEARNING_STATES | PAUSED_STATES
+        return sorted(node for node in self.silent if self.known.heartbeats[node].state in states)
+
     def present_nodes(self) -> set[str]:
         """Return the nodes that are up, also those that join or leave."""
         return self.known.heartbeats.keys() - absent_nodes(self.known, self._host.clock.now(), self._host.timeouts)

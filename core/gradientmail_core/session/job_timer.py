@@ -76,6 +76,7 @@ class JobTimer:
     def __init__(self, parts: Parts, share: JobShare, pace: JobPace, started_at: float) -> None:
         self._share, self._pace, self._started_at = share, pace, started_at
         self._host, self._statistics, self._fragments = parts.host, parts.statistics, len(parts.engine.layouts)
+        self._nodes = parts.engine.run_view.nodes
         self.times = StepTimes(on_processor=is_on_processor(parts.model))
         self._stepped_at = self._opened_at = 0.0
         self._done_before = 0
@@ -152,5 +153,5 @@ class JobTimer:
             alone_seconds=alone_seconds,
             equivalent_steps=round(equivalent),
             is_worth_it=alone_seconds * equivalent >= LEAST_SPEED_UP * seconds * finished,
-            lost_nodes=tuple(self._statistics.lost_nodes),
+            lost_nodes=tuple(dict.fromkeys((*self._statistics.lost_nodes, *self._nodes.crashed_nodes()))),
         )
