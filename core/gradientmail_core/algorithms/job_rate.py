@@ -13,6 +13,9 @@ from typing import Final, NamedTuple
 
 TREND_WEIGHT: Final = 2.0
 """The trend was 0.1 to 0.3 at recipes' rates, and -0.07 at the best ones. Eight nodes need 4 to 8 there, and 2."""
+TREND_NODES: Final = 8
+"""A trend corrects the rate of fewer nodes by as much as that of so many. It says how far the rate is from the right
+one, whatever their number. Otherwise two nodes fall behind one machine while the loss drops steeply."""
 FACTORS_PER_DOUBLING: Final = 8
 """Factors are rounded, because a compiled optimizer may be compiled again for each new one."""
 MAX_STRIDE: Final = 8
@@ -28,12 +31,14 @@ class Scaling(NamedTuple):
 
     All nodes train ``stride`` steps during it, and are together worth so many ``nodes`` of equal speed. Their
     merges are ``interval`` steps apart, and have this ``trend``; None until it is measured.
+    ``trend_nodes`` is :data:`TREND_NODES` from format 6 on.
     """
 
     stride: int = 1
     nodes: float = 1.0
     trend: float | None = None
     interval: float = 1.0
+    trend_nodes: int = 1
 
     @property
     def is_active(self) -> bool:
@@ -50,8 +55,9 @@ class Scaling(NamedTuple):
         if momentum is not None and self.trend is not None:
             usual = self.fade_momentum(USUAL_MOMENTUM)
             trend += compute_noise_cosine(usual, self.interval) - compute_noise_cosine(momentum, self.interval)
-        exponent = min(max(0.5 + TREND_WEIGHT * trend, 0.0), 1.0)
-        return math.exp2(round(exponent * math.log2(self.nodes) * FACTORS_PER_DOUBLING) / FACTORS_PER_DOUBLING)
+        most = math.log2(self.nodes)
+        doublings = min(max(most / 2 + TREND_WEIGHT * trend * math.log2(max(self.nodes, self.trend_nodes)), 0.0), most)
+        return math.exp2(round(doublings * FACTORS_PER_DOUBLING) / FACTORS_PER_DOUBLING)
 
 
 UNSCALED: Final = Scaling()

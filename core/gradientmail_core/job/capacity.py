@@ -96,12 +96,11 @@ class Capacity:
         waiting = (len(one.steps) - one.untrained for one in (self.own, *self.others))
         return self.measures.delay or max(ASSUMED_DELAY, *waiting)
 
-    @property
-    def trusted_trend(self) -> float | None:
-        """The trend as far as it may raise the rates."""
+    def find_trusted_trend(self, caution: float = 1.0) -> float | None:
+        """Return the trend as far as it may raise the rates."""
         if (trend := self.measures.trend) is None:
             return None
-        doubt = WARM_UP_TREND * min(max(2 - self.progress / WARM_UP_SHARE, 0.0), 1.0)
+        doubt = caution * WARM_UP_TREND * min(max(2 - self.progress / WARM_UP_SHARE, 0.0), 1.0)
         return min(trend, max(trend - doubt, 0.0))
 
     @property

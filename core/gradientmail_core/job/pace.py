@@ -3,7 +3,7 @@
 import math
 from typing import Final
 
-from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.algorithms.job_rate import TREND_NODES, Scaling
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import TooManyNodes
 from gradientmail_core.job.capacity import Capacity, count_busy_nodes
@@ -68,7 +68,10 @@ class JobPace:
         if self.claims.may_rest:  # nodes that wait for a part of the time count for less
             unmerged = max(2 * measures.delay, len(capacity.own.steps) - capacity.own.untrained)
             nodes = min(nodes, count_busy_nodes(capacity.steps, len(capacity.training) + 1, unmerged))
-        return Scaling(stride, nodes, capacity.trusted_trend, max(measures.interval, 1.0))
+        trend_nodes = TREND_NODES if self.acts_as_one else 1
+        # The trend can raise the rate of few nodes only a little, so there is less to fear from it.
+        trend = capacity.find_trusted_trend(min(nodes / trend_nodes, 1.0))
+        return Scaling(stride, nodes, trend, max(measures.interval, 1.0), trend_nodes)
 
     def _choose_read_interval(self, capacity: Capacity) -> float:
         speed = sum(1 / one.step_seconds for one in capacity.training if one.step_seconds > 0)
