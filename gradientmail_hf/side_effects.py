@@ -72,7 +72,8 @@ class HubPushes:
 
     def _name(self, what: str) -> Once:
         trainer = self._trainer
-        repository = trainer.args.hub_model_id or trainer.hub_model_id or Path(trainer.args.output_dir or "").name
+        repository = trainer.args.hub_model_id or vars(trainer)["hub_model_id"]
+        repository = repository or Path(trainer.args.output_dir or "").absolute().name
         return Once(f"push {what} of stage {self._training.stage_number} to {str(repository).rpartition('/')[2]}")
 
     def _wrap_checkpoint(self, stock: internals.Method) -> internals.Method:
@@ -101,7 +102,8 @@ class HubPushes:
                     "GradientMail: another machine pushes this model to the Hub. To push it from here anyway, call "
                     "trainer.model.push_to_hub(...)."
                 )
-                return internals.save_without_pushing(trainer)
+                internals.save_without_pushing(trainer)
+                return None
             self._results.add(result.key)
             try:
                 return stock(*args, **kwargs)

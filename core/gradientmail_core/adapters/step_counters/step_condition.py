@@ -88,7 +88,8 @@ class ConditionReader(ast.NodeTransformer):
             return
         function = inspect.unwrap(function, stop=inspect.ismethod)
         if inspect.ismethod(function):
-            function, arguments = inspect.unwrap(function.__func__), [self.bind(function.__self__), *arguments]
+            arguments = [self.bind(function.__self__), *arguments]
+            function = inspect.unwrap(function.__func__)
         if not isinstance(function, FunctionType) or (code := function.__code__) in self._callers:
             return
         if (tree := parse_code(code)) is None:
