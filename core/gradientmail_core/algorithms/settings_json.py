@@ -107,7 +107,7 @@ def store_setting(value: object) -> object:
     return settings() if callable(settings) else _to_json(value)
 
 
-def check_range(name: str, value: float, low: float, high: float = math.inf) -> None:
+def check_range(name: str, value: float | str, low: float, high: float = math.inf) -> None:
     """Raise :class:`ConfigurationError` unless ``value`` is a finite number with ``low <= value <= high``."""
     if isinstance(value, str):  # YAML reads 1e-3 as text
         raise ConfigurationError(f"{name}={value!r} is text.", f"Use a number from {low:g} to {high:g}.")

@@ -34,11 +34,13 @@ class StoredModel:
     async def read(self, layout: FragmentLayout) -> FlatArray:
         """Return a fragment's parameters. Raises :class:`RunMismatch` if the store doesn't have them."""
         source = VersionSource(self.host.mailbox, self.host.clock, self.found.manifest, layout)
+        reason = ""
         for _ in range(MIN_FAILED_READS):
             if not isinstance(values := await load_version(source, self.versions[layout.fragment]), Rejected):
                 return values
+            reason = values.reason
             await self.host.clock.sleep(PAID.floor)
-        raise self._describe_loss(f"fragment {layout.fragment}: {values.reason}")
+        raise self._describe_loss(f"fragment {layout.fragment}: {reason}")
 
     async def download(self) -> tuple[list[FlatArray], int, int]:
         """Return the parameters of all fragments, the model's step, and the last one of its job."""
