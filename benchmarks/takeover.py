@@ -53,7 +53,7 @@ def main() -> None:
     parser.add_argument("--prefer", choices=("quality", "speed"), default="quality")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     options = parser.parse_args()
-    measure, nodes, steps = (measure_faults, 4, 200) if options.what == "faults" else (measure_replacements, 8, 3000)
+    measure, nodes, steps = (measure_faults, 4, 200) if options.what == "faults" else (measure_replacements, 8, 1000)
     fleet = make_fleet(
         DiLoCo(prefer=options.prefer),
         nodes=options.nodes or nodes,
