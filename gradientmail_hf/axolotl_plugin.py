@@ -45,6 +45,7 @@ def make_callback(config: Mapping[str, Any]) -> GradientMailCallback | None:
     given = config.get("gradientmail")
     if given is False or (given is None and not any(__name__ in name for name in config.get("plugins") or ())):
         return None
+    settings: dict[str, Any]
     settings = dict(given) if isinstance(given, Mapping) else {"mailbox": given} if isinstance(given, str) else {}
     if "secret" in settings:
         raise ConfigurationError(

@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -46,10 +47,12 @@ def compare(case: Case, folder: Path) -> dict[str, object]:
     stock, place = run_stock(case, folder), folder / "runs" / case.name / "shared"
     shutil.rmtree(place, ignore_errors=True)
     first, second = _run(case, folder, [place / "a", place / "b"], SEEDS[0], 0, place / "mailbox")
+    trained, expected = Counter(first["batches"] + second["batches"]), Counter(stock["batches"])
     row: dict[str, object] = {
         "steps": stock["steps"],
         "batches": [len(first["batches"]), len(second["batches"])],
-        "each_batch_once": sorted(first["batches"] + second["batches"]) == sorted(stock["batches"]),
+        "each_batch_once": trained == expected,
+        "extra_and_missing": [(trained - expected).total(), (expected - trained).total()],
         "equal_weights": digest_weights(place / "a") == digest_weights(place / "b"),
         "evaluations": [one["evaluations"] for one in (stock, first, second)],
         "as_good": True,
