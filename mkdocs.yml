@@ -126,6 +126,7 @@ nav:
       - glossary.md
   - Evidence:
       - time-to-finish.md
+      - performance/job.md
       - compatibility.md
       - performance/defaults.md
       - performance/speed.md
