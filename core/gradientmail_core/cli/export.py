@@ -96,4 +96,4 @@ def find_folder_writer(name: str) -> WriteFolder:
                 f"In your clone of GradientMail, run: pip install '.[{name}]'",
             ) from None
         return function
-    raise ConfigurationError(f"No installed package provides --{name}.", "Install gradientmail-trainers again.")
+    raise ConfigurationError(f"No installed package provides --{name}.", "Install your clone of GradientMail again.")

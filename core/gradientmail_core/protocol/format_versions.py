@@ -32,7 +32,7 @@ def check_format(manifest: bytes, url: str) -> None:
         wanted = f"in a version that reads format {number}" if isinstance(version, Rejected) else f"{version} or newer"
         raise RunMismatch(
             f"The run at {url} has format {number}, and this version reads formats up to {max(FORMATS)}.",
-            f"Install gradientmail-trainers {wanted}, as on the machine that created the run.",
+            f"Use gradientmail-trainers {wanted}, as on the machine that created the run.",
         )
     if is_tape_manifest(manifest):
         raise RunMismatch(

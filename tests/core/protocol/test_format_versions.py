@@ -31,7 +31,7 @@ def test_newer_format_stops_before_any_write(way, tmp_path):
     mailbox = unpack("985eea5", "preset", tmp_path)
     (mailbox / "manifest.json").write_text(json.dumps({"format": NEWER, "readable_since": "7.1.0", "all": "new"}))
     before = read_objects(mailbox)
-    with pytest.raises(RunMismatch, match=rf"has format {NEWER}.* Install gradientmail-trainers 7\.1\.0 or newer"):
+    with pytest.raises(RunMismatch, match=rf"has format {NEWER}.* Use gradientmail-trainers 7\.1\.0 or newer"):
         WAYS_IN[way](str(mailbox))
     assert read_objects(mailbox) == before
 
