@@ -63,7 +63,7 @@ def _step_slab(band: Band, roots: Stack, slabs: StepArrays, of: Shares) -> None:
     whiten_slab(band, roots, delta, white)
     if of.earlier:
         np.multiply(earlier, of.earlier, change)
-        if of.delta:  # only in the last steps
+        if of.delta:
             change += delta * of.delta
     else:
         np.multiply(delta, of.delta, change)
