@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from gradientmail_core.algorithms.job_rate import USUAL_MOMENTUM, Scaling, compute_noise_cosine
 from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.records import JobMeasures
 
@@ -83,6 +84,7 @@ class Capacity:
     measures: JobMeasures
     own: Holder
     others: Sequence[Holder]
+    is_like_adam: bool = True
 
     @property
     def progress(self) -> float:
@@ -137,6 +139,10 @@ class Capacity:
 
     def _count_carried(self, progress: float) -> float:
         trend = self.measures.trend if self.progress > WARM_UP_SHARE else None
+        if trend is not None and not self.is_like_adam:
+            # The trend expects Adam's momentum. Without one, mere noise would look like merges that undo each other.
+            momentum = Scaling(len(self.training) + 1).fade_momentum(USUAL_MOMENTUM)
+            trend += compute_noise_cosine(momentum, max(self.measures.interval, 1.0))
         return count_carried_nodes(self.steps, self.delay, progress, trend)
 
     def needs_trial(self, trained: int) -> bool:

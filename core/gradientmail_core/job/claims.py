@@ -77,6 +77,7 @@ class JobClaims:
         self._claim_seconds: float | None = None
         self._reserve = NO_STEPS
         self._taken = self.trained = 0
+        self.is_like_adam = True
         self._times_since_read: list[float] = []
         self._has_run_out = self._is_asking = self._has_read = False
         self._step_times: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
@@ -287,7 +288,7 @@ class JobClaims:
     def _describe_capacity(self, assignment: Assignment) -> Capacity:
         own, others = self._describe_own(assignment), self._find_others(assignment)
         free = len(assignment.free) + len(self._others.find_overdue(assignment))
-        return Capacity(assignment.job.steps, free, self._merges.find_measures(), own, others)
+        return Capacity(assignment.job.steps, free, self._merges.find_measures(), own, others, self.is_like_adam)
 
     def _find_others(self, assignment: Assignment) -> list[Holder]:
         """Return the other nodes of the job. If the known steps of one are merged, it has claimed free ones since."""

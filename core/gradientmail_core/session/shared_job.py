@@ -60,7 +60,7 @@ class SessionJob:
         worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
         self.share = JobShare(worker)
         self.pauses = JobPauses(parts, engine, learner, joined.waiting)
-        self._rates = learner.rates
+        self._rates, self._claims = learner.rates, worker.pace.claims
         self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
         self.timer = JobTimer(parts, self.share, worker.pace, started_at)
         self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
@@ -116,7 +116,8 @@ class SessionJob:
                 "split_work is on, but the loop doesn't take its data from the session, so nothing is shared.",
                 "Add this before the loop: loader = session.split(loader, epochs=...).",
             )
-        self._rates.add(find_rate())
+        self._rates.add(rate := find_rate())
+        self._claims.is_like_adam = rate is not None and rate.is_adaptive
         self.share.count_begun()
         self.pauses.note_step()
 
