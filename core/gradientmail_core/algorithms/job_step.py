@@ -29,9 +29,10 @@ from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 CONTINUED_GAIN: Final = 1.5
 """The earlier merges are noisy, so a projection on them underestimates the lasting part of a delta."""
-WHITENED_NODES: Final = 4
+WHITENED_NODES, STEEP_TREND = 4, 0.15
 """Whitening slows the few directions of a steep descent: two nodes then fell behind one machine by a third of the job.
-They have little to make up for, so its share grows with the other nodes, and is whole from so many on."""
+Fewer than so many nodes have little to make up for, so they leave a part of it out as the trend rises to this value.
+At a high rate, whose trend is about 0, they need all of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +41,7 @@ class JobStep:
 
     ``gains`` says for each piece by how much the mean has reduced the squared length of the deltas: 1 if they were
     equal, and their number if they had nothing in common. With a ``boost`` of 0 instead of 1, the step only averages.
-    Jobs of format 5 have no ``gradual`` whitening.
+    ``trend`` is that of the earlier merges, and 0 in jobs of format 5.
     """
 
     outer: Isotropic
@@ -49,7 +50,7 @@ class JobStep:
     deltas: int
     nodes: float
     boost: float = 1.0
-    gradual: bool = False
+    trend: float = 0.0
 
     def apply(self, arrays: StepArrays) -> float | None:
         """Take the step. Return the usual cosine of the delta with the earlier ones; None if there are none."""
@@ -78,10 +79,11 @@ class JobStep:
             common = CONTINUED_GAIN * (1 - gain / self.deltas) * math.sqrt(self.nodes)
             continued = min(common, missing / cosine**2) * sums.product / sums.earlier_squares
         average = max(gain / self.nodes, 1.0)  # a delta of few steps mustn't shorten one of many
-        plain = (1 - trust) * average
-        if self.gradual and self.nodes < WHITENED_NODES:
-            white *= (self.nodes - 1) / (WHITENED_NODES - 1)
-            plain += trust * scale * (length - white * sums.cosine)  # the step along the delta keeps its length
+        steep = min(max(self.trend / STEEP_TREND, 0.0), 1.0)
+        left_out = steep * max(WHITENED_NODES - self.nodes, 0) / (WHITENED_NODES - 1)
+        white *= 1 - left_out
+        lost = steep * (length - white * sums.cosine) + (1 - steep) * left_out * length if left_out else 0.0
+        plain = (1 - trust) * average + trust * scale * lost  # the step along the delta keeps its length
         return Shares(trust * scale * white, plain, trust * continued, self.outer.momentum, math.inf)
 
 

@@ -154,7 +154,8 @@ def merge_snapshots(
         if run.scales_steps and isinstance(settings.outer, Isotropic):
             boost = 0.0 if is_average else choose_boost(latest.newest_step, last_step)
             step = plan_step(settings.outer, layout, accepted, weights, _find_squares(layout, merged), boost)
-            step = replace(step, gradual=run.manifest.acts_as_one)
+            if run.manifest.acts_as_one and latest.record is not None and latest.record.measures is not None:
+                step = replace(step, trend=latest.record.measures.trend or 0.0)
             cosine = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, state[0], stepped))
             trend = None if cosine is None else find_trend(cosine, accepted, settings.outer.momentum)
         else:

@@ -28,3 +28,8 @@ def test_noise_has_the_predicted_cosine(momentum, steps, rounding):
         cosines.append(delta @ earlier / (np.linalg.norm(delta) * np.linalg.norm(earlier) or 1))
         earlier = MERGE_MEMORY * earlier + delta
     assert np.mean(cosines[30:]) == pytest.approx(compute_noise_cosine(momentum, steps, rounding=rounding), abs=0.01)
+
+
+def test_trend_corrects_few_nodes_as_much_as_eight():
+    factors = [Scaling(nodes, nodes, 1 / 12, trend_nodes=8).choose_rate_factor() for nodes in (1, 2, 8)]
+    assert factors == [1, 2, 4]
