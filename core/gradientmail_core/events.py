@@ -52,7 +52,7 @@ class RunJoined:
     """This node loaded the run's newest parameters and starts training.
 
     ``step`` is the run's current step, ``rounds`` the number of rounds committed so far, and ``live_nodes`` the other
-    nodes that are up.
+    nodes that are up. In a shared job, ``job_step`` counts the merged steps of all nodes.
     """
 
     run: str
@@ -61,6 +61,7 @@ class RunJoined:
     rounds: int
     live_nodes: tuple[str, ...]
     url: str = ""
+    job_step: int = 0
 
     def __str__(self) -> str:
         others = f"other nodes: {', '.join(self.live_nodes)}" if self.live_nodes else "no other node is up"

@@ -229,7 +229,7 @@ def make_table(estimates: Sequence[Rhythm]) -> Table:
     """The comparison."""
     table = Table(box=None, pad_edge=False, header_style="bold")
     table.add_column("")
-    for title in ("merged every", "useful time", "download", "dollars"):
+    for title in ("own steps to a merge", "useful time", "download", "dollars"):
         table.add_column(title, justify="right", no_wrap=True)
     table.add_column("", style="green", no_wrap=True)
     most = max(estimate.bytes_down for estimate in estimates) or 1.0
@@ -324,7 +324,7 @@ def advise(forecast: Forecast, chosen: Rhythm) -> list[str]:
             f"The run keeps a budget of ${DEFAULT_BUDGET:g} a day for each machine; max_cost changes that. "
             "Downloads from Cloudflare R2 are free."
         )
-    lines.append(f"Use: {make_code(request)}")
+    lines.append(f"Use: `gradientmail run URL -- COMMAND`, or these arguments in a script: {make_code(request)}")
     lines.append("The run chooses its settings, and adapts when the machines or the connection change.")
     return lines
 

@@ -203,6 +203,6 @@ def _format_node(node: NodeStatus, status: RunStatus) -> str:
 
 
 def _format_round(round: RoundStatus) -> str:
-    merged = ", ".join(f"{node} ({steps} steps)" if steps else node for node, steps in round.participants)
+    merged = ", ".join(f"{node} ({count_of(steps, 'step')})" if steps else node for node, steps in round.participants)
     refused = "".join(f"; refused {node} ({reason})" for node, reason in round.refusals)
     return f"step {round.step:,}, fragment {round.fragment}: {merged or 'nothing merged'}{refused}"

@@ -278,9 +278,9 @@ class Node(NodeBase[Learner]):
             Pulse(self.run_view, self._heartbeats, self._start_task, run.settings.budget).start()
         others = self.run_view.nodes.other_active_nodes()
         rounds = sum(commit.latest.version for commit in commits)
-        self._host.emit(
-            RunJoined(self._run.id, self._host.node, self._get_global_step(), rounds, others, self._host.mailbox.url)
-        )
+        merged = min((len(one.latest.record.job_steps or ()) for one in commits if one.latest.record), default=0)
+        host = self._host
+        host.emit(RunJoined(self._run.id, host.node, self._get_global_step(), rounds, others, host.mailbox.url, merged))
         self._report_batch_share()
 
     # -- training ------------------------------------------------------------------------------------------

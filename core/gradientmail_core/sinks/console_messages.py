@@ -145,7 +145,7 @@ class Reporter(Sink):
         self._announced.update(others)
         text = f"joined the run{f' at {event.url}' if event.url else ''} as node {event.node}"
         if others:
-            position = f". The run is at step {event.step:,}" if event.step else ""
+            position = f". The run is at step {event.job_step or event.step:,}" if event.step else ""
             return f"{text}, together with {join_names(others)}{position}"
         alone = "No other node is training now" if event.step else "Nobody else has joined yet"
         return f"{text}. {alone}. Start the same script on another machine with the same mailbox"

@@ -100,7 +100,10 @@ def open_object_store(url: str) -> ObjectMailbox:
     if parts.scheme in S3_URL_PARSERS:
         return S3Mailbox.from_location(parse_s3_url(url))
     if not parts.host:
-        raise ConfigurationError(f"The {parts.scheme}:// URL has no bucket.", f"Write {parts.scheme}://bucket/prefix.")
+        raise ConfigurationError(
+            f"The {parts.scheme}:// URL has no bucket.",
+            f"Write {parts.scheme}://bucket/prefix, or file:///path for a directory.",
+        )
     check_url_settings(parts)
     prefix = "/".join(parts.path)
     plain_url = f"{parts.scheme}://{parts.host}/{prefix}".rstrip("/")
