@@ -19,7 +19,7 @@ from gradientmail_core.sinks.exported_metrics import METRICS, METRICS_BY_NAME, M
 
 DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "events.md"
 VALUES: dict[str, Any] = {
-    "int": 3, "float": 0.5, "str": "a", "bool": True, "float | None": 0.25,
+    "int": 3, "float": 0.5, "str": "a", "bool": True, "float | None": 0.25, "int | None": 3,
     "tuple[str, str]": ("a", "b"), "tuple[float, float]": (8.0, 8192.0),
     "tuple[str, ...]": ("a", "b"), "tuple[tuple[str, int], ...]": (("late", 7),),
 }  # fmt: skip

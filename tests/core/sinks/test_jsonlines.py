@@ -20,7 +20,7 @@ def test_line_contains_all_fields(tmp_path: Path) -> None:
     first, second = read_lines(tmp_path / "deep" / "run.jsonl")
     assert first == {
         "time": 12.0, "event": "FragmentAligned", "node": "a", "fragment": 1, "round": 9, "step": 40,
-        "participants": 2, "tokens": 640, "merged": True, "cosine": 0.5, "others_training": 0,
+        "participants": 2, "tokens": 640, "merged": True, "cosine": 0.5, "others_training": 0, "loss": None,
     }  # fmt: skip
     assert second["participants"] == ["a", "b"] and second["cosine"] is None
 
