@@ -25,7 +25,7 @@ class CheckpointDirectories:
         self._without_directory: list[ModelCheckpoint] = []
         self._claims: dict[str, Claim] = {}
 
-    def find_undecided(self, trainer: "Trainer", *, is_job: bool) -> None:
+    def find_undecided(self, trainer: "Trainer", *, is_job: bool = False) -> None:
         """Remember the callbacks without a directory. Call this before Lightning chooses one for them.
 
         The nodes of a job run the same script, so a directory that it names may be shared, too.

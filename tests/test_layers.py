@@ -101,7 +101,7 @@ def test_plugins_import_only_their_interface_and_public_names(plugin: str) -> No
 
 @pytest.mark.parametrize("plugin", PLUGINS)
 def test_private_names_of_a_trainer_are_in_one_file(plugin: str) -> None:
-    own, used = set(), set()
+    own, used = {"_replace"}, set()  # a public method of named tuples
     for file, node in walk_plugin(plugin):
         match node:
             case ast.Attribute(value=ast.Name(id="self"), attr=name) | ast.FunctionDef(name=name):

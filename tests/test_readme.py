@@ -14,7 +14,7 @@ import pytest
 from demo.report import as_json
 from docs import site_hooks, update_figures
 from docs.example_pages import TUTORIALS
-from gradientmail_core.cli.main import build_app
+from gradientmail_core.cli.main import _pack_command, build_app
 from tests.demo.outcomes import RESULTS, SETUP
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -56,7 +56,8 @@ def test_commands_exist(page: str) -> None:
     app = build_app()
     for line in lines:
         if line.startswith("gradientmail "):
-            app.parse_args(shlex.split(line, comments=True)[1:], exit_on_error=False, print_error=False)
+            words = shlex.split(line, comments=True)[1:]
+            app.parse_args(_pack_command(words) if words[0] == "run" else words, exit_on_error=False, print_error=False)
         if line.startswith("python examples/"):
             assert (ROOT / line.split()[1]).exists()
         if line.startswith("make "):

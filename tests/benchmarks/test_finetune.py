@@ -99,6 +99,7 @@ def test_link_forwards_both_directions():
             assert receiver.recv(len(message), socket.MSG_WAITALL) == message
 
 
+@pytest.mark.soak
 def test_every_method_lowers_the_loss(tmp_path, monkeypatch):
     (tmp_path / "banking77").mkdir()
     for split in ("train", "test"):

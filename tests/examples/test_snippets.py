@@ -63,6 +63,7 @@ def loop_names(folder: Path) -> dict[str, Any]:
     names: dict[str, Any] = {"model": model, "optimizer": optimizer, "data": [torch.rand(4, 3) for _ in range(60)]}
     rows: Any = torch.rand(80, 3)
     names["loader"] = torch.utils.data.DataLoader(rows, batch_size=4, shuffle=True)
+    names["validate"] = lambda model: model(rows).square().mean().item()
     return {**names, "loss": lambda model, batch: model(batch).square().mean(), "train_step": lambda batch: None}
 
 

@@ -219,6 +219,7 @@ def search(mutation: Mutation, first: int, most: int) -> Iterator[RunResult]:
         for mutation in MUTATIONS
     ],
 )
+@pytest.mark.soak
 def test_mutation_is_found(mutation: Mutation) -> None:
     results = list(search(mutation, MUTATIONS[mutation], 40))
     assert results[-1].violations, f"{len(results)} seeds from {MUTATIONS[mutation]} found nothing"

@@ -138,6 +138,7 @@ def test_object_store_gives_same_result_as_directory(
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_nothing_is_lost_when_server_restarts() -> None:
     with restartable_seaweedfs() as restartable:
         url = restartable.server.url("restarted", "obstore")

@@ -275,6 +275,7 @@ def wait_for_new_file(folder: Path) -> Path:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_attacked_processes_end_on_same_bytes(tmp_path: Path) -> None:
     clean, _ = train_in_processes(tmp_path / "clean")
     attacked, output = train_in_processes(tmp_path / "attacked", attack_each_kind_once)

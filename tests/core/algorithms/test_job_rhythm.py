@@ -71,6 +71,7 @@ def test_waits_for_commits_that_never_come_take_a_small_share():
 @pytest.mark.parametrize(
     ("name", "nodes", "steps"), [("1B", 4, 120), pytest.param("8B", 2, 50, marks=pytest.mark.soak)]
 )
+@pytest.mark.soak
 def test_large_models_merge_half_as_often_as_link_and_processors_allow(name, nodes, steps):
     job = replace(JOBS[name], nodes=nodes, steps=steps)
     timing = simulate_in_full(job)

@@ -61,6 +61,7 @@ def finish(process):
 
 
 @pytest.mark.parametrize("program", [ATTACHED, WITH_SESSION], ids=["one-line", "with-step"])
+@pytest.mark.soak
 def test_loop_needs_one_or_two_lines(tmp_path, program):
     alone, _ = finish(start(PROGRAM, tmp_path, 1))
     out, err = finish(start(program, tmp_path, 1))

@@ -658,8 +658,15 @@ def test_signal_handler_may_interrupt_a_wait() -> None:
         if session.is_waiting:
             raise SystemExit(143)
 
+    def send_until_it_waits() -> None:
+        for _ in range(200):
+            time.sleep(0.3)
+            if any(waits):
+                return
+            os.kill(os.getpid(), signal.SIGTERM)
+
     previous = signal.signal(signal.SIGTERM, handler)
-    timer = threading.Timer(0.3, lambda: os.kill(os.getpid(), signal.SIGTERM))
+    timer = threading.Thread(target=send_until_it_waits)
     timer.start()
     try:
         assert not session.is_waiting

@@ -21,6 +21,7 @@ def test_more_machines_finish_sooner():
     assert 1.6 < two.speed_up < 2 < four.speed_up < 4
 
 
+@pytest.mark.soak
 def test_slow_processor_takes_more_of_the_training():
     fast = PlanRequest(80_000_000, 2, bandwidth=5e6, step_seconds=2.0, steps=160, trains_on_cpu=True)
     assert 160 < predict(fast).seconds < predict(replace(fast, slowdown=5.0)).seconds / 1.1
@@ -39,6 +40,7 @@ def test_slow_processor_takes_more_of_the_training():
     ],
     ids=["processor", "link and budget", "growing interval"],
 )
+@pytest.mark.soak
 def test_shortcuts_agree_with_a_simulation_of_all_steps(job):
     short, whole = predict(job), simulate_in_full(job)
     dollars = job.prices.cost(whole.traffic.puts + whole.traffic.lists, whole.traffic.gets, whole.traffic.bytes_down)

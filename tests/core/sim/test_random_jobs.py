@@ -46,6 +46,7 @@ def test_many_jobs_survive_faults():
     assert find_violation(range(4, 200)) is None
 
 
+@pytest.mark.soak
 def test_dropped_training_that_counts_as_done_is_found(monkeypatch):
     add_commit = job_ledger.add_commit
     monkeypatch.setattr(
