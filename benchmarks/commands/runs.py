@@ -47,7 +47,7 @@ def compare(case: Case, folder: Path) -> dict[str, object]:
     stock, place = run_stock(case, folder), folder / "runs" / case.name / "shared"
     shutil.rmtree(place, ignore_errors=True)
     first, second = _run(case, folder, [place / "a", place / "b"], SEEDS[0], 0, place / "mailbox")
-    trained, expected = Counter(first["batches"] + second["batches"]), Counter(stock["batches"])
+    trained, expected = Counter(first["batches"] + second["batches"]), Counter[object](stock["batches"])
     row: dict[str, object] = {
         "steps": stock["steps"],
         "batches": [len(first["batches"]), len(second["batches"])],
