@@ -53,7 +53,8 @@ def assert_common_end(nodes, steps):
 
 @pytest.mark.parametrize("plugin", AVAILABLE)
 def test_three_nodes_of_different_speeds_train_each_sample_once_in_each_epoch(plugin, tmp_path):
-    speeds = {"a": {"batch_seconds": 0.02}, "b": {"batch_seconds": 0.04, "workers": 2}, "c": {"batch_seconds": 0.1}}
+    # Nodes may wait 5 s for the merges of so small a model. At the slowest one's pace, the job must outlast that.
+    speeds = {"a": {"batch_seconds": 0.06}, "b": {"batch_seconds": 0.12, "workers": 2}, "c": {"batch_seconds": 0.36}}
     nodes = run_nodes(tmp_path, {"plugin": plugin, "min_nodes": 3}, **speeds)
 
     assert count_samples(*nodes.values()) == dict.fromkeys(range(120), 3)
