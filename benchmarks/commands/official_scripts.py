@@ -1,4 +1,4 @@
-"""Where the example scripts of four projects are published, and what lets each make 200 steps on a CPU."""
+"""The addresses of four projects' example scripts, and their settings for 200 steps on a CPU."""
 
 from typing import Final
 

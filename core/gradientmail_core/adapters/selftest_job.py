@@ -1,4 +1,4 @@
-"""The job that two nodes share in ``gradientmail selftest``, and what each of them reports."""
+"""The job that two nodes share in ``gradientmail selftest``, and each node's report."""
 
 import time
 from collections.abc import Sequence

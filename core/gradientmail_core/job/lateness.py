@@ -1,4 +1,4 @@
-"""Notices that a node's training has stood still for too long, whatever holds it up.
+"""Notices that a node's training has stood still for too long, for any reason.
 
 Only the node itself can tell a long step from a wait for the store, and knows which of its steps are on their way into
 a merge. So its event loop watches the training thread, and offers the other steps to the nodes that run out of work.

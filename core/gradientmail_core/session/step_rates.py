@@ -1,4 +1,4 @@
-"""Finds the learning rate of the step that a thread trains, whatever its framework."""
+"""Finds the learning rate of the step that a thread trains, in PyTorch or MLX."""
 
 import sys
 from contextvars import ContextVar
