@@ -11,8 +11,8 @@ from dataclasses import dataclass
 
 from gradientmail_core.limits import MAX_WHOLE, check_limit
 from gradientmail_core.mailbox.base import Mailbox
-from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.keys import JOB
+from gradientmail_core.protocol.numbered_records import find_newer_record
 from gradientmail_core.protocol.records import (
     JOB_FORMAT,
     MAX_PARTICIPANTS,
@@ -166,20 +166,6 @@ async def find_newer_assignment(mailbox: Mailbox, run: str, count: int) -> tuple
 
     For n new ones this takes O(log n) requests. If the store misses one for a moment, the result is older.
     """
-    known, body = count, None
-    stride, is_growing = 1, True
-    while stride:
-        found = await bounded_get(mailbox, assignment_key(count + stride - 1), MAX_RECORD_BYTES)
-        if found is None:
-            is_growing = False
-        else:
-            count, body = count + stride, found
-        stride = count - known if is_growing else stride // 2  # most often there is one new one, of the other node
-    for number in reversed(range(known, count)):
-        # An invalid one is read twice, because the answer may have been damaged.
-        for _ in range(2):
-            body = body or await bounded_get(mailbox, assignment_key(number), MAX_RECORD_BYTES)
-            if isinstance(assignment := parse_assignment(body or b"", run), Assignment):
-                return count, assignment
-            body = None
-    return count, None
+    return await find_newer_record(
+        mailbox, assignment_key, lambda body: parse_assignment(body, run), count, MAX_RECORD_BYTES
+    )

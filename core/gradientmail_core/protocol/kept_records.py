@@ -11,8 +11,8 @@ that keeps a version and one that wants to delete it create the same key, and th
 from dataclasses import dataclass
 
 from gradientmail_core.mailbox.base import Mailbox
-from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.keys import JOB, MAX_ROUND
+from gradientmail_core.protocol.numbered_records import find_newer_record
 from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.protocol.strict_json import (
     HEX,
@@ -143,22 +143,14 @@ async def find_newer_list(mailbox: Mailbox, manifest: Manifest, count: int) -> t
 
     For n new ones this takes O(log n) requests. If the store misses one for a moment, the result is older.
     """
-    known, body = count, None
-    stride, is_growing = 1, True
-    while stride:
-        found = await bounded_get(mailbox, kept_key(count + stride - 1), MAX_KEPT_BYTES)
-        if found is None:
-            is_growing = False
-        else:
-            count, body = count + stride, found
-        stride = count - known if is_growing else stride // 2
-    for number in reversed(range(known, count)):
-        for _ in range(READS_OF_INVALID_LIST):
-            body = body or await bounded_get(mailbox, kept_key(number), MAX_KEPT_BYTES)
-            if isinstance(kept := parse_kept_list(body or b"", manifest.run, len(manifest.plan)), KeptList):
-                return count, kept
-            body = None
-    return count, None
+    return await find_newer_record(
+        mailbox,
+        kept_key,
+        lambda body: parse_kept_list(body, manifest.run, len(manifest.plan)),
+        count,
+        MAX_KEPT_BYTES,
+        READS_OF_INVALID_LIST,
+    )
 
 
 async def read_kept_list(mailbox: Mailbox, manifest: Manifest) -> KeptList:
