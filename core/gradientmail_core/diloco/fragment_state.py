@@ -8,6 +8,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import TypeVar
 
 from gradientmail_core import large_arrays
@@ -82,6 +83,7 @@ class FragmentState:
         self.source = VersionSource(host.mailbox, host.clock, run.manifest, self.layout)
         self.on_restored: Callable[[FlatArray], None] = lambda parameters: None
         """Called with the parameters of the latest commit if they had to be read again."""
+        self._choose_settings = lru_cache(maxsize=4)(run.settings.for_interval)  # most rounds repeat an interval
         self._start_round(commit.latest)
 
     async def restore_lost_memory(self) -> None:
@@ -138,7 +140,7 @@ class FragmentState:
 
     def _start_round(self, latest: LatestCommit) -> None:
         self.round = RoundState(latest.next_round)
-        self.settings = self.run.settings.for_interval(latest.steps_until_due)
+        self.settings = self._choose_settings(latest.steps_until_due)
         """The run's settings, with the interval until this round is due."""
         self.update_run_view()
 
