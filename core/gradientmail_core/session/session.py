@@ -236,8 +236,7 @@ class Session:
     # -- joining and leaving -------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
-        self.join()
-        return self
+        return self if self.is_joined else self.join()  # attach() has joined
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

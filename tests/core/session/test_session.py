@@ -316,6 +316,17 @@ def test_frozen_model_is_refused() -> None:
         gm.Session(frozen, mailbox=gm.MemoryMailbox(), algorithm=gm.DiLoCo()).join()
 
 
+def test_attached_session_closes_at_the_end_of_a_with_block() -> None:
+    model = network()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with gm.Session(model, mailbox=gm.MemoryMailbox(), callbacks=[]).attach(optimizer) as session:
+        optimizer.step()
+        assert session.global_step == 1
+    assert session.has_ended
+    with pytest.raises(gm.SessionClosed), session:
+        pass
+
+
 def test_closed_session_cannot_join() -> None:
     session = gm.Session(network(), mailbox=gm.MemoryMailbox(), algorithm=gm.DiLoCo(), callbacks=[])
     with session:
