@@ -7,6 +7,7 @@ import hashlib
 import inspect
 import logging
 import os
+import shutil
 import signal
 import sys
 from collections.abc import Iterator
@@ -20,7 +21,9 @@ from gradientmail_core.session.stages import earlier_trainings
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, virtual_loop
 from tests.core.engine import parts
 from tests.core.gossip import parts as gossip_parts
-from tests.core.mailbox.servers import AzureServer, S3Server, azurite, azurite_program, moto, seaweedfs
+from tests.core.mailbox.servers import MEMORY, AzureServer, S3Server, azurite, azurite_program, moto, seaweedfs
+
+ROOM_BYTES = 8 << 30  # the folders of all tests need a small part of this
 
 # Tests run in parallel with tiny models, for which more threads only cost time.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -33,7 +36,7 @@ sys.dont_write_bytecode = False
 gc.set_threshold(50_000)
 
 # The tests freeze objects in order to hide them from this search.
-instances.FROZEN_BY_PYTHON = sys.maxsize
+instances.has_program_frozen = lambda: False
 
 # Keys are derived from secrets slowly, and all nodes of a run derive the same.
 hashlib.scrypt = functools.cache(hashlib.scrypt)  # type: ignore[assignment]  # it takes the same arguments
@@ -46,6 +49,18 @@ settings.load_profile("no deadline")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def pytest_configure() -> None:
+    """Keep temporary folders in memory if there is room, because a directory's mailbox flushes each object."""
+    if os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > ROOM_BYTES:
+        may_execute = not os.statvfs(MEMORY).f_flag & os.ST_NOEXEC
+        os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", MEMORY if may_execute else "")
+
+
+def pytest_sessionstart() -> None:
+    """Collecting imports the frameworks, which leaves hardly any garbage."""
+    gc.disable()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Run the files with slow tests first, so that parallel workers finish at about the same time."""
     slow = {item.path for item in items if item.get_closest_marker("slow") or hasattr(item.module, "ForkedPython")}
@@ -54,8 +69,8 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from searching everything that the tests import, each time it runs."""
-    gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -145,8 +160,8 @@ def _process_state() -> Iterator[None]:
     yield
     earlier_trainings._TRAININGS.clear()
     earlier_trainings._FIRST_STAGES.clear()
-    if "transformers" in sys.modules:
-        logging.getLogger("transformers").setLevel(logging.WARNING)
+    if "transformers" in sys.modules and (logger := logging.getLogger("transformers")).level != logging.WARNING:
+        logger.setLevel(logging.WARNING)  # this visits all loggers
 
 
 @pytest.fixture(autouse=True)

@@ -6,7 +6,7 @@ so tests of those start Python itself.
 """
 
 import atexit
-import gc
+import contextlib
 import multiprocessing
 import os
 import runpy
@@ -15,6 +15,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from multiprocessing import forkserver
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import IO, Any
@@ -24,8 +25,6 @@ from gradientmail_core.adapters import instances
 
 # Other systems have no safe way to fork a process with these libraries, so there each program imports them itself.
 START_METHOD = "forkserver" if sys.platform == "linux" else "spawn"
-PRELOADED = ["torch.distributed.run", "torch.distributed.fsdp", "gradientmail_lightning", "gradientmail_hf"]
-PRELOADED += ["adlfs", "s3fs"]  # a Lightning trainer imports them, which takes longer than its training
 
 
 class ForkedPython:
@@ -51,7 +50,10 @@ class ForkedPython:
         errors, self.stderr = (os.dup(outputs), None) if stderr == subprocess.STDOUT else _connect(stderr, 2)
         streams = [Connection(stream) for stream in (inputs, outputs, errors)]
         context: Any = multiprocessing.get_context(START_METHOD)
-        context.set_forkserver_preload(PRELOADED)
+        if START_METHOD == "forkserver":
+            context.set_forkserver_preload(["tests.preloaded"])
+            with contextlib.chdir(Path(__file__).parents[1]):  # the server imports from its own folder
+                forkserver.ensure_running()
         environment = dict(os.environ if env is None else env)
         self._process = context.Process(target=_run, args=(list(command), ranks, str(cwd or "."), environment, streams))
         self._process.start()
@@ -122,8 +124,7 @@ def _run(
     command: list[str], ranks: int | None, folder: str, environment: dict[str, str], streams: list[Connection]
 ) -> None:
     """Run a program in this new process."""
-    gc.freeze()  # searching the objects of the frameworks takes time, and copies all their pages
-    instances.FROZEN_BY_PYTHON = gc.get_freeze_count()
+    instances.has_program_frozen = lambda: False  # what was preloaded has no optimizers
     for number, stream in enumerate(streams):
         os.dup2(stream.fileno(), number)
         stream.close()

@@ -7,6 +7,7 @@ import pytest
 from demo.node_processes import NodeFailed, NodeProcesses
 
 
+@pytest.mark.usefixtures("forked_nodes")
 def test_failure_quotes_the_log(tmp_path: Path) -> None:
     with (
         pytest.raises(NodeFailed, match=r"exit code 2: .*unrecognized"),

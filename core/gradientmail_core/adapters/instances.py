@@ -16,13 +16,18 @@ def find_instances(*kinds: type[T]) -> list[T]:
     # isinstance() would run the code of objects that override __class__, and make lazy modules load.
     # gc.get_objects() would also hold tuples that other threads are still filling, which makes these threads fail.
     # What gc.freeze() has set aside can't be searched.
-    if is_frozen := gc.get_freeze_count() > FROZEN_BY_PYTHON:
+    if is_frozen := has_program_frozen():
         gc.unfreeze()
     try:
         return [item for item in gc.get_referrers(*classes) if id(type(item)) in known]
     finally:
         if is_frozen:
             gc.freeze()
+
+
+def has_program_frozen() -> bool:
+    """Return whether the program has called ``gc.freeze()``. This visits each frozen object."""
+    return gc.get_freeze_count() > FROZEN_BY_PYTHON
 
 
 def _subclasses(kind: type) -> Iterator[type]:

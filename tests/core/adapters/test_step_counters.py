@@ -1,6 +1,7 @@
 """Which steps a script waits for, and when it gets to see them."""
 
 import gc
+import runpy
 import sys
 from collections import defaultdict
 from types import SimpleNamespace
@@ -170,7 +171,8 @@ def make_schedule():
 
 
 def test_schedule_is_found_after_gc_freeze(monkeypatch):
-    monkeypatch.setattr(instances, "FROZEN_BY_PYTHON", 10_000)  # conftest.py has turned it off
+    original = runpy.run_path(instances.__file__)["has_program_frozen"]  # conftest.py has replaced it
+    monkeypatch.setattr(instances, "has_program_frozen", original)
     _, schedule = make_schedule()
     gc.freeze()
     assert schedule in find_schedulers()

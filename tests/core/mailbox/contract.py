@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import random
 from collections.abc import AsyncIterator, Callable, Coroutine
 
@@ -189,8 +190,13 @@ async def deleted_objects_are_gone(open: Open) -> None:
         assert await mailbox.get("a/b/c") == b"again"
 
 
+@functools.cache
+def _make_large_body() -> bytes:
+    return random.Random(1).randbytes(LARGE)
+
+
 async def large_objects(open: Open) -> None:
-    body = random.Random(1).randbytes(LARGE)
+    body = _make_large_body()
     async with closing(open()) as mailbox:
         await mailbox.put("blobs/large", body)
         assert await mailbox.get("blobs/large") == body

@@ -13,11 +13,14 @@ import os
 import random
 import sys
 
+import botocore.session
+
 from gradientmail_core.errors import MailboxUnavailable
 from gradientmail_core.mailbox import CreateOutcome, open_mailbox
+from gradientmail_core.mailbox.objectstore.s3_client import configure_session
 
 LIBRARIES = {
-    "obstore": "gradientmail_core.mailbox.objectstore.obstore",
+    "obstore": "gradientmail_core.mailbox.objectstore.s3_obstore",
     "s3fs": "gradientmail_core.mailbox.objectstore.s3fs",
     "fsspec": "adlfs",
 }
@@ -58,6 +61,9 @@ def main(url: str, racers: int, keys: int) -> None:
     for backend, library in LIBRARIES.items():
         if f"backend={backend}" in url:
             importlib.import_module(library)
+    if url.startswith("s3:"):  # otherwise each racer reads the description of the API
+        configure_session(session := botocore.session.get_session())
+        session.create_client("s3", "us-east-1", endpoint_url="http://127.0.0.1")
     children, (ready, start) = [], os.pipe()
     for racer in range(racers):
         if (child := os.fork()) == 0:

@@ -83,12 +83,18 @@ def environment() -> dict[str, str]:
     return {**os.environ, "AWS_ACCESS_KEY_ID": ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
 
 
+@functools.cache
+def _open_session() -> Any:
+    import botocore.session
+
+    return botocore.session.get_session()
+
+
 def client(endpoint_url: str) -> Any:
     """A plain botocore client, to prepare and inspect buckets."""
-    import botocore.session
     from botocore.config import Config
 
-    return botocore.session.get_session().create_client(
+    return _open_session().create_client(
         "s3",
         endpoint_url=endpoint_url,
         region_name="us-east-1",

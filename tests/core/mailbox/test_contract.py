@@ -1,5 +1,6 @@
 import asyncio
 import errno
+import hashlib
 import os
 import random
 import secrets
@@ -98,7 +99,9 @@ MAILBOXES: dict[str, Callable[[pytest.FixtureRequest], Open]] = {
 
 
 @pytest.fixture(params=MAILBOXES)
-def open_fresh(request: pytest.FixtureRequest) -> Open:
+def open_fresh(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Open:
+    scrypt = hashlib.scrypt  # each racer derives keys from a salt of its own, which is slow on purpose
+    monkeypatch.setattr(hashlib, "scrypt", lambda secret, **settings: scrypt(secret, **settings | {"n": 16}))
     return MAILBOXES[request.param](request)
 
 

@@ -2,6 +2,7 @@ import asyncio
 import json
 import subprocess
 import sys
+import tempfile
 from collections import Counter
 from pathlib import Path
 
@@ -34,7 +35,10 @@ async def holds_winners(mailbox: Mailbox, winners: dict[str, int]) -> None:
     await mailbox.close()
 
 
-def test_directory_has_one_winner(tmp_path: Path) -> None:
+def test_directory_has_one_winner(request: pytest.FixtureRequest) -> None:
+    folder = tempfile.TemporaryDirectory()  # on a disk: in memory, one racer may finish before the next one wakes
+    request.addfinalizer(folder.cleanup)
+    tmp_path = Path(folder.name)
     winners = raced(tmp_path.as_uri(), 100)
     assert len(set(winners.values())) > 1, "one racer was always first: no race took place"
     asyncio.run(holds_winners(open_mailbox(tmp_path), winners))

@@ -114,7 +114,17 @@ FAILURES = {
 
 @pytest.mark.parametrize(("error", "code", "trained", "merged"), FAILURES.values(), ids=FAILURES)
 def test_interrupted_program_leaves_soon(tmp_path, error, code, trained, merged):
-    program = WITH_SESSION.replace("    session.step(8)", f"    session.step(8)\n    if step == 6:\n        {error}")
+    program = f"""
+import sys, time
+from gradientmail_core.sim.node import ToyModel
+model = ToyModel()
+{JOIN}
+for step in range(12):
+    session.step(8)
+    if step == 6:
+        {error}
+    time.sleep(0.05)
+"""
     command = [sys.executable, "-c", program, str(tmp_path / "run"), "1"]
     process = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert process.returncode == code

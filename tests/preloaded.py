@@ -1,0 +1,18 @@
+"""What the process that :class:`ForkedPython` forks does once, so that no program has to."""
+
+import contextlib
+import gc
+import importlib
+import inspect
+
+MODULES = ["torch.distributed.run", "torch.distributed.fsdp", "gradientmail_lightning", "gradientmail_hf"]
+MODULES += ["adlfs", "s3fs"]  # a Lightning trainer imports them, which takes longer than its training
+MODULES += ["tests.forked_python"]
+
+gc.disable()  # imports leave hardly any garbage
+for name in MODULES:
+    with contextlib.suppress(ImportError):
+        importlib.import_module(name)
+inspect.stack()  # the first call resolves the paths of all modules
+gc.freeze()  # searching the objects of the frameworks takes time, and copies all their pages
+gc.enable()
