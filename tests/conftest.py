@@ -22,6 +22,7 @@ from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, virtua
 from tests.core.engine import parts
 from tests.core.gossip import parts as gossip_parts
 from tests.core.mailbox.servers import MEMORY, AzureServer, S3Server, azurite, azurite_program, moto, seaweedfs
+from tests.sweeps import mark_other_cases
 
 ROOM_BYTES = 8 << 30  # the folders of all tests need a small part of this
 
@@ -61,8 +62,10 @@ def pytest_sessionstart() -> None:
     gc.disable()
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     """Run the files with slow tests first, so that parallel workers finish at about the same time."""
+    mark_other_cases(items)
     slow = {item.path for item in items if item.get_closest_marker("slow") or hasattr(item.module, "ForkedPython")}
     items.sort(key=lambda item: item.path not in slow)
 

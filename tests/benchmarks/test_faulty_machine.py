@@ -6,6 +6,7 @@ import pytest
 from benchmarks.faulty_machine import HEALTHY, Trial, run_trial
 
 
+@pytest.mark.sweep(first=1)
 @pytest.mark.parametrize(
     "trial", [Trial(2, noise=10), Trial(2, noise=10, joins=0.3), Trial(4, noise=30, faulty=1, begins=0.4, fragments=2)]
 )

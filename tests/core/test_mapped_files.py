@@ -132,6 +132,7 @@ class AddingModel(ToyModel):
         self._flat += change
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("moment", range(20, 60, 3))
 @pytest.mark.parametrize("model", [ToyModel, AddingModel])
 @pytest.mark.parametrize("names", ["a", "ab"])

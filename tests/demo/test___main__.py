@@ -12,16 +12,23 @@ SMALL = ["--width=32", "--layers=1", "--batch=2", "--context=16", "--evaluate-ev
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forked_nodes")
-def test_falls_back_and_writes_table_plot_and_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    arguments = ["--steps=400", "--churn", *SMALL, f"--out={tmp_path}", f"--json={tmp_path / 'figures.json'}"]
+@pytest.mark.parametrize(("steps", "churn"), [(40, False), pytest.param(400, True, marks=pytest.mark.soak)])
+def test_falls_back_and_writes_table_plot_and_json(steps, churn, tmp_path, capsys) -> None:
+    arguments = [
+        f"--steps={steps}",
+        *["--churn"] * churn,
+        *SMALL,
+        f"--out={tmp_path}",
+        f"--json={tmp_path / 'figures.json'}",
+    ]
     assert main([*arguments, f"--model={tmp_path}"]) == 0
     printed = capsys.readouterr().out
-    assert "with SIGKILL" in printed and "of the time, with a loss" in printed
+    assert ("with SIGKILL" in printed) == churn and "of the time, with a loss" in printed
     assert "can't be loaded" in printed and "built-in model from scratch" in printed
     figures = json.loads((tmp_path / "figures.json").read_text())
     assert 0 < figures["merged_loss"] < 6 and 0 < figures["single_loss"] < 6
-    assert sum(figures["runs"]["merged"][0]["steps"].values()) == 400 and not figures["pretrained"]
-    assert len(figures["joins"]) == len(figures["kills"]) == 1
+    assert sum(figures["runs"]["merged"][0]["steps"].values()) == steps and not figures["pretrained"]
+    assert not churn or len(figures["joins"]) == len(figures["kills"]) == 1
     assert (tmp_path / "demo.png").read_bytes().startswith(b"\x89PNG")
 
 

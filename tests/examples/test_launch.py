@@ -94,6 +94,7 @@ def write_program(path: Path, text: str) -> None:
     path.chmod(0o755)
 
 
+@pytest.mark.soak
 def test_ssh(tmp_path: Path) -> None:
     """Replaces ``ssh`` and ``scp`` by programs for which each host is a home directory on this computer."""
     programs, hosts = tmp_path / "bin", [tmp_path / name for name in ("gpu-1", "gpu-2")]

@@ -28,6 +28,7 @@ def test_second_training_starts_again(tmp_path):
     assert trainer.state.log_history[-1]["gradientmail/global_step"] == 16
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("checkpoint", [None, "checkpoint-4"])
 @pytest.mark.parametrize("options", [{}, {"model_init": lambda: llama()}], ids=["model", "model_init"])
 def test_second_training_ends_as_with_the_stock_trainer(tmp_path, options, checkpoint):

@@ -103,6 +103,7 @@ SAVED_ADAPTERS: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("tied", [True, False])
 @pytest.mark.parametrize("kind", SAVED_ADAPTERS)

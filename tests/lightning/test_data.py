@@ -68,6 +68,7 @@ def test_batches_follow_the_share(pl, data, later):
     assert strategy.recorded.samples == sizes(seen)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("workers", [0, 1])
 @pytest.mark.parametrize("later", [2, 8])
 @pytest.mark.parametrize("data", DATASETS)
@@ -109,6 +110,7 @@ def test_incomplete_last_batch_can_be_dropped(lightning):
     assert seen == [list(range(start, start + 5)) for start in range(0, 45, 5)] * 2
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("later", [2, 8])
 @pytest.mark.parametrize("data", DATASETS)
 def test_workers_follow_the_share_after_prefetched_batches(lightning, data, later):

@@ -50,6 +50,7 @@ def numbers(seen):
     return [number for batch in seen for number in batch]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("shuffle", [False, True])
 def test_single_node_reads_everything_in_each_pass(lightning, tmp_path, shuffle, workers):

@@ -89,6 +89,7 @@ def run(tmp_path):
         process.stdout.close()
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_torch_and_mlx_train_one_model(run):

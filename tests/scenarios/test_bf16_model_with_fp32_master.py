@@ -83,10 +83,12 @@ def test_bf16_model_follows_fp32_parameters() -> None:
     assert with_residual == pytest.approx(exact, abs=2.0**-8)
 
 
+@pytest.mark.soak
 def test_bf16_parameters_lose_small_updates() -> None:
     assert final_values(IdleBf16Model, master_dtype="BF16", residual_dtype=None) == (1.0, 1.0)
 
 
+@pytest.mark.soak
 def test_rounding_in_deltas_cancels_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(aligner, "find_rounded_spans", lambda model, layout: ())
     committed, local = final_values(IdleBf16Model)

@@ -67,6 +67,7 @@ async def test_running_nodes_keep_their_clock_after_forged_one(place: Place) -> 
     assert all(node.learner and node.learner.state.global_step <= 1000 + 2 * LONGEST_INTERVAL for node in nodes)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("incarnation", ["its own", FORGER])
 @pytest.mark.parametrize("state", ["x", "d"])
 @pytest.mark.parametrize("ahead", [1, 1000, 10**9])

@@ -112,6 +112,7 @@ def measure_distances(mix1, mix2, rounds, outer, curvature, at_starts):
     return distances
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("mix1", [All(), Peers(2), Pair()])
 @pytest.mark.parametrize("mix2", [Nothing(), Pair(), Peers(2), All()])
 def test_distance_stays_within_the_published_bound(mix1, mix2):

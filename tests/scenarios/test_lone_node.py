@@ -109,6 +109,7 @@ INTEGRATIONS: dict[str, Callable[[int, bool, Path], float]] = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("steps", [1, 20, 130])
 @pytest.mark.parametrize("integration", INTEGRATIONS)
 def test_node_alone_ends_where_plain_training_ends(integration: str, steps: int, tmp_path: Path) -> None:

@@ -218,6 +218,7 @@ def wait_for_merges(directory: Path, expected: list[str]) -> None:
             merged = [[one.node for one in record.participants] for record in records[-3:]]
 
 
+@pytest.mark.soak
 @pytest.mark.slow
 def test_volunteer_is_invited_and_expelled_while_others_train(tmp_path: Path) -> None:
     directory, log = tmp_path / "run", tmp_path / "volunteer.log"

@@ -63,6 +63,7 @@ class Fleet:
         return counts + Counter(rounds=len(records))
 
 
+@pytest.mark.sweep(first=1)
 @pytest.mark.parametrize(
     ("fragments", "cycle", "span", "dollars"),
     [(4, 10.0, 200.0, 0.50), (4, 60.0, 480.0, 0.10), (8, 10.0, 120.0, 0.80), (8, 60.0, 360.0, 0.16)],
@@ -118,6 +119,7 @@ def test_a_join_costs_the_same_at_any_age_of_the_run() -> None:
     assert young.lists == old.lists <= 3 and young.gets <= 2 + 2 * 8
 
 
+@pytest.mark.soak
 async def test_no_node_downloads_more_than_two_and_a_half_models_a_cycle(loop: VirtualLoop) -> None:
     """Sixteen nodes of equal speed and sixteen fragments; closing spreads over all of them."""
     cycle, count, elements = 20.0, 16, 4096

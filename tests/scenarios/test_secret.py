@@ -153,6 +153,7 @@ def clean() -> Commits:
     return committed
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("attack", [flip, truncate, enlarge, replay])
 @pytest.mark.parametrize("prefix", ["commits/", "live/deltas/", "blobs/0000000003", "manifest", "creation/"])
 async def test_altered_objects_change_nothing(loop: VirtualLoop, clean: Commits, prefix: str, attack: Attack) -> None:

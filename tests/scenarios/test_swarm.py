@@ -220,14 +220,14 @@ def test_scenario_with_fixed_defect(defect: str) -> None:
     assert run_scenario(DEFECTS[defect]).violations == ()
 
 
+@pytest.mark.sweep(first=2)
 @pytest.mark.parametrize("seed", [144, 221, 287, 408, 433, 670, 1182, 4775, 5600, 7072, 8336])
 def test_seed_with_fixed_defect(seed: int) -> None:
     assert run_scenario(draw_scenario(seed)).violations == ()
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(1000, 1010), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1010, 1030))]
-)
+@pytest.mark.sweep(first=3)
+@pytest.mark.parametrize("seed", range(1000, 1030))
 def test_random_run(seed: int) -> None:
     result = run_scenario(draw_scenario(seed))
     assert result.violations == ()

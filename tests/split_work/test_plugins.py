@@ -128,6 +128,7 @@ def test_short_last_steps_and_workers(plugin, tmp_path):
     assert_common_end(nodes.values(), 24)
 
 
+@pytest.mark.sweep(first=1)
 @pytest.mark.parametrize("plugin", TORCH)
 def test_momentum_fades_with_the_steps_of_both_nodes(plugin, tmp_path):
     common = {"plugin": plugin, "min_nodes": 2, "adam": True, "epochs": 1, "samples": 160, "batch_seconds": 0.04}
@@ -136,6 +137,7 @@ def test_momentum_fades_with_the_steps_of_both_nodes(plugin, tmp_path):
         assert [line["beta"] for line in select(lines, "beta at end")] == [0.9]
 
 
+@pytest.mark.sweep(first=1)
 @pytest.mark.parametrize("plugin", TORCH)
 def test_streams_are_shared(plugin, tmp_path):
     nodes = run_nodes(tmp_path, {"plugin": plugin, "min_nodes": 2, "stream": True, "batch_seconds": 0.01}, a={}, b={})

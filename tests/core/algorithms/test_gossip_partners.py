@@ -67,6 +67,7 @@ def test_peers_are_k_other_nodes():
     assert choose_partners(Peers(2), "stranger", names(3), "seed") == ()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("count", [4, 7, 8, 16])
 @pytest.mark.parametrize("mix", [Pair(), Peers(1), Peers(2), Peers(3)])
 def test_contraction_matches_measurement(mix, count):

@@ -41,6 +41,7 @@ def test_interval_counts_from_the_snapshot():
     assert settings.choose_due_step(18, 0, late, busy_seconds=600.0, published_step=10) == 10 + 500
 
 
+@pytest.mark.soak
 def test_24m_parameters_at_one_step_per_bit_merge_every_few_steps():
     parameters, step_seconds = 24 * 10**6, 0.5
     fleet = make_fleet(
@@ -59,6 +60,7 @@ def test_24m_parameters_at_one_step_per_bit_merge_every_few_steps():
     assert timing.joining_seconds + timing.leaving_seconds <= 20 * step_seconds
 
 
+@pytest.mark.soak
 def test_slow_processors_count_only_the_fragments_that_they_aggregate():
     parameters, slowdown = 10**8, 6.0
     fleet = make_fleet(
@@ -75,6 +77,7 @@ def test_slow_processors_count_only_the_fragments_that_they_aggregate():
     assert work_steps <= median(b - a for a, b in pairwise(steps)) <= 1.5 * work_steps
 
 
+@pytest.mark.sweep(first=1)
 @pytest.mark.parametrize("parameters", [5 * 10**6, 5 * 10**8])
 def test_healthy_nodes_miss_no_round_and_repeat_no_step(parameters):
     settings, step_seconds = DiLoCo(prefer="speed").for_size(parameters), 0.64

@@ -23,6 +23,7 @@ def test_directory_is_suitable(tmp_path: Path, capsys: pytest.CaptureFixture[str
     assert [finding["check"] for finding in result["findings"]] == [check.name for check in CHECKS]
 
 
+@pytest.mark.sweep(first=1)
 @pytest.mark.parametrize("backend", ["obstore", "s3fs"])
 def test_gateway_that_drops_the_condition(
     moto_server: S3Server, backend: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -135,6 +135,7 @@ def test_plan_promises_little_of_four_machines_in_a_short_job(capsys: pytest.Cap
     assert worth is not None and 1.2 < float(worth[1]) < 2 and "of the 4 machines pay" in output
 
 
+@pytest.mark.soak
 def test_only_training_on_the_processor_depends_on_this_computer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

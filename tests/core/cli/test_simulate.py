@@ -23,6 +23,7 @@ def test_single_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert "seed 1001:" in output and "joined run" in output and "No rule of the protocol was violated" in output
 
 
+@pytest.mark.soak
 def test_failing_seed_is_simplified(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     monkeypatch.setattr("gradientmail_core.cli.simulate.MAX_RUNS", 2)
     delete_old_records(monkeypatch)

@@ -420,6 +420,7 @@ async def test_leaving_aggregator_names_successor(place: Place) -> None:
     assert not place.events(RoundTakenOver)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", [10, 20, 25, 30, 40])
 @pytest.mark.parametrize("steps", [(100, 100), (100, 140), (140, 100)])
 async def test_slow_last_snapshots_are_merged(place: Place, seed: int, steps: tuple[int, int]) -> None:

@@ -100,6 +100,7 @@ def list_warnings(node):
     return [event.is_leaving for event in list_events(node, InitialModelIncomplete)]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("settings", [{}, {"commit_codec": "INT8", "sync_every": 8}])
 @pytest.mark.parametrize(("steps", "has_stopped"), [(40, False), (2, True)])
 @pytest.mark.parametrize("is_job", [False, True])
@@ -121,6 +122,7 @@ def test_lost_initial_model_is_replaced_by_the_merged_one(settings, steps, has_s
     run_virtually(main)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("losers", ["a", "ab"])
 @pytest.mark.parametrize("steps", [2, 40])
 def test_nodes_end_on_the_exported_model_although_disks_fail(losers, steps):

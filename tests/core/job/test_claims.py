@@ -21,6 +21,7 @@ async def test_node_that_joins_shortens_the_rest(loop):
     assert loop.time() < 210
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("steps", [60, 120, 400])
 @pytest.mark.parametrize("slow_steps", [1, 2, 3])
 @pytest.mark.parametrize("lead", [0.5, 2.0, 5.0])

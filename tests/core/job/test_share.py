@@ -7,6 +7,7 @@ from gradientmail_core.sim.node import wait_until_done
 from tests.core.diloco.jobs import Cluster
 
 
+@pytest.mark.sweep(first=2)
 @pytest.mark.parametrize("step_seconds", [(1.0, 1.0), (1.0, 2.0, 10.0), (1.0,) * 8])
 async def test_time_is_that_of_all_speeds_together(loop, step_seconds):
     cluster = Cluster(loop, 400, DiLoCo(overlap_steps=None, prefer="speed"))

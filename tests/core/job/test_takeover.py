@@ -48,6 +48,7 @@ async def cause(trouble, node):
         await node.kill()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("trouble", ["crash", "hang", "evaluation", "slow"])
 @pytest.mark.parametrize(("done", "prefetched"), [(12, 8), (39, 0)])
 async def test_aggregator_in_trouble_holds_up_neither_the_job_nor_its_merges(loop, trouble, done, prefetched):

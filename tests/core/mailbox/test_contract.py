@@ -98,7 +98,8 @@ MAILBOXES: dict[str, Callable[[pytest.FixtureRequest], Open]] = {
 }
 
 
-@pytest.fixture(params=MAILBOXES)
+# SeaweedFS is the stricter one of the two S3 servers.
+@pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.soak] * ("moto" in name)) for name in MAILBOXES])
 def open_fresh(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Open:
     scrypt = hashlib.scrypt  # each racer derives keys from a salt of its own, which is slow on purpose
     monkeypatch.setattr(hashlib, "scrypt", lambda secret, **settings: scrypt(secret, **settings | {"n": 16}))

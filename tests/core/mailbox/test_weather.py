@@ -32,6 +32,7 @@ async def behind(
         await inner.close()
 
 
+@pytest.mark.sweep
 @both
 @pytest.mark.parametrize(
     "weather",

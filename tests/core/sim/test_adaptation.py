@@ -36,6 +36,7 @@ def add_nodes(run: FleetRun) -> None:
         run.launch(number)
 
 
+@pytest.mark.sweep(first=1)
 @pytest.mark.parametrize(
     ("first_nodes", "change"),
     [

@@ -58,6 +58,7 @@ def storm_fleet(seed: int) -> Fleet:
     return Fleet(nodes=12, settings=settings, seconds=240.0, seed=seed, jitter=0.05, faults=faults)
 
 
+@pytest.mark.soak
 def test_crashing_nodes_keep_training() -> None:
     result = run_fleet(goodput_fleet(minutes=4, seed=1))
     assert result.failed == 0 and result.rounds >= 0.95 * result.due_rounds
@@ -72,6 +73,7 @@ def test_warning_saves_the_training_of_spot_machines() -> None:
     assert warned.repeated_steps in (0, 1) and warned.failed == surprised.failed == 0
 
 
+@pytest.mark.soak
 def test_storm_stops_no_rounds() -> None:
     results = [run_fleet(storm_fleet(seed)) for seed in range(2)]
     assert not any(result.failed for result in results)
@@ -99,6 +101,7 @@ def count_timers(fleet: Fleet) -> tuple[int, FleetResult]:
     return loops[0]._timer_count, result
 
 
+@pytest.mark.soak
 def test_cost_per_node_is_independent_of_the_number_of_nodes() -> None:
     """With more than 64 participants, their list is a separate object, which costs each node one more request."""
     settings = DiLoCo(sync_every=10, fragments=2)

@@ -23,10 +23,12 @@ def usual():
     return time_steps(1e10)
 
 
+@pytest.mark.soak
 def test_fast_connection_halves_the_time(usual):
     assert 100 < usual.seconds < 106 and usual.most_steps == pytest.approx(100, abs=2) and usual.merges >= 3
 
 
+@pytest.mark.soak
 def test_slow_connection_adds_joining_and_leaving():
     timing = time_steps(5e6)
     assert timing.leaving_seconds > 0.25 * 20e6 / 5e6, "two bits travel each way, and fragments let both ways overlap"
@@ -40,6 +42,7 @@ def test_machines_that_stay_upload_no_optimizer_state():
     assert timing.traffic.bytes_up < (4.5 + timing.merges) * 20e6
 
 
+@pytest.mark.soak
 def test_slow_merges_are_fewer(usual, monkeypatch):
     monkeypatch.setitem(computing._SECONDS_BY_RESULT, AggregationResult, 200e-9)
     assert time_steps(1e10).merges < usual.merges

@@ -13,6 +13,7 @@ from gradientmail_core.sim.random_gossip_runs import Fault, draw_scenario, run_s
 SEEDS = range(8)
 
 
+@pytest.mark.sweep(first=3)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_runs_hold_all_invariants(seed):
     result = run_scenario(draw_scenario(seed))

@@ -12,15 +12,18 @@ def find_violation(seeds):
     return next((text for seed in seeds for text in run_seed(seed, "split_work").violations), None)
 
 
-def test_jobs_survive_faults():
+@pytest.mark.sweep(first=3)
+@pytest.mark.parametrize("seed", [*range(4), 21, 35, 72, 202, 470])
+def test_jobs_survive_faults(seed):
     """In 21, two nodes always miss each other's rounds. In 35 and 72, a commit lands after a crash.
 
     In 470, a lone node is restarted, and finds its earlier snapshot and no free step. In 202, a node is killed
     while it frees the steps of a frozen one.
     """
-    assert find_violation([*range(4), 21, 35, 72, 202, 470]) is None
+    assert find_violation([seed]) is None
 
 
+@pytest.mark.sweep(first=1)
 @pytest.mark.parametrize("seed", [77, 482, 500, 325])
 def test_jobs_end_although_nodes_without_steps_wait_for_each_other(seed):
     """In 77 and 482, the quorum needs such a node. In 500, it aggregates a round with its own earlier snapshot.

@@ -68,6 +68,7 @@ def test_each_node_warns_once_of_a_tight_budget(budget, expected, monkeypatch: p
     assert [kind for kind in events if kind in (RareMerges, BudgetTooSmall)] == 2 * expected
 
 
+@pytest.mark.soak
 def test_payload_sizes_depend_on_the_formats() -> None:
     def measure_bits(bandwidth: float = 1e9, **settings: Any) -> float:
         """Return how many bits a follower and an aggregator download for each parameter in a round."""

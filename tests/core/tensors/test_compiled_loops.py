@@ -196,6 +196,7 @@ def test_the_outer_step_is_the_same_and_stays_inside_of_its_arrays(both, shape, 
     assert distance(compiled, plain) < 1e-5
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     "shape", [(9,), (1030,), (16, 576), (3000, 128), (1100, 1088), (70, 1024), (200, 48), (40, 72)], ids=str
 )

@@ -39,6 +39,7 @@ def compute_mean_error(name, rounds, dtype, feedback=True):
     return float(np.linalg.norm(delta - received / rounds) / np.linalg.norm(delta))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("dtype", ["F32", "BF16"])
 @pytest.mark.parametrize("name", LOSSY)
 def test_error_feedback_removes_mean_error(name, dtype):

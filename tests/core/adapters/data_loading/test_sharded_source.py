@@ -112,6 +112,7 @@ STREAMS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("alone", [0, 9, *(pytest.param(steps, marks=pytest.mark.soak) for steps in (1, 50, 100, 111))])
 @pytest.mark.parametrize("kind", STREAMS)
 def test_each_sample_is_trained_once_in_each_pass_with_joins_and_crashes(kind, alone):

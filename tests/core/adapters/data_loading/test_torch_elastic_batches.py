@@ -179,6 +179,7 @@ def trained(loader, stream, batches):
     return seen
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("workers", [0, 2])
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("later", [3, 7])
