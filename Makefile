@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest front-ends official-scripts docs venv-demo venv-dev pins clean
+.PHONY: help demo test pytest check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest front-ends official-scripts docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
 ROUNDS ?= 10
@@ -15,7 +15,11 @@ help:  ## List the targets.
 demo: venv-demo  ## Fine-tune a pretrained model alone and on two nodes; takes five minutes. Options: JSON=FILE SEEDS=0,1,2 ARGS='--help'.
 	$(RUN) -m demo $(json) $(if $(SEEDS),--seeds '$(SEEDS)') $(ARGS)
 
-test: lint  ## Run linters, type checks and all tests except the slowest. Options: ARGS='-k name'.
+test: venv-dev  ## Run linters, type checks and all tests except the slowest. Options: ARGS='-k name'.
+	@# mypy uses one core, so the tests begin meanwhile.
+	@$(MAKE) --no-print-directory -j2 lint pytest
+
+pytest: venv-dev
 	@# Many tests wait for servers, leases and other processes, so four workers keep two cores busy.
 	@# A worker that dies ends the run: its replacement could wait forever for the rest of its files.
 	$(RUN) -m pytest -rfEs -n 4 --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(ARGS)
