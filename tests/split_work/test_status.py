@@ -2,10 +2,13 @@
 
 import itertools
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from gradientmail_core import Session
+from gradientmail_core.cli import status
+from gradientmail_core.cli.live_view import render_report
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.sim.node import ToyModel
 
@@ -20,6 +23,31 @@ def test_status_counts_the_steps_of_the_job(trained, start, tmp_path, capsys):
     run_command(["status", str(tmp_path)])
     output = capsys.readouterr().out
     assert start in output and f"{trained} of the job's 12 steps are merged" in output
+
+
+def test_watch_follows_the_job_to_its_end(tmp_path, capsys, monkeypatch):
+    def train(steps):
+        with Session(ToyModel(), mailbox=tmp_path, split_work=True, callbacks=()) as session:
+            for _ in itertools.islice(session.split(range(12)), steps):
+                session.step()
+
+    def render(report, *size):
+        pictures.append(render_report(report, *size))
+        if len(pictures) == 2:  # the second one has found nothing new
+            with ThreadPoolExecutor() as pool:
+                pool.submit(train, 5).result()
+        if len(pictures) == 4:
+            raise KeyboardInterrupt
+        return pictures[-1]
+
+    pictures = []
+    train(7)
+    monkeypatch.setattr(status, "render_report", render)
+    monkeypatch.setattr(status, "REFRESH_SECONDS", 0.0)
+    with pytest.raises(KeyboardInterrupt):
+        run_command(["status", str(tmp_path), "--watch"])
+    shown = re.findall(r"(.*): (\d+) of the job's 12 steps are merged", capsys.readouterr().out)
+    assert shown == [("No nodes are training", "7")] * 2 + [("Finished", "12")]
 
 
 def test_status_counts_the_steps_of_each_node(tmp_path, capsys):

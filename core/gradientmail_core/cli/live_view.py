@@ -57,6 +57,9 @@ def _summarize(report: RunReport) -> str:
         return f"{nodes}. Nothing was merged yet."
     last = report.merges[-1]
     when = "" if last.time is None else f", {format_age(max(report.now - last.time, 0.0))}"
+    if report.job is not None:
+        state = "Finished" if report.outcome.is_finished(*report.job) else nodes
+        return f"{state}: {report.outcome.describe_progress(*report.job)}{when}."
     return f"{nodes}. Last merge: step {last.step:,}{when}. {format_count(last.tokens)} {report.data_unit} merged."
 
 

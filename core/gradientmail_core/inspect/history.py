@@ -12,10 +12,12 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome, OutcomeReader
 from gradientmail_core.inspect.run_reader import list_objects
+from gradientmail_core.inspect.status_data import count_progress
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
+from gradientmail_core.protocol.job_records import Assignment, find_newer_assignment
 from gradientmail_core.protocol.keys import LIVE, commit_key, parse_commit_round
-from gradientmail_core.protocol.records import RoundRecord
+from gradientmail_core.protocol.records import Manifest, RoundRecord
 
 MAX_RECORDS = 2000
 RECENT_RECORDS = 100
@@ -48,6 +50,7 @@ class RunHistory:
         objects: All objects below ``live/``.
         now: The store's clock, in seconds since 1970.
         outcome: The job's evaluations, kept models and early stop.
+        job: With ``split_work``, the steps that all nodes together have merged, and those of the whole job.
     """
 
     url: str
@@ -56,6 +59,7 @@ class RunHistory:
     objects: tuple[Entry, ...]
     now: float
     outcome: JobOutcome = NO_OUTCOME
+    job: tuple[int, int] | None = None
 
 
 class HistoryReader:
@@ -68,6 +72,8 @@ class HistoryReader:
         self._outcomes: OutcomeReader | None = None
         self._merges: dict[int, Merge] = {}
         self._newest: dict[int, int] = {}
+        self._assignments = 0
+        self._assignment: Assignment | None = None
 
     async def read(self) -> RunHistory | None:
         """The history until now, or None if there is no run yet."""
@@ -87,7 +93,15 @@ class HistoryReader:
         merges = tuple(sorted(self._merges.values(), key=lambda merge: (merge.written or 0.0, merge.record.round)))
         objects = tuple(entry for entry in listed if entry.key.startswith(LIVE))
         self._outcomes = self._outcomes or OutcomeReader(self._host.mailbox, self._definition.manifest)
-        return RunHistory(self._host.mailbox.url, self._definition, merges, objects, now, await self._outcomes.read())
+        outcome, job = await self._outcomes.read(), await self._count_job_steps(self._definition.manifest)
+        return RunHistory(self._host.mailbox.url, self._definition, merges, objects, now, outcome, job)
+
+    async def _count_job_steps(self, manifest: Manifest) -> tuple[int, int] | None:
+        if manifest.splits_work:
+            self._assignments, newer = await find_newer_assignment(self._host.mailbox, manifest.run, self._assignments)
+            self._assignment = newer or self._assignment
+        newest = (self._merges.get(self._newest.get(fragment, -1)) for fragment in range(len(manifest.plan)))
+        return count_progress(self._assignment, (merge.record if merge else None for merge in newest))
 
     def _last_known_key(self) -> str:
         """A key before all commits that may be new. Fragments don't commit in the order of their rounds."""

@@ -55,6 +55,16 @@ class JobOutcome:
         value = "has no finite value" if evaluation.value is None else f"{evaluation.value:.5g}"
         return f"{self.metric} {value}" if self.metric else "no metric"
 
+    def is_finished(self, merged: int, steps: int) -> bool:
+        """Return whether a job of so many ``steps`` has ended, if so many are ``merged``."""
+        return merged == steps or (self.stop is not None and self.stop.step < steps)
+
+    def describe_progress(self, merged: int, steps: int) -> str:
+        """Return how far such a job is."""
+        if self.stop is not None and self.stop.step < steps:
+            return f"stopped early at step {self.stop.step:,} of {steps:,}"
+        return f"{merged:,} of the job's {steps:,} steps are merged"
+
     def describe(self) -> Iterator[str]:
         """Yield a sentence each for the last evaluation, the best one and the stop."""
         for last in self.evaluations[-1:]:

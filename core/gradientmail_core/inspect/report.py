@@ -93,6 +93,7 @@ class RunReport:
         outcome: The job's evaluations, kept models and early stop.
         faulty: The nodes whose updates the job has refused as faulty.
         warnings: What to know about these.
+        job: With ``split_work``, the steps that all nodes together have merged, and those of the whole job.
     """
 
     run: str
@@ -108,6 +109,7 @@ class RunReport:
     outcome: JobOutcome = NO_OUTCOME
     faulty: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    job: tuple[int, int] | None = None
 
     @property
     def training(self) -> int:
@@ -149,6 +151,7 @@ def describe_history(history: RunHistory, lease_timeout: float) -> RunReport:
         outcome=history.outcome,
         faulty=faulty.names,
         warnings=faulty.warnings,
+        job=history.job,
     )
 
 

@@ -26,7 +26,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
     TRAINING_STATES,
     parse_framework,
 )
-from gradientmail_core.protocol.job_records import find_newer_assignment
+from gradientmail_core.protocol.job_records import Assignment, find_newer_assignment
 from gradientmail_core.protocol.keys import NodeState
 from gradientmail_core.protocol.records import Manifest, RoundRecord
 from gradientmail_core.protocol.step_sets import NO_STEPS
@@ -127,11 +127,8 @@ class RunStatus:
         when = f", {format_age(min(ages))}" if newest and ages else ""
         progress = f"{self.unit} {newest}{when}" if newest else "nothing merged yet"
         if self.job is not None:
-            done, steps = self.job
-            progress = f"{done:,} of the job's {steps:,} steps are merged{when}"
-            if self.outcome.stop is not None and self.outcome.stop.step < steps:
-                return f"Finished: stopped early at step {self.outcome.stop.step:,} of {steps:,}{when}"
-            if done == steps:
+            progress = self.outcome.describe_progress(*self.job) + when
+            if self.outcome.is_finished(*self.job):
                 return f"Finished: {progress}"
         alive = [node for node in self.nodes if node.is_alive]
         if training := [node for node in alive if node.state in TRAINING_STATES]:
@@ -194,6 +191,11 @@ async def count_job_steps(
     if not manifest.splits_work:
         return None
     _, assignment = await find_newer_assignment(host.mailbox, manifest.run, 0)
+    return count_progress(assignment, newest)
+
+
+def count_progress(assignment: Assignment | None, newest: Iterable[RoundRecord | None]) -> tuple[int, int] | None:
+    """As :func:`count_job_steps`, with the job's newest ``assignment``."""
     if assignment is None:
         return None
     merged = intersect((record.job_steps if record else None) or NO_STEPS for record in newest)
