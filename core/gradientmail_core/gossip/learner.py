@@ -24,6 +24,7 @@ from gradientmail_core.engine.token_accounting import (
     TokenTotals,
     add_to_totals,
 )
+from gradientmail_core.events import logger
 from gradientmail_core.tensors import kernels
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.model import FlatArray, Model
@@ -189,6 +190,11 @@ def is_round_over(state: GossipState, sync_every: int, hurried_round: int) -> bo
     return not state.waiting and (state.steps >= sync_every or (hurried_round >= state.round and state.steps > 0))
 
 
+def is_recent(state: GossipState, mean: GlobalMean) -> bool:
+    """Return True if ``mean`` lacks one round of training at most, and not the only one."""
+    return mean.round >= state.round - (state.outer_steps > 1)
+
+
 def start_next_round(state: GossipState, round: int, sync_every: int, outer_steps: int) -> GossipState:
     """Return the state at the start of ``round``, after ``outer_steps`` with this momentum."""
     return replace(
@@ -300,11 +306,16 @@ class GossipLearner:
         return self._end_round()
 
     def load_newest(self) -> None:
-        """Set the model to the newest mean over all nodes. If some fragment has none, the model stays as it is."""
+        """Set the model to the newest mean over all nodes, unless that is missing or would undo its training."""
         self.align()
-        if len(self._means) == len(self._layouts):
+        if len(self._means) == len(self._layouts) and all(is_recent(self.state, one) for one in self._means.values()):
             for layout in self._layouts:
                 self._model.write(layout, self._means[layout.fragment].parameters)
+        elif self.state.local_step:
+            logger.warning(
+                "GradientMail: the last averages didn't arrive, so the model keeps this machine's own parameters. "
+                "Save it here, because the run may hold a much older one. On a slow connection, raise sync_every."
+            )
 
     # -- status --------------------------------------------------------------------------------------------
 

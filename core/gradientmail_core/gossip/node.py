@@ -13,6 +13,7 @@ from functools import partial
 
 from gradientmail_core.algorithms.global_batch import divide_batch
 from gradientmail_core.algorithms.gossip import ALGORITHM_NAME, FactoredGossip
+from gradientmail_core.algorithms.gossip_partners import Nothing
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.lost_objects import read_until_lost
@@ -27,7 +28,7 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create
 from gradientmail_core.errors import ConfigurationError, RunMismatch
-from gradientmail_core.events import GossipRejoined, GossipRoundFinished, RunJoined, SessionEnded
+from gradientmail_core.events import GossipRejoined, GossipRoundFinished, RunJoined, SessionEnded, logger
 from gradientmail_core.gossip.context import GossipContext, GossipRun
 from gradientmail_core.gossip.garbage_collection import collect_garbage
 from gradientmail_core.gossip.learner import (
@@ -62,6 +63,8 @@ from gradientmail_core.tensors.schema import FragmentLayout, Schema
 
 MAX_ACTIVE_ROUNDS = 2
 PAYLOAD_RETRY_SECONDS = 1.0
+UNMIXED_ROUNDS = 3
+"""A crash or a join makes a round or two miss their averages. If so many in a row do, the rounds are too short."""
 
 
 class GossipNode(NodeBase[GossipLearner]):
@@ -85,6 +88,7 @@ class GossipNode(NodeBase[GossipLearner]):
         self._context: GossipContext | None = None
         self._joined = Rejoin(0, ())
         self._rounds: list[tuple[GossipRound, asyncio.Task[None]]] = []
+        self._unmixed_rounds, self._has_warned = 0, False
         self._round_start: RoundStart | None = None
         self._round_started_at: float | None = None
         self._opening: asyncio.Task[None] | None = None
@@ -227,6 +231,19 @@ class GossipNode(NodeBase[GossipLearner]):
                     step.waited,
                     len(self.run_view.nodes.other_active_nodes()),
                 )
+            )
+            self._warn_if_unmixed(step)
+
+    def _warn_if_unmixed(self, step: OuterStep) -> None:
+        should_mix = self.run_view.nodes.other_active_nodes() and not isinstance(self._settings.mix1, Nothing)
+        is_unmixed = should_mix and 2 * step.mixed_fragments < len(self.layouts)
+        self._unmixed_rounds = self._unmixed_rounds + 1 if is_unmixed else 0
+        if self._unmixed_rounds == UNMIXED_ROUNDS and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "GradientMail: most averages came too late for %d gossip rounds in a row, so the machines' models "
+                "drift apart. Start a run with a larger sync_every, or use DiLoCo, which adapts to the connection.",
+                UNMIXED_ROUNDS,
             )
 
     # -- status --------------------------------------------------------------------------------------------

@@ -259,6 +259,19 @@ def test_model_stays_as_it_is_without_a_mean():
     assert bench.values == {-1.0}
 
 
+@pytest.mark.parametrize(("rounds", "mean_round", "is_loaded"), [(1, 0, False), (5, 3, False), (5, 4, True)])
+def test_old_mean_does_not_undo_the_training(rounds, mean_round, is_loaded, caplog):
+    bench = Bench()
+    bench.train(3 * rounds)
+    trained = bench.values
+    for fragment, round in enumerate((rounds, mean_round)):
+        bench.learner.deliver(GlobalMean(round, fragment, bench.filled(5.0)[fragment]))
+    bench.learner.finish()
+    bench.learner.load_newest()
+    assert bench.values == ({5.0} if is_loaded else trained)
+    assert ("keeps this machine's own parameters" in caplog.text) != is_loaded
+
+
 def test_merged_parameters_are_means_or_own_starts():
     bench = Bench()
     bench.learner.deliver(GlobalMean(0, 1, bench.filled(5.0)[1]))

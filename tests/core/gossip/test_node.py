@@ -11,7 +11,10 @@ from gradientmail_core.algorithms.gossip_partners import Nothing, Pair, Peers
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import DisagreementMeasured, GossipRejoined, GossipRoundFinished
 from gradientmail_core.gossip.node import GossipNode
+from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.gossip_records import RosterKey
+from gradientmail_core.sim.gossip_node import SimulatedGossipNode
+from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
 from tests.core.gossip.parts import EXACT, TIMEOUTS
 
 QUICK = FactoredGossip(sync_every=10, fragments=2, mix2=Pair(), timeout=3.0)
@@ -208,3 +211,18 @@ async def test_full_mixes_keep_all_nodes_equal(gossip):
     await gossip.ended()
     assert len({node.model.flatten().tobytes() for node in nodes}) == 1
     assert {event.distance for event in gossip.events(DisagreementMeasured)} == {0.0}
+
+
+@pytest.mark.parametrize(("bandwidth", "warnings"), [(1e6, 0), (500.0, 2)])
+async def test_nodes_say_once_that_their_link_is_too_slow_and_keep_their_training(clock, caplog, bandwidth, warnings):
+    store, link = MemoryMailbox("run"), NetworkConditions(0.01, bandwidth, ordered=True)
+    settings = FactoredGossip(sync_every=20, fragments=4)
+    nodes = [
+        SimulatedGossipNode(
+            f"n{seed}", SimulatedStore(store, clock, seed, link), settings, clock, seed, 200, min_nodes=2
+        )
+        for seed in range(2)
+    ]
+    await asyncio.gather(*(node.run() for node in nodes))
+    assert caplog.text.count("most averages came too late") == warnings
+    assert distance_to_optimum(nodes) < 0.25
