@@ -69,7 +69,7 @@ def test_crashing_nodes_keep_training() -> None:
 @pytest.mark.soak
 def test_warning_saves_the_training_of_spot_machines() -> None:
     warned, surprised = (run_fleet(spot_fleet(60.0, 10_000_000, warning)) for warning in (30.0, 0.0))
-    assert warned.merged_share >= 0.995 > surprised.merged_share
+    assert warned.merged_share >= 0.995 and 1 - warned.merged_share < (1 - surprised.merged_share) / 2
     assert warned.repeated_steps in (0, 1) and warned.failed == surprised.failed == 0
 
 
