@@ -109,6 +109,11 @@ class JobEvaluations:
         return not self.has_company
 
     @property
+    def merges_rarely(self) -> bool:
+        """Whether no other node takes part in the rounds now, which makes them rare."""
+        return self._run_view.nodes.is_alone
+
+    @property
     def undecided(self) -> list[int]:
         """The steps of the evaluations that were begun, and whose results the script hasn't got."""
         return [step for step in self.decisions.claims if step > self.decided_step]

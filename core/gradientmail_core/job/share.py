@@ -91,6 +91,8 @@ class JobShare:
         self._estimate = self.position = 0
         self.job = Job(0)
         self.stride = 1
+        self.should_publish = False
+        """Whether the learner publishes after the step that has ended, although no merge is due."""
         self.evaluations = worker.evaluations
         self._earlier = 0
         self._trainers_turn = 0
@@ -177,6 +179,7 @@ class JobShare:
         self.upcoming = self.upcoming[1:]
         self._trainers_turn = self.position
         self._claims.finish_step(seconds)
+        self.should_publish = self._needs_merge()
         self._estimate = self._estimate_position()
 
     def rest(self) -> bool:
@@ -231,12 +234,13 @@ class JobShare:
         """Take no snapshots until the next step or rest, so that the model can hold other parameters."""
         self._worker.resume()
 
-    @property
-    def should_publish(self) -> bool:
-        """Whether the run keeps a model for the step that has ended. A lone node merges too rarely for that."""
+    def _needs_merge(self) -> bool:
+        """Return whether the model is to be kept or evaluated now. A lone node merges too rarely for that."""
         evaluations, position, steps = self.evaluations, self.position, self.job.steps
-        if evaluations is None or not 0 < position < steps or evaluations.has_company:
+        if evaluations is None or not 0 < position < steps or not evaluations.merges_rarely:
             return False
+        if not evaluations.is_alone and max(evaluations.find_unclaimed(position), default=0) > len(self.done):
+            return True
         before, saved = (evaluations.models.saving.find_last_step(step, steps) for step in (position - 1, position))
         return saved - before >= steps / MAX_LIMIT
 

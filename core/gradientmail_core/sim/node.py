@@ -379,6 +379,8 @@ class SimulatedNode(SimulatedProcess):
                 share.count_begun()
                 await self._count_step(engine, learner)
                 await share.finish_step(seconds)
+                if share.should_publish:
+                    learner.publish_trained()
                 if self.evaluating is not None:
                     await self.evaluating.finish_step()
             elif self.evaluating is not None and work is not Work.REST:

@@ -72,3 +72,20 @@ async def test_stop_ends_the_job_soon_and_a_late_node_trains_nothing(loop):
     assert await finish([cluster.start("late", script=script)]) == results
     assert (results[-1].step, cluster.count("late")) == (60, 0)
     assert len(cluster.steps) < 85
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+async def test_last_node_evaluates_each_step_on_time(loop, crashes):
+    """By itself, it would merge less often than it evaluates."""
+    cluster = Cluster(loop, 200)
+    survivor, other = (cluster.start(name, script=Script(10, 0.1, 200)) for name in "ab")
+    await asyncio.sleep(8.0)
+    if crashes:
+        await other.kill()
+    else:
+        other.notice_preemption(10.0)
+    results = await finish([survivor])
+
+    claims = (await read_decisions(cluster.shared, survivor.engine.run_id)).claims
+    assert [result.step for result in results][-12:] == list(range(90, 201, 10))
+    assert max(claims[step].merged - step for step in range(90, 201, 10)) <= 2
