@@ -15,7 +15,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 from trl import GRPOConfig, GRPOTrainer
 
-from gradientmail_hf import DiLoCo, GradientMailCallback
+from gradientmail_hf import GradientMailCallback
 
 LETTERS, VOWELS, STEPS = "abcdefghijklmnopqrstuvwxyz", set("aeiou"), 12
 
@@ -56,7 +56,7 @@ def main(mailbox: str) -> None:
         ),
         train_dataset=Dataset.from_list([{"prompt": letter} for letter in LETTERS]),
         processing_class=tokenizer,
-        callbacks=[GradientMailCallback(mailbox, DiLoCo(sync_every=4, fragments=2), split_work=True)],
+        callbacks=[GradientMailCallback(mailbox, split_work=True)],
     )
     trainer.train()
 

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset, random_split
 
-from gradientmail_lightning import DiLoCo, GradientMailStrategy
+from gradientmail_lightning import GradientMailStrategy
 
 STEPS, MIN_ACCURACY = 120, 0.8
 
@@ -57,7 +57,6 @@ def main(mailbox: str) -> None:
     strategy = GradientMailStrategy(
         mailbox=mailbox,
         split_work=True,
-        algorithm=DiLoCo(sync_every=20, fragments=4),
         buffers="mean",
         evaluate="global",
     )

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.functional import binary_cross_entropy_with_logits
 from torch.utils.data import DataLoader, TensorDataset
 
-from gradientmail_lightning import DiLoCo, GradientMailStrategy
+from gradientmail_lightning import GradientMailStrategy
 
 NOISE, STEPS = 4, 150
 
@@ -61,7 +61,7 @@ def main(mailbox: str) -> None:
     torch.manual_seed(0)  # the same data on every machine
     angles = torch.rand(4096) * 2 * math.pi
     data = TensorDataset(torch.stack([angles.cos(), angles.sin()], dim=1))
-    strategy = GradientMailStrategy(mailbox=mailbox, split_work=True, algorithm=DiLoCo(sync_every=25, fragments=5))
+    strategy = GradientMailStrategy(mailbox=mailbox, split_work=True)
     max_steps = 2 * STEPS  # Lightning counts the steps of both optimizers
     trainer = Trainer(strategy=strategy, max_steps=max_steps, max_epochs=-1, logger=False, enable_checkpointing=False)
     model = Circle()

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, Dataset
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedModel
 
-from gradientmail_lightning import DiLoCo, GradientMailStrategy
+from gradientmail_lightning import GradientMailStrategy
 
 CONTEXT, STEPS = 32, 60
 
@@ -59,7 +59,7 @@ class FineTuning(LightningModule):
 
 
 def main(mailbox: str) -> None:
-    strategy = GradientMailStrategy(mailbox=mailbox, split_work=True, algorithm=DiLoCo(sync_every=20, fragments=4))
+    strategy = GradientMailStrategy(mailbox=mailbox, split_work=True)
     trainer = Trainer(strategy=strategy, max_steps=STEPS, logger=False, enable_checkpointing=False)
     trainer.fit(FineTuning(), DataLoader(CountingDataset(), batch_size=8, shuffle=True))
 
