@@ -23,7 +23,8 @@ from gradientmail_core.units import SECONDS_PER_DAY
 PRESETS = ("default", "standard", "streaming", "decoupled", "eager", "sparse", "local_sgd")
 CHOSEN = "no settings"
 MEASURED_CYCLES, LEAST_MEASURED_ROUNDS = 4, 12
-"""Work that misses its merges is dropped with the fourth one."""
+"""Work that misses its merges is dropped with the fourth one. On a slow link, the interval hasn't settled by then: it
+is up to 15 % shorter than over ten cycles."""
 STRIDES_PER_CYCLE = 60
 BYTES_MERGED = 0.5
 """About how many bytes for each parameter a slow connection carries while the model is merged once."""

@@ -13,6 +13,7 @@ from gradientmail_core.mailbox.prices import R2, S3, Prices
 from gradientmail_core.sim.fleet import run_fleet
 from gradientmail_core.sim.node import SimulatedNode
 from gradientmail_core.sim.settings_search import (
+    Estimate,
     PlanRequest,
     make_code,
     make_fleet,
@@ -48,7 +49,8 @@ def test_many_quick_commits_that_fill_the_connection_merge_all_nodes() -> None:
 @pytest.mark.soak
 def test_some_fragments_behave_like_all() -> None:
     request = replace(BILLION, bandwidth=50e6 / 8, step_seconds=0.2)
-    some, whole = (simulate(request, "default", DiLoCo(), fragments) for fragments in (8, 17))
+    fleets = (replace(make_steady_fleet(request, DiLoCo(), fragments), cycles=10) for fragments in (8, 17))  # settled
+    some, whole = (Estimate("default", DiLoCo(), run_fleet(fleet), request.prices) for fleet in fleets)
     assert (some.interval, some.dollars) == pytest.approx((whole.interval, whole.dollars), rel=0.1)
 
 
