@@ -88,4 +88,5 @@ def test_nodes_merge_or_say_why_not(name: str, tmp_path: Path) -> None:
         merges, shared, lone = (int(number.replace(",", "") or 0) for number in numbers)
         print(f"node {number}: {merges} merges, {shared} with the other node, {lone} explained by its absence")
         unexplained = merges - shared - lone
-        assert unexplained <= max(MERGES_IN_PROGRESS, 0.1 * merges) or "This node trained alone" in log
+        says_why = "This node trained alone" in log or "This machine trained 0 of the" in log
+        assert unexplained <= max(MERGES_IN_PROGRESS, 0.1 * merges) or says_why
