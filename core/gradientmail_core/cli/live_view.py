@@ -93,7 +93,7 @@ def _make_node_table(nodes: Sequence[NodeReport], rows: int) -> Table:
 
 
 def _describe_traffic(last: MergeReport, report: RunReport) -> str:
-    text = f"Traffic of all nodes: {format_bytes(last.bytes_up)} up, {format_bytes(last.bytes_down)} down."
+    text = f"Traffic of all merges: about {format_bytes(last.bytes_up)} up, {format_bytes(last.bytes_down)} down."
     if report.prices.egress_byte:
         dollars = report.egress_dollars
         bought = f" A dollar merges {format_count(last.tokens / dollars)} {report.data_unit}." if dollars else ""
