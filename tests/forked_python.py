@@ -25,6 +25,7 @@ from gradientmail_core.adapters import instances
 
 # Other systems have no safe way to fork a process with these libraries, so there each program imports them itself.
 START_METHOD = "forkserver" if sys.platform == "linux" else "spawn"
+PRELOADED = ["tests.preloaded"]
 
 
 class ForkedPython:
@@ -51,7 +52,7 @@ class ForkedPython:
         streams = [Connection(stream) for stream in (inputs, outputs, errors)]
         context: Any = multiprocessing.get_context(START_METHOD)
         if START_METHOD == "forkserver":
-            context.set_forkserver_preload(["tests.preloaded"])
+            context.set_forkserver_preload(PRELOADED)
             with contextlib.chdir(Path(__file__).parents[1]):  # the server imports from its own folder
                 forkserver.ensure_running()
         environment = dict(os.environ if env is None else env)
