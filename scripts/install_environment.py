@@ -16,6 +16,7 @@ import shutil
 import subprocess
 import sys
 import venv
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -23,6 +24,8 @@ ENVIRONMENT = ROOT / ".venv"
 PYTHON = ENVIRONMENT / "bin" / "python"
 INCOMPLETE = ENVIRONMENT / ".incomplete"
 MIN_PYTHON = (3, 11)
+UV = "uv==0.13.15"
+RARELY_IMPORTED = "site-packages/(.*/tests?|transformers/models)/"  # 30 % of all source; compiled at the first import
 AZURITE = "azurite@3.37.0"
 AZURITE_FOLDER = ENVIRONMENT / "azurite"
 
@@ -41,10 +44,23 @@ def torch_pin(requirements: Path) -> str | None:
 
 def pip(*arguments: str) -> None:
     """Run ``pip install`` in the environment. Ends this process if it fails."""
-    command = [str(PYTHON), "-m", "pip", "--disable-pip-version-check", "install", "-qq", *arguments]
+    command = [str(PYTHON), "-m", "pip", "--disable-pip-version-check", "install", "--no-compile", "-qq", *arguments]
     code = subprocess.run(command, cwd=ROOT, check=False).returncode
     if code:
         sys.exit(f"Installation failed (pip exit code {code}). Run make again to start over with a new .venv.")
+
+
+def run_module(*command: str) -> bool:
+    """Run a module of the environment without output. Returns whether it succeeded."""
+    return subprocess.run([PYTHON, "-m", *command], cwd=ROOT, capture_output=True, check=False).returncode == 0
+
+
+def install_pins(requirements: Path) -> None:
+    """Install with uv, which needs a tenth of pip's time. It ignores pip's settings, so pip takes over if it fails."""
+    has_uv = run_module("pip", "install", UV)
+    if not (has_uv and run_module("uv", "pip", "install", "--python", str(PYTHON), "-r", str(requirements))):
+        print("uv can't install them, so pip does. That takes a few minutes.", flush=True)
+        pip("-r", str(requirements))
 
 
 def create() -> None:
@@ -59,9 +75,7 @@ def create() -> None:
 
 
 def install(requirements: Path) -> None:
-    """Install the packages and this project, in a new environment if there is none or it is incomplete."""
-    if INCOMPLETE.exists() or not PYTHON.exists():
-        create()
+    """Install the packages and this project."""
     INCOMPLETE.touch()
     # Torch comes first: otherwise pip may choose another build of it for a package that accepts several.
     torch = torch_pin(requirements)
@@ -69,8 +83,10 @@ def install(requirements: Path) -> None:
         print(f"Installing {torch} into .venv", flush=True)
         pip(torch)
     print(f"Installing {requirements.relative_to(ROOT)} into .venv", flush=True)
-    pip("-r", str(requirements))
+    install_pins(requirements)
     pip("--no-deps", "--no-build-isolation", "--editable", ".")
+    # Unlike pip, this uses all cores. It fails for files that packages have for other versions of Python.
+    run_module("compileall", "-qq", "-j0", "-x", RARELY_IMPORTED, str(ENVIRONMENT / "lib"))
     INCOMPLETE.unlink()
 
 
@@ -96,13 +112,16 @@ def main(name: str) -> None:
         sys.exit("This project needs Python 3.11 or newer. Run `make PYTHON=python3.11 ...`.")
     requirements = ROOT / "requirements" / f"{name}.txt"
     stamp, current = ENVIRONMENT / f".installed-{name}", fingerprint(requirements)
-    with (ROOT / ".venv.lock").open("w") as lock:
+    with (ROOT / ".venv.lock").open("w") as lock, ThreadPoolExecutor() as pool:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if INCOMPLETE.exists() or not stamp.exists() or stamp.read_text() != current:
+        if INCOMPLETE.exists() or not PYTHON.exists():
+            create()
+        azurite = pool.submit(install_azurite) if name == "dev" else None
+        if not stamp.exists() or stamp.read_text() != current:
             install(requirements)
             stamp.write_text(current)
-        if name == "dev":
-            install_azurite()
+        if azurite is not None:
+            azurite.result()
 
 
 if __name__ == "__main__":
