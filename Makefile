@@ -20,9 +20,9 @@ test: venv-dev  ## Run linters, type checks and all tests except the slowest. Op
 	@$(MAKE) --no-print-directory -j2 lint pytest
 
 pytest: venv-dev
-	@# Many tests wait for servers, leases and other processes, so four workers keep two cores busy.
+	@# Many tests wait for servers, leases and other processes, so three workers keep two cores busy.
 	@# A worker that dies ends the run: its replacement could wait forever for the rest of its files.
-	$(RUN) -m pytest -rfEs -n 4 --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(ARGS)
+	$(RUN) -m pytest -rfEs -n 3 --dist loadfile --no-loadscope-reorder --max-worker-restart 0 $(ARGS)
 
 check: lint  ## Run linters, type checks and the tests of the repository itself; takes a minute.
 	$(RUN) -m pytest -q tests/test_layers.py tests/test_tidy.py tests/test_packaging.py tests/test_readme.py
