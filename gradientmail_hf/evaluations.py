@@ -26,7 +26,7 @@ class TrainerEvaluator(plugin.Evaluator):
 
     def __init__(self, trainer: Trainer, job: Job) -> None:
         self._trainer, self._job, self._monitors = trainer, job, _find_monitors(trainer.args)
-        self.plan = EvaluationPlan(_list_steps(trainer.args, trainer.state, job), keeps_best=bool(self._monitors))
+        self.plan = _plan_evaluations(trainer.args, trainer.state, job)
         self.decides_by_metrics = bool(self._monitors)
         self._ignored_keys = internals.find_ignored_keys(trainer)
         evaluated = (logs for logs in trainer.state.log_history if any(name.startswith("eval_") for name in logs))
@@ -150,12 +150,15 @@ def _find_monitors(args: TrainingArguments) -> tuple[Monitor, ...]:
     return (Monitor("eval_" + name.removeprefix("eval_"), bool(args.greater_is_better)),) if name else ()
 
 
-def _list_steps(args: TrainingArguments, state: TrainerState, job: Job) -> list[int]:
-    """Return the steps after which the trainer evaluates, unless a callback changes that."""
-    steps, delay = list[int](), args.eval_delay or 0
-    if args.eval_strategy == "steps":
-        steps = [step for step in range(int(state.eval_steps), job.steps + 1, int(state.eval_steps)) if step >= delay]
-    elif args.eval_strategy == "epoch":
-        every = job.epoch_steps or job.steps
-        steps = [step for step in (*range(every, job.steps, every), job.steps) if step >= delay * every]
-    return [0] * bool(args.eval_on_start) + steps
+def _plan_evaluations(args: TrainingArguments, state: TrainerState, job: Job) -> EvaluationPlan:
+    """Return when the trainer evaluates, unless a callback changes that."""
+    by_epoch = args.eval_strategy == "epoch"
+    every = (job.epoch_steps or job.steps) if by_epoch else int(state.eval_steps or 1)
+    first = math.inf if args.eval_strategy == "no" else (args.eval_delay or 0) * (every if by_epoch else 1)
+
+    def find_last(step: int) -> int:
+        last = job.steps if by_epoch and step >= job.steps else step - step % every
+        return last if last >= first else 0
+
+    plan = EvaluationPlan(find_last, keeps_best=bool(args.metric_for_best_model))
+    return plan.with_step(0) if args.eval_on_start else plan

@@ -4,7 +4,7 @@ The node that validates records what is logged. On the others, that reaches the 
 callbacks that read metrics.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -24,15 +24,17 @@ if TYPE_CHECKING:
 
 
 class TrainerEvaluator(plugin.Evaluator):
-    """The validations of a trainer that is about to train ``job``. It makes one after each of the ``steps``."""
+    """The validations of a trainer that is about to train ``job``. ``find_last`` is that of their plan."""
 
-    def __init__(self, trainer: "Trainer", job: JobLoop, decisions: TrainerDecisions, steps: Sequence[int]) -> None:
+    def __init__(
+        self, trainer: "Trainer", job: JobLoop, decisions: TrainerDecisions, find_last: Callable[[int], int]
+    ) -> None:
         self._trainer, self._job, self.decisions = trainer, job, decisions
         callbacks: list[Any] = vars(trainer)["callbacks"]
         self._checkpoints = [one for one in callbacks if is_a(one, "ModelCheckpoint")]
         self._ranking = [one for one in self._checkpoints if one in decisions.callbacks and one.save_top_k]
         self._listeners = [one for one in callbacks if one in decisions.callbacks or only_reads_results(one)]
-        self.plan = EvaluationPlan(steps, keeps_best=bool(decisions.callbacks))
+        self.plan = EvaluationPlan(find_last, keeps_best=bool(decisions.callbacks))
         self.decides_by_metrics = bool(decisions.callbacks or decisions.plateaus)
         self._validate_stock = trainer.fit_loop.epoch_loop.val_loop.run
         self._is_held_back = False

@@ -126,8 +126,9 @@ class TrainerJob(JobLoop):
             self._job, self._epoch_steps = self.shared.job, self.shared.job.epoch_steps
             self._batches = self._loader.length = self._epoch_steps * self._accumulate
             internals.set_epoch_length(self._trainer, self._batches)
-        self.decisions.steps = self._job.steps
-        self.evaluator = TrainerEvaluator(self._trainer, self, self.decisions, self._list_validations())
+        self.decisions.steps, every = self._job.steps, self._trainer.val_check_batch
+        self._validation_batches = int(every or 0) if self._trainer.enable_validation and every != math.inf else 0
+        self.evaluator = TrainerEvaluator(self._trainer, self, self.decisions, self._find_validation)
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
@@ -238,17 +239,19 @@ class TrainerJob(JobLoop):
                 ):
                     step_scheduler(self._trainer, config, position + 1, epoch)
 
-    def _list_validations(self) -> list[int]:
-        """Return the steps in which the trainer validates, unless it does so by the clock."""
-        trainer, steps = self._trainer, set[int]()
-        if not trainer.enable_validation or trainer.val_check_batch in (None, math.inf):
-            return []
-        every, epochs = int(trainer.val_check_batch or 1), trainer.check_val_every_n_epoch
-        for epoch in range((epochs or 1) - 1, -(-self._job.steps // self._epoch_steps), epochs or 1):
-            first = every - (0 if epochs else epoch * self._batches % every)
-            batches = range(first, self._batches + 1, every)
-            steps.update(epoch * self._epoch_steps + math.ceil(count / self._accumulate) for count in batches)
-        return sorted(step for step in steps if step <= self._job.steps)
+    def _find_validation(self, step: int) -> int:
+        """Return the last step up to ``step`` in which the trainer validates; 0 if none, or if it goes by the clock."""
+        every, epochs = self._validation_batches, self._trainer.check_val_every_n_epoch
+        if not every:
+            return 0
+        epoch, batches = step // self._epoch_steps, step % self._epoch_steps * self._accumulate
+        if epochs is None:  # the batches are counted across epochs
+            epoch, batches = divmod((epoch * self._batches + batches) // every * every, self._batches)
+        elif batches < every or (epoch + 1) % epochs:
+            epoch, batches = epoch // epochs * epochs - 1, self._batches // every * every
+        else:
+            batches -= batches % every
+        return max(epoch * self._epoch_steps + math.ceil(batches / self._accumulate), 0)
 
     def _find_saving(self) -> Saving:
         callbacks = self._trainer.checkpoint_callbacks

@@ -25,9 +25,10 @@ class TrainerEvaluator(plugin.Evaluator):
         self._model, self._callback, self._accumulate = model, callback, args.grad_accumulation_steps
         sizes = {"batch_size": args.batch_size, "num_batches": args.val_batches, "max_seq_length": args.max_seq_length}
         self._arguments = arguments | sizes
-        iterations = (1, *range(args.steps_per_eval, args.iters, args.steps_per_eval), args.iters)
-        self._iterations = {self._find_step(iteration): iteration for iteration in iterations}
-        self.plan = EvaluationPlan(list(self._iterations), keeps_best=True)
+        self._args, regular = args, plugin.Interval(args.steps_per_eval / self._accumulate)
+        self.plan = EvaluationPlan(regular.last_until, frozenset({0, self._find_step(args.iters)}), keeps_best=True)
+        if args.steps_per_eval == self._accumulate == 1 < args.iters:  # the first iteration's is that of step 0
+            self.plan = self.plan.without_step(1)
         self.show: Callable[[int, float, float], None] = lambda iteration, loss, seconds: None
         self.is_deferred = False
         """Whether the job makes the last validation that mlx-lm has asked for. Its report then comes later."""
@@ -49,7 +50,8 @@ class TrainerEvaluator(plugin.Evaluator):
         return _describe(step, loss)
 
     def replay(self, result: Result) -> bool:
-        iteration = self._iterations.get(result.step, result.step * self._accumulate)
+        end = result.step * self._accumulate
+        iteration = end if end == self._args.iters else max(end - end % self._args.steps_per_eval, 1)
         loss = result.numbers.get(_LOSS.name, math.nan)
         self.show(iteration, loss, result.seconds)
         if self._callback is not None:

@@ -1,7 +1,6 @@
 """When a job's evaluations are due, and which node should make them."""
 
-from bisect import bisect_right
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 from typing import Final
@@ -22,24 +21,34 @@ OVERDUE_FACTOR: Final = 4.0
 
 @dataclass(frozen=True, slots=True)
 class EvaluationPlan:
-    """A script evaluates after these ``steps``, which ascend. It ``keeps_best`` if it needs the scored models again."""
+    """When a script evaluates. A job may be endless, so the steps aren't listed.
 
-    steps: Sequence[int] = ()
+    ``find_last(step)`` returns the last regular evaluation up to ``step``, or 0. Others are ``added`` or ``dropped``.
+    The script ``keeps_best`` if it needs the scored models again.
+    """
+
+    find_last: Callable[[int], int] = lambda step: 0
+    added: frozenset[int] = frozenset()
+    dropped: frozenset[int] = frozenset()
     keeps_best: bool = False
 
     def between(self, after: int, until: int) -> Sequence[int]:
         """Return the steps that follow ``after``, up to ``until``."""
-        return self.steps[bisect_right(self.steps, after) : bisect_right(self.steps, until)]
+        steps = {step for step in self.added if after < step <= until}
+        while until > 0 and (step := self.find_last(until)) > max(after, 0):
+            steps.add(step)
+            until = step - 1
+        return sorted(steps - self.dropped)
 
     def with_step(self, step: int) -> "EvaluationPlan":
         """Return the plan with an evaluation after this step."""
-        return self if self.between(step - 1, step) else replace(self, steps=sorted([*self.steps, step]))
+        if self.between(step - 1, step):
+            return self
+        return replace(self, added=self.added | {step}, dropped=self.dropped - {step})
 
     def without_step(self, step: int) -> "EvaluationPlan":
         """Return the plan without an evaluation after this step."""
-        if not self.between(step - 1, step):
-            return self
-        return replace(self, steps=[one for one in self.steps if one != step])
+        return replace(self, dropped=self.dropped | {step}) if self.between(step - 1, step) else self
 
 
 def is_slow(one: Holder, holders: Sequence[Holder]) -> bool:

@@ -5,6 +5,7 @@ from typing import Any, SupportsFloat, TypeAlias
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.evaluation_plan import EvaluationPlan
+from gradientmail_core.job.position import Interval
 from gradientmail_core.protocol.decision_log import Monitor, Result
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session.shared_evaluations import Evaluator, Outcome, copy_metrics
@@ -42,7 +43,7 @@ class LoopEvaluator(Evaluator):
         self.shown_step: int | None = None
         """The step whose model is being evaluated."""
         every = every or job.epoch_steps or job.steps
-        self.plan = EvaluationPlan([*range(every, job.steps, every), job.steps], keeps_best=monitor is not None)
+        self.plan = EvaluationPlan(Interval(every).last_until, keeps_best=monitor is not None).with_step(job.steps)
 
     def evaluate(self, step: int, *, decides: bool = False) -> Outcome:
         # A loop may switch to training only once in an epoch, and this can be in the middle of one.

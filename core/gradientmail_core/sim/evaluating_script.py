@@ -78,7 +78,7 @@ class ScriptProcess:
         assert share.evaluations is not None, "new runs have them"
         self._script, self._engine, self._share, self._evaluations = script, engine, share, share.evaluations
         self._is_paused, self._is_ending, self._clock = is_paused, is_ending, engine.host.clock
-        self._plan = EvaluationPlan([*range(script.every, share.job.steps, script.every), share.job.steps], True)
+        self._plan = EvaluationPlan(Interval(script.every).last_until, keeps_best=True).with_step(share.job.steps)
         share.follow_evaluations(self._plan)
         self._evaluations.models.saving = Saving((Interval(script.every),))
         self._began_stopped = share.stop_step is not None
