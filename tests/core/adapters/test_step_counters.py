@@ -102,6 +102,25 @@ def test_reading_changes_nothing():
     assert not script.metrics
 
 
+def test_reading_runs_none_of_the_scripts_code():
+    class Trap:
+        def get(self, *_):
+            calls.append("ran")
+
+        __getattr__ = __getitem__ = __contains__ = __len__ = __call__ = __int__ = __rmod__ = get
+        every = property(get)
+
+    def hook(state):
+        trap.get().result(state)
+        trap(state)
+        step = state.global_step
+        return step == trap.every, step == trap.other, step in trap, step == trap[0], step % trap == int(trap)
+
+    trap, calls = Trap(), []
+    assert [one.test for one in find_conditions(hook, SimpleNamespace())] == [None] * 5
+    assert not calls
+
+
 def test_threshold_needs_nothing_and_code_without_a_source_is_in_doubt():
     def threshold(state):
         return state.global_step >= 5

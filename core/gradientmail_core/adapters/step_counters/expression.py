@@ -1,8 +1,11 @@
-"""Computes the few kinds of expressions with which scripts pick steps. None of them changes an object."""
+"""Computes the few kinds of expressions with which scripts pick steps. It runs none of a script's code."""
 
 import ast
+import inspect
+import math
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from types import BuiltinMethodType, FunctionType
 from typing import Any, Final
 
 _OPERATORS: Final[Mapping[type, Callable[..., Any]]] = {
@@ -10,36 +13,61 @@ _OPERATORS: Final[Mapping[type, Callable[..., Any]]] = {
     ast.FloorDiv: operator.floordiv, ast.Mod: operator.mod, ast.Pow: operator.pow, ast.BitAnd: operator.and_,
     ast.USub: operator.neg, ast.Eq: operator.eq, ast.In: lambda item, items: len(items) > 0 and item in items,
 }  # fmt: skip
-_KINDS: Final = (
-    *(ast.Constant, ast.Name, ast.Load, ast.Attribute, ast.Subscript, ast.Call, ast.Tuple, ast.List, ast.Set),
-    *(ast.UnaryOp, ast.BinOp, ast.Compare, ast.BoolOp, ast.Or, *_OPERATORS),
+PURE_FUNCTIONS: Final = (int, float, min, max, abs, round, len, range, math.ceil, math.floor)
+_LIBRARIES: Final = frozenset(
+    {"builtins", "collections", "numpy", "omegaconf", "torch", "transformers", "peft"}
+    | {"lightning", "lightning_fabric", "pytorch_lightning", "gradientmail_core"}
 )
 
 
-def is_computable(expression: ast.expr) -> bool:
-    """Return whether :func:`compute` knows all parts of ``expression``."""
-    return all(isinstance(part, _KINDS) for part in ast.walk(expression))
+class Unreadable(Exception):
+    """Only the script's own code could tell a value."""
+
+
+def is_of_library(definition: object) -> bool:
+    """Return whether a class or a function comes from a library whose containers and properties only return values."""
+    return str(getattr(definition, "__module__", "")).partition(".")[0] in _LIBRARIES
 
 
 def compute(expression: ast.expr, look_up: Callable[[str], object]) -> Any:
-    """Return the value of ``expression``. The caller makes sure that it calls only functions without effects."""
+    """Return the value of ``expression``. Raises :class:`Unreadable`, and what the expression raises."""
+    parts = [compute(part, look_up) for part in ast.iter_child_nodes(expression) if isinstance(part, ast.expr)]
     match expression:
         case ast.Constant(value=value):
             return value
         case ast.Name(id=name):
             return look_up(name)
-        case ast.Attribute(value=owner, attr=name):
-            return getattr(compute(owner, look_up), name)
-        case ast.BinOp(left=left, op=kind, right=right) | ast.Compare(left=left, ops=[kind], comparators=[right]):
-            return _OPERATORS[type(kind)](compute(left, look_up), compute(right, look_up))
-    parts = [compute(part, look_up) for part in ast.iter_child_nodes(expression) if isinstance(part, ast.expr)]
-    match expression:
-        case ast.UnaryOp():
-            return -parts[0]
-        case ast.BoolOp():
+        case ast.Attribute(attr=name):
+            return _get_attribute(parts[0], name)
+        case ast.Call() if parts[0] is getattr or parts[0] is super:
+            return (_get_attribute if parts[0] is getattr else super)(*parts[1:])
+        case _ if not all(is_of_library(type(part)) and not isinstance(part, Iterator) for part in parts):
+            pass
+        case ast.BinOp(op=kind) | ast.UnaryOp(op=kind) | ast.Compare(ops=[kind]) if type(kind) in _OPERATORS:
+            return _OPERATORS[type(kind)](*parts)
+        case ast.BoolOp(op=ast.Or()):
             return next(filter(None, parts), parts[-1])
-        case ast.Call():
+        case ast.Call(keywords=[]) if parts[0] in PURE_FUNCTIONS or _reads_dictionary(parts[0]):
             return parts[0](*parts[1:])
         case ast.Subscript():  # a defaultdict would add the key
             return parts[0].get(parts[1]) if isinstance(parts[0], dict) else parts[0][parts[1]]
-    return tuple(parts)
+        case ast.Tuple() | ast.List() | ast.Set():
+            return tuple(parts)
+    raise Unreadable
+
+
+def _reads_dictionary(method: object) -> bool:
+    is_of_dictionary = isinstance(method, BuiltinMethodType) and isinstance(method.__self__, dict)
+    return is_of_dictionary and getattr(method, "__name__", "") in ("get", "keys")
+
+
+def _get_attribute(owner: Any, name: str, *default: object) -> object:
+    try:
+        found = inspect.getattr_static(owner.__self__ if type(owner) is super else owner, name)
+        getter = found.fget if type(found) is property else getattr(type(found), "__get__", None)
+    except AttributeError:
+        getter = getattr(type(owner), "__getattr__", None)
+    is_own = any(type(one) is FunctionType and not is_of_library(one) for one in (getter, type(owner).__getattribute__))
+    if is_own or name in ("experiment", "log_dir"):  # these open a logger's connection
+        raise Unreadable
+    return getattr(owner, name, *default)

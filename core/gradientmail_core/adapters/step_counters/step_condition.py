@@ -13,20 +13,17 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
-from types import CodeType, FunctionType
-from typing import Final
+from types import CodeType, FunctionType, MethodType
+from typing import Any, Final
 
-from gradientmail_core.adapters.step_counters.expression import compute, is_computable
+from gradientmail_core.adapters.step_counters.expression import PURE_FUNCTIONS, Unreadable, compute
 from gradientmail_core.adapters.step_counters.source import parse_code
 
 STEP, UNKNOWN, BATCH = "step", "unknown", "batch_idx"
 MAX_DEPTH: Final = 4
 """Calls are followed so deep. That reaches a hook's helpers, and keeps most of a framework unread."""
-_PURE_CALLS: Final = frozenset(
-    {"int", "float", "min", "max", "abs", "round", "len", "range", "getattr", "ceil", "floor", "get", "keys"}
-)
+_PURE_CALLS: Final = frozenset({*(one.__name__ for one in PURE_FUNCTIONS), "getattr", "get", "keys"})
 _EXACT: Final = {ast.Eq: ast.Eq, ast.NotEq: ast.Eq, ast.In: ast.In, ast.NotIn: ast.In}
 
 
@@ -82,9 +79,9 @@ class ConditionReader(ast.NodeTransformer):
         self._names |= {name: value for name, value in values.items() if _list_names(value) & {STEP, BATCH}}
         self._names |= {name: value for name, value in values.items() if UNKNOWN not in _list_names(value)}
 
-    def read_function(self, function: object, arguments: list[ast.expr], **named: ast.expr) -> Iterator[StepCondition]:
+    def read_function(self, function: Any, arguments: list[ast.expr], **named: ast.expr) -> Iterator[StepCondition]:
         """Yield the conditions of a call with these expanded arguments."""
-        if not callable(function):
+        if type(function) not in (FunctionType, MethodType):
             return
         function = inspect.unwrap(function, stop=inspect.ismethod)
         if inspect.ismethod(function):
@@ -139,9 +136,14 @@ class ConditionReader(ast.NodeTransformer):
         return expanded
 
     def _compile(self, expanded: ast.expr) -> Callable[[int], object] | None:
-        if _list_names(expanded) & {UNKNOWN, BATCH} or not is_computable(expanded):
+        if _list_names(expanded) & {UNKNOWN, BATCH}:
             return None
         used = {name: self._objects[name] for name in _list_names(expanded) - {STEP}}  # nothing else is kept alive
+        with suppress(Exception):  # a value may exist only later
+            try:
+                compute(expanded, lambda name: used.get(name, 0))
+            except Unreadable:
+                return None
         return lambda step: compute(expanded, lambda name: used.get(name, step))
 
     def _describe(self, node: ast.AST, exact: ast.Compare, *, has_else: bool) -> Iterator[StepCondition]:
@@ -157,17 +159,11 @@ class ConditionReader(ast.NodeTransformer):
         given = {name for one in (*arguments, *named.values()) for name in _list_names(one)} - {UNKNOWN}
         if len(self._callers) <= MAX_DEPTH and (given or ast.unparse(call.func).startswith(("self", "super"))):
             with suppress(Exception), warnings.catch_warnings(action="ignore"):  # it may exist only later
-                function = self._look_up(self._expand(call.func))
-                return list(self.read_function(getattr(function, "forward", function), arguments, **named))
+                function = compute(self._expand(call.func), self._objects.__getitem__)
+                if hasattr(type(function), "forward"):
+                    function = function.forward
+                return list(self.read_function(function, arguments, **named))
         return []
-
-    def _look_up(self, expanded: ast.expr) -> object:
-        """Return what is called, unless that takes a property, which could open a logger's connection."""
-        if not isinstance(expanded, ast.Attribute):
-            return None if (find := self._compile(expanded)) is None else find(0)
-        owner = self._look_up(expanded.value)
-        is_computed = isinstance(getattr(type(owner), expanded.attr, None), property | cached_property)
-        return None if is_computed else getattr(owner, expanded.attr)
 
 
 def find_conditions(method: object, *arguments: object) -> list[StepCondition]:
