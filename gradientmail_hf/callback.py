@@ -13,7 +13,6 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from contextlib import nullcontext
 from pathlib import Path
 from typing import TypeAlias, cast
 
@@ -87,7 +86,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._attached: weakref.WeakSet[Trainer] = weakref.WeakSet()
         self._trainer: Trainer | None = None
         self._directory = OutputDirectory()
-        self._has_trained = False
+        self._has_trained = self._awaits_summary = self._is_evaluating = False
 
         # of the current training
         self._node_name = self.node or ""
@@ -121,6 +120,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             OlderLoop(trainer, lambda: self._job)
         internals.wrap_method(trainer, "evaluate", self._wrap_evaluate)
         internals.wrap_method(trainer, internals.SAVE_CHECKPOINT, self._wrap_save)
+        internals.wrap_method(trainer, internals.find_end(trainer), self._wrap_end)
         if self.split_work:
             internals.wrap_method(trainer, internals.EVALUATE, self._wrap_due_evaluation)
             internals.wrap_method(trainer, internals.DETERMINE_BEST, skip_without_metrics)
@@ -162,8 +162,9 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
                 self._training.node.add_samples((self._tokens or count_samples)(inputs))
             if self._remote_checkpoint is not None:
                 self._remote_checkpoint.restore_random_state()
-            counter = nullcontext() if self._job is None else self._job.steps.showing(self._job.steps.shown)
-            with counter, self._training.step_noise():
+            if self._job is not None and self._training.node is not None:
+                self._job.hooks.show_missed()
+            with self._training.step_noise():
                 loss = stock(model, inputs, *args, **kwargs)
             if self._batches is not None:
                 self._batches.mark_trained()
@@ -173,7 +174,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
 
     def _wrap_evaluate(self, stock: internals.Method) -> internals.Method:
         def evaluate(*args: object, **kwargs: object) -> object:
-            with self._training.evaluation():
+            with self._training.evaluation(), plugin.replacing(self, _is_evaluating=True):
                 return stock(*args, **kwargs)
 
         return evaluate
@@ -197,13 +198,35 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     def _wrap_save(self, stock: internals.Method) -> internals.Method:
         def leave_and_save(*args: object, **kwargs: object) -> object:
             """Leave before the last checkpoint, if another callback, such as early stopping, ended the training."""
-            if self._trainer is not None and self._trainer.control.should_training_stop:
-                strategies = self._trainer.args.save_strategy, self._trainer.args.eval_strategy
-                if not (self._shares_evaluations and strategies == ("steps", "epoch")):  # then one is still to come
-                    self._leave()
+            evaluations = self._training.job and self._training.job.shared.evaluations
+            if not (evaluations and evaluations.is_held):  # that model has the score
+                self._leave_if_stopped()
             return stock(*args, **kwargs)
 
         return leave_and_save
+
+    def _wrap_end(self, stock: internals.Method) -> internals.Method:
+        def leave_and_end(*args: object, **kwargs: object) -> object:
+            self._leave()
+            return stock(*args, **kwargs)
+
+        return leave_and_end
+
+    def _leave_if_stopped(self) -> None:
+        if self._trainer is not None and self._trainer.control.should_training_stop:
+            strategies = self._trainer.args.save_strategy, self._trainer.args.eval_strategy
+            if not (self._shares_evaluations and strategies == ("steps", "epoch")):  # then one is still to come
+                self._leave()
+
+    def _prepare_hooks(self, hook: str, control: TrainerControl) -> None:
+        """In a job, get the other callbacks ready. Those that we don't know may swap weights for an evaluation."""
+        if (job := self._job) is None or self._training.node is None:
+            return
+        job.hooks.release()
+        evaluations, is_due = job.shared.evaluations, hook.endswith("_end") and control.should_evaluate
+        if is_due and evaluations is not None and evaluations.find_unknown():
+            evaluations.hold(job.shared.position)
+        job.hooks.prepare(hook, is_followed=job.is_following)
 
     # -- the trainer's events ------------------------------------------------------------------------------
 
@@ -249,14 +272,22 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         """Continue in another run if parameters became trainable."""
         if self._access is not None:
             self._access.parts = kwargs
-            self._training.follow_unfreezing()
+            if self._job is None:
+                self._training.follow_unfreezing()
+            elif self._job.shared.evaluations is not None:
+                self._job.shared.evaluations.release()
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
-        """Show other callbacks the steps that they wait for, if other nodes have trained them."""
-        if self._job is not None:
-            self._job.steps.catch_up_before(kwargs)
+        """Let the other callbacks see each step of a job once."""
+        self._prepare_hooks("on_step_begin", control)
+
+    def on_optimizer_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
+    ) -> None:
+        """As :meth:`on_step_begin`."""
+        self._prepare_hooks("on_optimizer_step", control)
 
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
@@ -265,12 +296,12 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         training, access = self._training, self._access
         if training.node is None or access is None:
             return
-        is_skipped = access.has_overflow or getattr(kwargs["optimizer"], "step_was_skipped", False)
-        access.parts, access.has_overflow = kwargs, False
-        has_merged = not is_skipped and self._step(training.node, state)
-        training.finish_step(may_unfreeze=has_merged or (not self.split_work and state.global_step >= state.max_steps))
-        if self._job is not None:
-            self._job.steps.catch_up_after(kwargs)
+        if self._job is None or not self._job.is_following:
+            is_skipped = access.has_overflow or getattr(kwargs["optimizer"], "step_was_skipped", False)
+            access.parts, access.has_overflow = kwargs, False
+            has_merged = not is_skipped and self._step(training.node, state)
+            training.finish_step(may_unfreeze=has_merged or state.global_step >= state.max_steps)
+        self._prepare_hooks("on_step_end", control)
         if training.node.is_overtaken and self._trainer is not None:
             access.tell(plugin.describe_overtaken(state.global_step, state.max_steps))
             late_join.skip_to_end(self._trainer, kwargs["train_dataloader"], control)
@@ -281,6 +312,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
         """Leave if this was the last epoch."""
+        self._prepare_hooks("on_epoch_end", control)
         if control.should_training_stop and not (self._shares_evaluations and control.should_evaluate):
             self._leave()
 
@@ -289,13 +321,9 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         logs = kwargs.get("logs")
         if not isinstance(logs, MutableMapping):
             return
-        if "train_runtime" in logs:  # the summary at the end
-            summary, state.log_history[-1:] = state.log_history[-1:], []  # it follows the job's last results
-            self._leave()
-            state.log_history.extend(summary)
         if "loss" in logs and self._training.node is not None:
             self._training.node.report_loss(logs["loss"])
-        if "loss" in logs or "train_runtime" in logs:
+        if "loss" in logs or (self._awaits_summary and not self._is_evaluating):
             metrics = {plugin.METRIC_PREFIX + name: value for name, value in self._refresh_metrics().items()}
             logs.update(metrics)
             if metrics and state.log_history:
@@ -303,6 +331,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object) -> None:
         """Save the node's position in the run and in its data next to the checkpoint."""
+        if not hasattr(self._trainer, internals.RUN_EPOCH):  # that loop shows its end too late for the best model
+            self._leave_if_stopped()
         session = self._training.node.session if self._training.node is not None else None
         if session is None or not state.is_world_process_zero:
             return
@@ -318,6 +348,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     ) -> None:
         """Leave if no earlier event showed the end."""
         self._leave()
+        self._awaits_summary = False
         if self._job is not None:
             self._job.show_stop()
         self._directory.release()
@@ -347,7 +378,9 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._metrics, loader = {}, parts["train_dataloader"]
         # A checkpoint that the user chose takes precedence, and so does what this process has trained.
         is_resumed = checkpoint is not None or self._has_trained
-        self._access = access = HfAccess(self._trainer, parts, self, self._data_position, is_resumed=is_resumed)
+        self._access = access = HfAccess(
+            self._trainer, parts, self, self._training, self._data_position, is_resumed=is_resumed
+        )
         node = self._training.join(
             access,
             self._node_name,
@@ -386,10 +419,11 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     def _leave(self) -> None:
         if (node := self._training.node) is not None and self._access is not None:
             self._training.finish(self._access)
-            self._metrics = node.metrics()
+            self._metrics, self._awaits_summary = node.metrics(), True
             self._forget_run()
 
     def _abort(self, reason: str | BaseException) -> None:
+        self._awaits_summary = False
         self._forget_run()
         self._directory.release()
         self._training.abort(reason)

@@ -8,29 +8,31 @@ import copy
 import math
 import os
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
+from accelerate.utils import broadcast_object_list
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
 from gradientmail_core import plugin
 from gradientmail_core.plugin import Call, EvaluationPlan, Job, Monitor, Outcome, Result, copy_metrics, replacing
+from gradientmail_core.plugin.torch import TorchAccess, TorchEvaluator
 from gradientmail_hf import internals
+from gradientmail_hf.script_hooks import RESULT_HOOKS, find_listeners
 
-_HOOKS: Final = ("on_log", "on_evaluate")
 
+class TrainerEvaluator(TorchEvaluator):
+    """The evaluations of a trainer that is about to train in ``loop``, and hasn't been moved yet."""
 
-class TrainerEvaluator(plugin.Evaluator):
-    """The evaluations of a trainer that is about to train ``job``, and hasn't been moved to its position yet."""
-
-    def __init__(self, trainer: Trainer, job: Job) -> None:
-        self._trainer, self._job, self._monitors = trainer, job, _find_monitors(trainer.args)
-        self.plan = _plan_evaluations(trainer.args, trainer.state, job)
+    def __init__(self, trainer: Trainer, loop: plugin.JobLoop, access: TorchAccess) -> None:
+        super().__init__(loop, access)
+        self._trainer, self._job, self._monitors = trainer, loop.shared.job, _find_monitors(trainer.args)
+        self.plan = _plan_evaluations(trainer.args, trainer.state, self._job)
         self.decides_by_metrics = bool(self._monitors)
-        self._ignored_keys = internals.find_ignored_keys(trainer)
-        evaluated = (logs for logs in trainer.state.log_history if any(name.startswith("eval_") for name in logs))
-        self._restored_step = max((logs.get("step", -1) for logs in evaluated), default=-1)
+        self.ignored_keys = internals.find_ignored_keys(trainer)
+        self._restored = {(logs.get("step"), name) for logs in trainer.state.log_history for name in logs}
+        self._saved_step: int | None = None
         self._is_resumed = trainer.state.global_step > 0
 
     def offer(self, shared: plugin.SharedEvaluations, evaluate: Callable[[], Any], *, is_start: bool) -> object:
@@ -38,6 +40,10 @@ class TrainerEvaluator(plugin.Evaluator):
         trainer, step, returned = self._trainer, 0 if is_start else self._trainer.state.global_step, [None]
         if is_start and self._is_resumed and shared.is_alone:
             return evaluate()
+        if is_start and trainer.state.global_step:
+            return None
+        if not shared.is_held and step and shared.find_unknown() and shared.is_changed:
+            return evaluate()  # a hook has asked for this evaluation, and has swapped in the weights for it
 
         def evaluate_own() -> Outcome:
             returned[0], outcome = self._record(step, evaluate, decides=True)
@@ -52,34 +58,41 @@ class TrainerEvaluator(plugin.Evaluator):
     def evaluate(self, step: int, *, decides: bool) -> Outcome:
         trainer, history = self._trainer, self._trainer.state.log_history
         with self._showing(step):
-            if decides and step > self._restored_step:
-                evaluate = partial(internals.evaluate_and_schedule, trainer, self._ignored_keys, is_start=not step)
+            if decides and not any((step, one.name) in self._restored for one in self._monitors):
+                evaluate = partial(internals.evaluate_and_schedule, trainer, self.ignored_keys, is_start=not step)
                 _, outcome = self._record(step, evaluate, decides=True)
             else:
                 length = len(history)
-                _, outcome = self._record(step, lambda: trainer.evaluate(ignore_keys=self._ignored_keys), decides=False)
+                _, outcome = self._record(step, lambda: trainer.evaluate(ignore_keys=self.ignored_keys), decides=False)
                 del history[length:]
         if decides:
-            self._note_best(outcome.result)
+            self._note_best(outcome.result, has_model=True)
         # A callback may add the monitored metric, such as a perplexity.
         return outcome._replace(is_complete=all(one.name in outcome.result.metrics for one in outcome.result.monitors))
 
-    def replay(self, result: Result) -> bool:
+    def is_restored(self, result: Result) -> bool:
+        logged = [name for call in result.calls if call.hook == "on_log" for name in call.values]
+        return bool(logged) and all((result.step, name) in self._restored for name in logged)
+
+    def replay(self, result: Result, *, has_model: bool) -> bool:
         trainer, stops = self._trainer, False
+        listeners = trainer.callback_handler.callbacks if self.trusts_script else find_listeners(trainer)
 
         def repeat(**_: object) -> dict[str, object]:
-            for hook, values in copy.deepcopy([call for call in result.calls if call.hook in _HOOKS]):
+            for hook, values in copy.deepcopy([call for call in result.calls if call.hook in RESULT_HOOKS]):
                 if hook == "on_log":
                     trainer.state.log_history.append({**values, "step": result.step})
                 event = getattr(trainer.callback_handler, hook)
-                trainer.control = event(trainer.args, trainer.state, trainer.control, values)
+                with replacing(trainer.callback_handler, callbacks=listeners):
+                    trainer.control = event(trainer.args, trainer.state, trainer.control, values)
             return dict(result.metrics)
 
-        if result.step > self._restored_step:
+        if not self.is_restored(result):
             with self._showing(result.step), replacing(trainer, evaluate=repeat):
                 internals.evaluate_and_schedule(trainer, None, is_start=not result.step)
                 stops = trainer.control.should_training_stop
-        self._note_best(result)
+        if result.model is not None or trainer.args.save_strategy == "no":  # otherwise no file here has this score
+            self._note_best(result, has_model=has_model)
         return stops
 
     def plan_saves(self, best: list[Result]) -> Mapping[int, Callable[[], None]]:
@@ -87,30 +100,48 @@ class TrainerEvaluator(plugin.Evaluator):
             return {}
         score = self._trainer.state.best_metric  # a model from before this run may be better
         steps = [one.step for one in best for monitor in self._monitors if one.numbers.get(monitor.name) == score]
-        return {step: partial(self._save_best, step) for step in steps[:1]}
+        return {step: partial(self._save_best, step) for step in steps[:1] if step != self._saved_step}
 
-    def _save_best(self, step: int) -> None:
-        trainer = self._trainer
-        trainer.state.best_model_checkpoint = os.path.join(trainer.args.output_dir or ".", f"checkpoint-{step}")
-        with self._showing(step):
-            internals.save_weights(trainer, trainer.state.best_model_checkpoint)
+    def _save_best(self, step: int, *, is_final: bool = True) -> None:
+        """Give the best checkpoint the scored weights. Training can't resume from a new one, so that comes last."""
+        trainer, has_score = self._trainer, False
+        folder = os.path.join(trainer.args.output_dir or ".", f"checkpoint-{step}")
+        with suppress(OSError, TypeError, ValueError):
+            saved = TrainerState.load_from_json(os.path.join(folder, "trainer_state.json"))
+            has_score = (saved.best_global_step, saved.best_metric) == (step, trainer.state.best_metric)
+        exists, has_score = broadcast_object_list([os.path.isdir(folder), has_score])
+        if is_final or has_score or (exists and not (trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled)):
+            trainer.state.best_model_checkpoint, self._saved_step = folder, step
+            if not has_score:
+                with self._showing(step):
+                    internals.save_weights(trainer, folder)
 
     def _record(self, step: int, evaluate: Callable[[], Any], *, decides: bool) -> tuple[Any, Outcome]:
         """Return what ``evaluate`` does, and its events. The callbacks get them only if it ``decides``."""
         trainer, handler, calls = self._trainer, self._trainer.callback_handler, list[Call]()
-        stock, was_stopping = {hook: getattr(handler, hook) for hook in _HOOKS}, trainer.control.should_training_stop
+        stock, was_stopping = (
+            {hook: getattr(handler, hook) for hook in RESULT_HOOKS},
+            trainer.control.should_training_stop,
+        )
 
         def note(hook: str, args: object, state: object, control: object, *given: Any, **named: Any) -> object:
-            calls.append(Call(hook, copy_metrics(given[0] if given else named.get("metrics", named.get("logs", {})))))
+            values = given[0] if given else named.get("metrics", named.get("logs", {}))
+            calls.append(Call(hook, copy_metrics(values)))
             with replacing(handler, **stock):  # what a callback logs itself, it logs on every node
-                return stock[hook](args, state, control, *given, **named) if decides else control
+                control = stock[hook](args, state, control, *given, **named) if decides else control
+            if hook == "on_evaluate":  # early stopping may need what another callback has added
+                calls[-1] = Call(hook, copy_metrics(values))
+            return control
 
-        with replacing(handler, **{hook: partial(note, hook) for hook in _HOOKS}), replacing(self, is_running=True):
+        with (
+            replacing(handler, **{hook: partial(note, hook) for hook in RESULT_HOOKS}),
+            self.running(trainer, "prediction_step"),
+        ):
             metrics = evaluate()
         result = Result(step, copy_metrics(metrics or {}), tuple(calls), self._monitors if step else ())
         return metrics, Outcome(result, trainer.control.should_training_stop and not was_stopping)
 
-    def _note_best(self, result: Result) -> None:
+    def _note_best(self, result: Result, *, has_model: bool) -> None:
         state = self._trainer.state
         for monitor in self._monitors if result.step else ():
             if not isinstance(score := result.metrics.get(monitor.name), int | float):
@@ -124,6 +155,8 @@ class TrainerEvaluator(plugin.Evaluator):
                 state.best_metric = score
                 if self._trainer.args.save_strategy != "no":
                     state.best_global_step = result.step
+                    if has_model:
+                        self._save_best(result.step, is_final=False)
 
     @contextmanager
     def _showing(self, step: int) -> Iterator[None]:
@@ -160,5 +193,6 @@ def _plan_evaluations(args: TrainingArguments, state: TrainerState, job: Job) ->
         last = job.steps if by_epoch and step >= job.steps else step - step % every
         return last if last >= first else 0
 
-    plan = EvaluationPlan(find_last, keeps_best=bool(args.metric_for_best_model))
+    keeps_best = bool(args.metric_for_best_model)
+    plan = EvaluationPlan(find_last, keeps_best=keeps_best, saves_best=keeps_best and args.save_strategy != "no")
     return plan.with_step(0) if args.eval_on_start else plan

@@ -9,6 +9,7 @@ import ctypes
 import functools
 import os
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from types import FrameType
@@ -29,6 +30,7 @@ Method: TypeAlias = Callable[..., object]
 RUN_EPOCH: Final = "_run_epoch"
 SAVE_CHECKPOINT: Final = "_save_checkpoint"
 EVALUATE: Final = "_evaluate"
+FINISH_STEP: Final = "_maybe_log_save_evaluate"
 DETERMINE_BEST: Final = "_determine_best_metric"
 WRITE_MODEL: Final = "_save"
 PUSH_CHECKPOINT: Final = "_push_from_checkpoint"
@@ -47,7 +49,7 @@ def check_version(trainer: Trainer, *, splits_work: bool) -> None:
             "Install a newer one that your other packages allow, such as transformers==4.56.2.",
         )
     loop = [RUN_EPOCH, "_tr_loss"] if version >= (5, 3) else ["get_batch_samples"]
-    names = [*loop, EVALUATE, "_load_rng_state", "_globalstep_last_logged"]
+    names = [*loop, EVALUATE, FINISH_STEP, DETERMINE_BEST, "_load_rng_state", "_globalstep_last_logged"]
     check_internals(trainer, names, "transformers", "4.56 to 5.24, or leave split_work out")
 
 
@@ -75,6 +77,11 @@ def find_caller(callback: TrainerCallback) -> Caller | None:
 def _callbacks_of(trainer: Trainer) -> list[TrainerCallback]:
     handler = getattr(trainer, "callback_handler", None)  # missing at the start of Trainer.__init__
     return handler.callbacks if handler is not None else []
+
+
+def find_end(trainer: Trainer) -> str:
+    """Return the name of the first method that the trainer calls after its loop, and that may change the model."""
+    return "_finalize_training" if hasattr(trainer, "_finalize_training") else "_load_best_model"
 
 
 def find_scheduler(trainer: Trainer) -> LRScheduler | None:
@@ -173,6 +180,12 @@ def find_ignored_keys(trainer: Trainer) -> list[str] | None:
 def evaluate_and_schedule(trainer: Trainer, ignored_keys: list[str] | None, *, is_start: bool) -> dict[str, float]:
     """Evaluate as the training loop does. After the start, that steps a scheduler which depends on metrics."""
     return trainer._evaluate(None, ignored_keys, skip_scheduler=is_start)
+
+
+def evaluate_and_save(trainer: Trainer, ignored_keys: list[str] | None) -> None:
+    """Do what ``trainer.control`` asks for after a step that has no loss to log."""
+    loss, epoch, trainer.control.should_log = get_loss_sum(trainer), int(trainer.state.epoch or 0), False
+    getattr(trainer, FINISH_STEP)(loss, None, trainer.model_wrapped, None, epoch, ignored_keys, time.time())
 
 
 def save_weights(trainer: Trainer, checkpoint: str) -> None:

@@ -41,8 +41,8 @@ class OlderLoop:
             if self._has_stepped and job.is_at_epoch_end:
                 trainer.control.should_epoch_stop = True
                 return [], None
-            if (batches := job.take_batches()) is None:
-                self._is_over = True
+            if not (batches := job.take_batches()):
+                self._is_over, trainer.control.should_epoch_stop = batches is None, True
                 set_loop_variables(trainer, step=0)  # otherwise the loop warns that it has no data
                 return [], None
             self._has_stepped = True

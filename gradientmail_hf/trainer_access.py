@@ -1,6 +1,6 @@
 """Describes a ``Trainer`` to its :class:`Training`, and refuses those that can't take part."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final, cast
 
 import torch.distributed as dist
@@ -37,6 +37,7 @@ class HfAccess(TorchAccess):
         trainer: Trainer,
         parts: Mapping[str, object],
         options: plugin.TrainerOptions,
+        training: plugin.Training,
         data_position: Callable[[], DataPosition],
         *,
         is_resumed: bool,
@@ -45,7 +46,7 @@ class HfAccess(TorchAccess):
         self._trainer, self.parts, self._data_position, self._is_resumed = trainer, parts, data_position, is_resumed
         self._step_hook: RemovableHandle | None = None
         self.skipped: FastForward | None = None
-        self.has_overflow = False
+        self._training, self.has_overflow = training, False
 
     def open_stage(self) -> plugin.NodeProcesses:
         self.close()
@@ -70,7 +71,7 @@ class HfAccess(TorchAccess):
         return self._trainer.state.global_step, self._trainer.state.max_steps
 
     def make_job(self) -> TrainerJob:
-        return TrainerJob(self._trainer, cast("Iterable[object]", self.parts["train_dataloader"]), self.tell)
+        return TrainerJob(self._trainer, self.parts, self, self._training)
 
     def skip_to(self, step: int) -> None:
         self.skipped = fast_forward_trainer(self._trainer, self.parts["train_dataloader"], step)

@@ -6,42 +6,39 @@ calls are held back, and made when it is there, with the counters of their step.
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 from gradientmail_core.plugin import Interval, replacing
+from gradientmail_core.plugin.torch import is_a
 from gradientmail_lightning import internals
-from gradientmail_lightning.metric_readers import is_monitoring, reads_metrics
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
 
-def do_nothing(*_: object, **__: object) -> None:
-    """Stands in for a hook that is held back."""
+def is_monitoring(callback: object) -> bool:
+    """Return whether this is one of Lightning's callbacks with a ``monitor``."""
+    is_stock = is_a(callback, "EarlyStopping") or is_a(callback, "ModelCheckpoint")
+    return is_stock and getattr(callback, "monitor", None) not in (None, "step", "epoch")
 
 
 class TrainerDecisions:
     """The decisions of a trainer in a job of so many ``steps``, of which it has ``trained`` some."""
 
     def __init__(self, trainer: "Trainer", trained: int, tell: Callable[[str], None]) -> None:
-        self._trainer, self._tell, module = trainer, tell, trainer.lightning_module
+        self._trainer, self._tell, module = trainer, cache(tell), trainer.lightning_module
         self.steps = 0
         self.reached = dict.fromkeys(("result", "step", "epoch"), trained)
         """Up to which step the trainer has got results, and has decided at the ends of steps and of epochs."""
         self.callbacks: list[Any] = [one for one in vars(trainer)["callbacks"] if is_monitoring(one)]
         configs = trainer.lr_scheduler_configs if module.automatic_optimization else []
         self.plateaus = [config for config in configs if config.reduce_on_plateau]
-        owners = (*vars(trainer)["callbacks"], module)
-        self.readers = [one for one in owners if reads_metrics(one, "on_train_epoch_end", "on_train_epoch_start")]
-        """The script's hooks between epochs that read metrics. They may do anything, so the node waits for these."""
         self.validated: set[str] | None = None
         """The names of the validation's metrics, once there was one."""
-        self.first_step: int | None = None
         self.own_loops: object = None
         """The trainer's real counters, while it shows others."""
         self.wants_stop = False
-        self._told: set[str] = set()
 
     @property
     def epoch_steps(self) -> int:
@@ -83,8 +80,15 @@ class TrainerDecisions:
     @contextmanager
     def ending_epoch(self, *, is_held_back: bool, is_alone: bool) -> Iterator[None]:
         """The context of the trainer's own end of an epoch."""
+        was_stopping = self._trainer.should_stop
+
+        @cache  # the script's hooks come before the first of Lightning's monitoring callbacks
+        def note_own_stop() -> None:
+            """A stop by a metric holds for the job, and one by the clock only for this node."""
+            self.wants_stop |= self._trainer.should_stop and not was_stopping and has_read()
 
         def end_epoch(callback: Any, stock: Callable[..., object], *arguments: object) -> None:
+            note_own_stop()
             is_shared = self.is_shared(callback.monitor)
             if not is_shared and not is_alone:  # a few steps of one node are too noisy to end the job
                 self._warn_about_own(type(callback).__name__, callback.monitor)
@@ -95,9 +99,9 @@ class TrainerDecisions:
         with ExitStack() as stack:
             for one in self.callbacks:
                 stack.enter_context(replacing(one, on_train_epoch_end=partial(end_epoch, one, one.on_train_epoch_end)))
-            for one in self.readers:
-                stack.enter_context(replacing(one, on_train_epoch_end=partial(self.watch_stop, one.on_train_epoch_end)))
+            has_read = stack.enter_context(internals.watching_metrics(self._trainer))
             yield
+            note_own_stop()
         for config in () if is_alone else self.find_own_plateaus():
             self._warn_about_own(type(config.scheduler).__name__, config.monitor)
 
@@ -122,25 +126,11 @@ class TrainerDecisions:
 
     def _end_epoch(self, step: int) -> None:
         trainer = self._trainer
-        if self.validated is not None and (self.first_step is None or step <= self.first_step):
-            for reader in self.readers:
-                self._repeat_missed_epoch(reader)
         for callback in self.callbacks:
             if callback.monitor in (self.validated or ()):
                 callback.on_train_epoch_end(trainer, trainer.lightning_module)
         if step % self.epoch_steps == 0:
             self._step_plateaus("epoch", step // self.epoch_steps)
-
-    def _repeat_missed_epoch(self, reader: Any) -> None:
-        module = self._trainer.lightning_module
-        try:
-            with replacing(module, log=do_nothing), replacing(reader, log=do_nothing):
-                reader.on_train_epoch_end(*(() if reader is module else (self._trainer, module)))
-        except Exception as error:  # it may need what this node would have trained in that epoch
-            self._tell_once(
-                f"{type(reader).__name__}.on_train_epoch_end failed for the epochs before this machine joined "
-                f"({error!r}), so it may decide differently here. Read the metrics in a callback's on_validation_end."
-            )
 
     def _step_plateaus(self, interval: str, count: int) -> None:
         trainer = self._trainer
@@ -154,12 +144,7 @@ class TrainerDecisions:
                 trainer.lightning_module.lr_scheduler_step(config.scheduler, metric)
 
     def _warn_about_own(self, name: str, monitor: str) -> None:
-        self._tell_once(
+        self._tell(
             f"{name} follows {monitor}, which each machine measures on its own steps, so it decides only for this "
             "machine. To decide for the job, let it monitor a metric of the validation."
         )
-
-    def _tell_once(self, text: str) -> None:
-        if text not in self._told:
-            self._told.add(text)
-            self._tell(text)

@@ -1,7 +1,7 @@
 """Lets a Lightning trainer make some of a job's validations, and decide by the results of all.
 
 The node that validates records what is logged. On the others, that reaches the loggers, ``callback_metrics``, and the
-callbacks that read metrics.
+callbacks that we know.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -13,31 +13,46 @@ import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from gradientmail_core import plugin
-from gradientmail_core.plugin import Call, EvaluationPlan, JobLoop, Monitor, Outcome, Result, copy_metrics, replacing
-from gradientmail_core.plugin.torch import is_a
+from gradientmail_core.plugin import (
+    Call,
+    EvaluationPlan,
+    JobLoop,
+    Monitor,
+    Outcome,
+    Result,
+    copy_metrics,
+    do_nothing,
+    replacing,
+)
+from gradientmail_core.plugin.torch import TorchAccess, TorchEvaluator, is_a
 from gradientmail_lightning import internals
-from gradientmail_lightning.decisions import TrainerDecisions, do_nothing
-from gradientmail_lightning.metric_readers import RESULT_HOOKS, only_reads_results
+from gradientmail_lightning.decisions import TrainerDecisions
+from gradientmail_lightning.script_hooks import RESULT_HOOKS, VALIDATING_HOOKS, find_own, saves_each_score
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
 
 
-class TrainerEvaluator(plugin.Evaluator):
-    """The validations of a trainer that is about to train ``job``. ``find_last`` is that of their plan."""
+class TrainerEvaluator(TorchEvaluator):
+    """The validations of a trainer that is about to train in ``loop``. ``find_last`` is that of their plan."""
 
     def __init__(
-        self, trainer: "Trainer", job: JobLoop, decisions: TrainerDecisions, find_last: Callable[[int], int]
+        self,
+        trainer: "Trainer",
+        loop: JobLoop,
+        access: TorchAccess,
+        decisions: TrainerDecisions,
+        find_last: Callable[[int], int],
     ) -> None:
-        self._trainer, self._job, self.decisions = trainer, job, decisions
+        super().__init__(loop, access)
+        self._trainer, self.decisions = trainer, decisions
         callbacks: list[Any] = vars(trainer)["callbacks"]
         self._checkpoints = [one for one in callbacks if is_a(one, "ModelCheckpoint")]
         self._ranking = [one for one in self._checkpoints if one in decisions.callbacks and one.save_top_k]
-        self._listeners = [one for one in callbacks if one in decisions.callbacks or only_reads_results(one)]
-        self.plan = EvaluationPlan(find_last, keeps_best=bool(decisions.callbacks))
+        self.plan = EvaluationPlan(find_last, keeps_best=bool(decisions.callbacks), saves_best=bool(self._ranking))
         self.decides_by_metrics = bool(decisions.callbacks or decisions.plateaus)
         self._validate_stock = trainer.fit_loop.epoch_loop.val_loop.run
-        self._is_held_back = False
+        self._is_held_back, self._offered = False, -2
 
     # -- the trainer's own times ---------------------------------------------------------------------------
 
@@ -58,39 +73,48 @@ class TrainerEvaluator(plugin.Evaluator):
 
     @property
     def _shared(self) -> plugin.SharedEvaluations:
-        assert self._job.shared.evaluations is not None, "it is attached only then"
-        return self._job.shared.evaluations
+        assert self._loop.shared.evaluations is not None, "it is attached only then"
+        return self._loop.shared.evaluations
+
+    @property
+    def _listeners(self) -> list[Any]:
+        """The callbacks that get a result without the validation. One that takes part in it may swap weights."""
+        trainer = self._trainer
+        own = find_own(trainer, *RESULT_HOOKS) if self.trusts_script else []
+        readers = [one for one in own if one not in find_own(trainer, *VALIDATING_HOOKS)]
+        return [one for one in vars(trainer)["callbacks"] if one in self.decisions.callbacks or one in readers]
 
     def _offer(self) -> None:
-        trainer, step = self._trainer, self._job.shared.position
+        trainer, step = self._trainer, self._loop.shared.position
+        offered, self._offered = self._offered, max(self._offered, trainer.fit_loop.total_batch_idx)
+        if offered == self._offered:  # the counter stands still
+            return
 
         def validate() -> Outcome:
             self._begin_result(step)
             result = self.decisions.watch_stop(partial(self._record, step, decides=True))
+            if not self._shared.is_alone:
+                self._save_by_steps()
             return Outcome(result, self.decisions.stops_at(step))
 
         with internals.interruptible_waits():
             if trainer.received_sigterm or self._shared.offer(step, validate):
+                if internals.is_accumulating(trainer):  # the step continues with the node's own parameters
+                    self._shared.release()
                 return
             internals.note_validation(trainer)
-            if step == self._job.shared.job.steps:
+            if step == self._loop.shared.job.steps:
                 self._shared.wait_for_results(step)
         for callback in self._find_own_callbacks():
             callback.on_validation_end(trainer, trainer.lightning_module)
 
     def _end_epoch(self, stock: Callable[[], None]) -> None:
-        decisions, step = self.decisions, self._job.shared.position
-        if decisions.readers and not self._trainer.received_sigterm:
-            with internals.interruptible_waits():
-                self._shared.wait_for_results(step)
+        decisions, step = self.decisions, self._loop.shared.position
         self._is_held_back = not self._take_turn("epoch", step)
         with decisions.ending_epoch(is_held_back=self._is_held_back, is_alone=self._shared.is_alone):
             stock()
         if decisions.stops_at(step):
             self._shared.stop(step)
-        if not self._trainer.fit_loop.done:  # a stop mustn't come when the next epoch has begun
-            with internals.interruptible_waits():
-                self._trainer.should_stop |= not self._job.wait_for_step()
 
     def _update_schedulers(self, stock: Callable[..., None], interval: str, update_plateau_schedulers: bool) -> None:
         configs = self._trainer.lr_scheduler_configs
@@ -98,7 +122,7 @@ class TrainerEvaluator(plugin.Evaluator):
             if interval == "step":
                 if internals.is_accumulating(self._trainer):
                     return
-                self._is_held_back = not self._take_turn("step", self._job.shared.position)
+                self._is_held_back = not self._take_turn("step", self._loop.shared.position)
             configs = self.decisions.find_own_plateaus() if self._is_held_back else configs
         with replacing(self._trainer.strategy, lr_scheduler_configs=configs):
             stock(interval, update_plateau_schedulers)
@@ -112,7 +136,7 @@ class TrainerEvaluator(plugin.Evaluator):
         decisions = self.decisions
         if decisions.reached[kind] >= step or self._shared.is_pending(step):
             return False
-        if self._job.shared.stop_step not in (None, step):
+        if self._loop.shared.stop_step not in (None, step):
             return False
         decisions.catch_up(step - 1)
         decisions.reached[kind] = step
@@ -144,37 +168,26 @@ class TrainerEvaluator(plugin.Evaluator):
             decisions.catch_up(step)
         return Outcome(result, decisions.stops_at(step))
 
-    def replay(self, result: Result) -> bool:
+    def is_restored(self, result: Result) -> bool:
+        return result.step <= self.decisions.reached["result"]
+
+    def replay(self, result: Result, *, has_model: bool) -> bool:
         trainer, decisions, is_new = self._trainer, self.decisions, self._begin_result(result.step)
         tensors = _make_tensors(result.metrics, trainer.strategy.root_device)
         trainer.callback_metrics.update(tensors)
         decisions.validated = {*(decisions.validated or ()), *tensors}
         if not is_new:
             return False
-        with decisions.showing(result.step), internals.validating(trainer):
-            for call in result.calls:
-                self._repeat(call)
-            self._notify(self._listeners)
-        decisions.catch_up(result.step)
+        with ExitStack() as stack:
+            for one in () if has_model else self._ranking:
+                if not (self.trusts_script and saves_each_score(one)):
+                    stack.enter_context(internals.without_ranking(one))
+            with decisions.showing(result.step), internals.validating(trainer):
+                for call in result.calls:
+                    self._repeat(call)
+                self._notify(self._listeners)
+            decisions.catch_up(result.step)
         return decisions.stops_at(result.step)
-
-    def plan_saves(self, best: list[Result]) -> Mapping[int, Callable[[], None]]:
-        files: dict[int, dict[str, bool]] = {}
-        for callback in self._ranking:
-            results = plugin.rank_results(best, _describe_monitor(callback))
-            for path, score in callback.best_k_models.items():
-                same = (
-                    one for one in results if score.new_tensor(one.numbers.get(callback.monitor, torch.nan)) == score
-                )
-                if (result := next(same, None)) is not None:
-                    results.remove(result)
-                    files.setdefault(result.step, {})[path] = callback.save_weights_only
-        return {step: partial(self._save, step, paths) for step, paths in files.items()}
-
-    def _save(self, step: int, paths: Mapping[str, bool]) -> None:
-        with self.decisions.showing(step):
-            for path, weights_only in paths.items():
-                self._trainer.save_checkpoint(path, weights_only=weights_only)
 
     def _begin_result(self, step: int) -> bool:
         """Decide up to a new result. Return False if the trainer's checkpoint has this one already."""
@@ -205,7 +218,11 @@ class TrainerEvaluator(plugin.Evaluator):
                 hook()
 
         hooks = {name: partial(watch, getattr(module, name)) for name in RESULT_HOOKS if self._find_plateaus()}
-        with internals.filtering_logs(trainer, log), replacing(module, **hooks), replacing(self, is_running=True):
+        with (
+            internals.filtering_logs(trainer, log),
+            replacing(module, **hooks),
+            self.running(trainer.strategy, "validation_step"),
+        ):
             self._validate_stock()
         metrics = {name: value for name, value in trainer.callback_metrics.items() if before.get(name) is not value}
         if decides:
@@ -235,8 +252,11 @@ class TrainerEvaluator(plugin.Evaluator):
     def _notify(self, callbacks: list[Any]) -> None:
         own = self._find_own_callbacks()
         internals.end_validation(self._trainer, [one for one in callbacks if one not in own])
+        self._save_by_steps()
+
+    def _save_by_steps(self) -> None:
         for one in self._ranking:
-            if not one.every_n_epochs and one not in own:
+            if not one.every_n_epochs and self.decisions.is_shared(one.monitor):
                 internals.save_if_best(self._trainer, one)
 
     def _find_plateaus(self) -> dict[int, ReduceLROnPlateau]:

@@ -9,8 +9,9 @@ import signal
 from typing import TYPE_CHECKING
 
 from gradientmail_lightning.checkpoint_directories import CheckpointDirectories
-from gradientmail_lightning.internals import outlive_other_processes, share_sigterm, starts_batch_norm_epoch
+from gradientmail_lightning.internals import count_trained_epochs, outlive_other_processes, share_sigterm
 from gradientmail_lightning.remote_checkpoint_contents import NODE_STATE
+from gradientmail_lightning.script_hooks import END, ZERO_GRAD
 from gradientmail_lightning.strategy import GradientMailMixin
 
 if TYPE_CHECKING:
@@ -50,27 +51,39 @@ class SessionHooks:
 
     def on_train_epoch_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Leave before stochastic weight averaging replaces the model, for an epoch that only updates BatchNorm."""
-        if any(starts_batch_norm_epoch(callback, trainer.current_epoch) for callback in trainer.callbacks):  # type: ignore[attr-defined]  # set later
+        if trainer.current_epoch >= count_trained_epochs(trainer):
             self._strategy.leave_run()
 
     def on_train_batch_start(
         self, trainer: "Trainer", pl_module: "LightningModule", batch: object, batch_idx: int
     ) -> None:
         """Count the batch now, because the module may change it."""
-        self._strategy.count_batch(trainer, batch, is_first=batch_idx == 0)
+        if (job := self._strategy._job) is None or not job.is_following:
+            self._strategy.count_batch(trainer, batch, is_first=batch_idx == 0)
+        if job is not None:
+            job.begin_batch(batch, batch_idx)
+
+    def on_before_zero_grad(self, trainer: "Trainer", pl_module: "LightningModule", optimizer: object) -> None:
+        """Let the others see each step of a job once. Many update a moving average here."""
         if (job := self._strategy._job) is not None:
-            job.steps.catch_up_before(batch, batch_idx)
+            job.hooks.prepare(ZERO_GRAD, optimizer, is_followed=job.is_following)
+
+    def on_before_backward(self, trainer: "Trainer", pl_module: "LightningModule", loss: object) -> None:
+        """Continue the training step with the counter that it has begun with."""
+        if (job := self._strategy._job) is not None and pl_module.automatic_optimization:
+            job.hooks.show_missed()
 
     def on_train_batch_end(
         self, trainer: "Trainer", pl_module: "LightningModule", outputs: object, batch: object, batch_idx: int
     ) -> None:
         """Step the session here: in manual optimization, gradients may be in use until now."""
         if (job := self._strategy._job) is not None:
-            job.steps.show_own()
-        self._strategy.report_loss(trainer, outputs)
-        self._strategy.finish_batch(trainer, pl_module, batch)
-        if job is not None and not job.batches_left:
-            job.steps.catch_up_after(outputs, batch, batch_idx)
+            job.end_batch(outputs)
+        if job is None or not job.is_following:
+            self._strategy.report_loss(trainer, outputs)
+            self._strategy.finish_batch(trainer, pl_module, batch)
+        if job is not None:
+            job.hooks.prepare(END, outputs, batch, batch_idx, is_followed=job.is_following)
 
     def on_train_end(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Leave the run, before other callbacks copy or save the final model."""

@@ -1,17 +1,19 @@
 """Everything that the strategies use of Lightning beyond its public interface."""
 
+import math
 import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
-from gradientmail_core.plugin import TERMINATION, check_internals, replacing
+from gradientmail_core.plugin import TERMINATION, check_internals, do_nothing, replacing
 from gradientmail_core.plugin.torch import is_a
 
 if TYPE_CHECKING:
@@ -32,6 +34,7 @@ _NAMES: Final = (
     "fit_loop.epoch_loop._batches_that_stepped",
     "fit_loop.epoch_loop._should_accumulate",
     "fit_loop.epoch_loop.automatic_optimization._make_zero_grad_fn",
+    "fit_loop.epoch_loop.automatic_optimization._on_before_zero_grad",
 )
 
 
@@ -44,7 +47,7 @@ def replace_strategy(trainer: "Trainer", strategy: object) -> None:
 
 def find_trainer(module: "LightningModule") -> "Trainer | None":
     """Return the module's trainer, if any. Raises :class:`ConfigurationError` if it lacks a name that is used here."""
-    check_internals(module, ["_trainer"], "lightning", VERSIONS)
+    check_internals(module, ["_trainer", "_on_before_batch_transfer", "_current_fx_name"], "lightning", VERSIONS)
     if module._trainer is not None:
         check_internals(module._trainer, _NAMES, "lightning", VERSIONS)
     return module._trainer
@@ -150,6 +153,38 @@ def reset_accumulation(trainer: "Trainer") -> None:
     trainer.fit_loop.epoch_loop.__dict__.pop("_should_accumulate", None)
 
 
+@contextmanager
+def keeping_batch(trainer: "Trainer") -> Iterator[None]:
+    """Within this context, Lightning takes a batch as it is, because it was prepared and moved before."""
+    with (
+        replacing(trainer.lightning_module, _on_before_batch_transfer=lambda batch, **_: batch),
+        replacing(trainer.strategy, batch_to_device=lambda batch, **_: batch),
+    ):
+        yield
+
+
+def skipping_optimization(
+    trainer: "Trainer", outputs: object, *, begins_step: bool, ends_step: bool
+) -> AbstractContextManager[None]:
+    """Within this context, a batch only gives these ``outputs``, and moves the counters."""
+    loop, is_automatic = trainer.fit_loop.epoch_loop, trainer.lightning_module.automatic_optimization
+
+    def run(*_: object) -> object:
+        if begins_step and is_automatic:
+            loop.automatic_optimization._on_before_zero_grad(trainer.optimizers[0])
+        with replacing(loop, _batches_that_stepped=0):  # Lightning counts these later
+            add_steps(trainer, ends_step)
+        return outputs
+
+    return replacing(loop.automatic_optimization if is_automatic else loop.manual_optimization, run=run)
+
+
+def describe_batch(batch: object) -> list[tuple[int, int]]:
+    """Return something that changes if a part of the batch is replaced, or changed in place."""
+    parts = tree_leaves(dict(batch) if isinstance(batch, Mapping) else batch)
+    return [(id(part), part._version if is_a(part, "Tensor") and not part.is_inference() else 0) for part in parts]
+
+
 def list_save_intervals(trainer: "Trainer") -> list[int]:
     """Return the ``every_n_train_steps`` of each checkpoint callback, or 0."""
     return [getattr(callback, "_every_n_train_steps", 0) for callback in trainer.checkpoint_callbacks]
@@ -238,6 +273,33 @@ def save_if_best(trainer: "Trainer", callback: Any) -> None:
     callback._save_last_checkpoint(trainer, metrics)
 
 
+def without_ranking(callback: object) -> AbstractContextManager[None]:
+    """Within this context, a ``ModelCheckpoint`` saves no file for a score."""
+    return replacing(callback, _save_topk_checkpoint=do_nothing)
+
+
+class _WatchedMetrics(dict[str, Any]):
+    is_read = False
+
+    def __getitem__(self, name: str) -> Any:
+        self.is_read = True
+        return super().__getitem__(name)
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return self[name] if name in self else default  # noqa: SIM401
+
+
+@contextmanager
+def watching_metrics(trainer: "Trainer") -> Iterator[Callable[[], bool]]:
+    """Gives a function that returns whether a metric was read within this context."""
+    connector, names = trainer._logger_connector, ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
+    watched = {name: _WatchedMetrics(getattr(connector, name)) for name in names}
+    with replacing(connector, **watched):
+        yield lambda: any(one.is_read for one in watched.values())
+    for name, metrics in watched.items():
+        getattr(connector, name).update(metrics)
+
+
 def dump_checkpoint(trainer: "Trainer") -> dict[str, Any]:
     """Return what a checkpoint file would contain."""
     return trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
@@ -283,10 +345,10 @@ def count_epoch_batches(trainer: "Trainer") -> int:
     return trained if trained < trainer.num_training_batches else 0
 
 
-def starts_batch_norm_epoch(callback: object, epoch: int) -> bool:
-    """Whether ``callback`` is a ``StochasticWeightAveraging`` that adds an epoch for BatchNorm's statistics now."""
-    has_batch_norm = getattr(callback, "_model_contains_batch_norm", False)
-    return bool(has_batch_norm) and epoch == getattr(callback, "swa_end", -2) + 1
+def count_trained_epochs(trainer: "Trainer") -> float:
+    """Return ``max_epochs``, without the one that ``StochasticWeightAveraging`` adds for BatchNorm's statistics."""
+    is_added = any(getattr(one, "_model_contains_batch_norm", False) for one in vars(trainer)["callbacks"])
+    return math.inf if trainer.max_epochs is None or trainer.max_epochs < 0 else trainer.max_epochs - is_added
 
 
 def _add(counters: object, count: int) -> None:

@@ -1,18 +1,20 @@
 """Lets a Lightning trainer train its share of a job (``split_work``).
 
-Before the first batch of each step is fetched, the trainer's counters and schedules are moved to where the job is.
-Lightning then steps, logs, validates, saves and ends epochs as usual.
+Lightning's loop passes through every step of the job. For those of other nodes, it gets this node's last batch again,
+and skips the optimization. So it schedules, logs, validates, saves and ends epochs as usual.
 """
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import ExitStack
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan, Saving
+from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan, Saving, Training, replacing
 from gradientmail_core.plugin.torch import (
     ScriptSchedules,
+    TorchAccess,
     TrainerSchedules,
     count_dataset,
     find_ranks,
@@ -23,7 +25,7 @@ from gradientmail_lightning import internals
 from gradientmail_lightning.decisions import TrainerDecisions
 from gradientmail_lightning.evaluations import TrainerEvaluator
 from gradientmail_lightning.late_join import step_scheduler
-from gradientmail_lightning.skipped_steps import TrainerSteps
+from gradientmail_lightning.script_hooks import START, ScriptHooks, find_own, find_unknown
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -77,14 +79,15 @@ class JobLoader:
 class TrainerJob(JobLoop):
     """The job of a trainer that is about to train.
 
-    ``begin_epoch`` is called before the first step of each epoch. Raises :class:`ConfigurationError` if the steps can't
-    be shared.
+    ``validation_state`` collects the attributes that validations change. Raises :class:`ConfigurationError` if the
+    steps can't be shared.
     """
 
     evaluator: TrainerEvaluator
 
-    def __init__(self, trainer: "Trainer", begin_epoch: Callable[[], None], tell: Callable[[str], None]) -> None:
-        self._begin_epoch, self.steps = begin_epoch, TrainerSteps(trainer, tell)
+    def __init__(self, trainer: "Trainer", access: TorchAccess, training: Training, validation_state: set[str]) -> None:
+        self._access, self._training, self._validation_state = access, training, validation_state
+        self.hooks = ScriptHooks(trainer, access.tell)
         self._trainer, self._loop, self._loader = trainer, trainer.fit_loop.epoch_loop, _find_loader(trainer)
         self._is_automatic = trainer.lightning_module.automatic_optimization
         self._optimizer_steps = internals.count_optimizers(trainer)
@@ -92,7 +95,7 @@ class TrainerJob(JobLoop):
         self._epoch_steps = -(-self._batches // self._accumulate)
         steps = min(
             math.inf if trainer.max_steps < 0 else -(-trainer.max_steps // self._optimizer_steps),
-            math.inf if (trainer.max_epochs or -1) < 0 else cast(int, trainer.max_epochs) * self._epoch_steps,
+            internals.count_trained_epochs(trainer) * self._epoch_steps,
         )
         if steps == math.inf:
             raise ConfigurationError("split_work needs to know when training ends.", "Set max_steps or max_epochs.")
@@ -107,8 +110,11 @@ class TrainerJob(JobLoop):
         )
         self.batches_left = self._batches_read = 0
         self._is_in_step = False
-        self.decisions = TrainerDecisions(trainer, self._position, tell)
-        self._attached = ExitStack()
+        self.decisions = TrainerDecisions(trainer, self._position, access.tell)
+        self._attached, self._until_start, self._until_end = ExitStack(), ExitStack(), ExitStack()
+        self.is_following = False
+        """Whether another node has trained the current batch."""
+        self._last_batch = self._last_outputs = cast(object, None)
 
     def describe(self) -> JobPlan:
         source = open_loader(
@@ -128,7 +134,7 @@ class TrainerJob(JobLoop):
             internals.set_epoch_length(self._trainer, self._batches)
         self.decisions.steps, every = self._job.steps, self._trainer.val_check_batch
         self._validation_batches = int(every or 0) if self._trainer.enable_validation and every != math.inf else 0
-        self.evaluator = TrainerEvaluator(self._trainer, self, self.decisions, self._find_validation)
+        self.evaluator = TrainerEvaluator(self._trainer, self, self._access, self.decisions, self._find_validation)
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
@@ -138,64 +144,128 @@ class TrainerJob(JobLoop):
             internals.set_accumulation(self._trainer, lambda: self._batches_read == 1, lambda: self.batches_left > 0)
         if self.shared.evaluations is not None:
             self._attached.enter_context(self.evaluator.attached())
+        fit = self._trainer.fit_loop
+        self._attached.enter_context(replacing(fit, on_advance_end=partial(self._end_epoch, fit.on_advance_end)))
         super().begin()
         self._skip_to_job()
 
     def catch_up(self) -> None:
         """When all callbacks have begun, give them the job's results so far, and wait for the first step."""
-        with internals.interruptible_waits():
-            self._trainer.should_stop |= not self.shared.wait_for_step()
+        self._trainer.should_stop |= not self._training.wait_for_step()
         self._skip_to_job()
-        self.decisions.first_step = self._position
+        self.hooks.throw_epoch_switches()
+        adapter, is_inside = self._access.adapter, self._position % self._epoch_steps > 0
+        if (
+            adapter is not None
+            and is_inside
+            and not self._trainer.should_stop
+            and find_own(self._trainer, "on_train_epoch_start")
+        ):
+            # That hook prepares this process for the epoch, but the run's weights have its changes already.
+            self._until_end.callback(adapter.restore, adapter.backup())
+
+    def find_unknown(self) -> list[str]:
+        return find_unknown(self._trainer) or sorted(self._validation_state)
+
+    def begin_batch(self, batch: object, index: int) -> None:
+        """Call this before the others' ``on_train_batch_start``."""
+        self._until_start.close()
+        self._last_batch = batch
+        self.hooks.prepare(START, batch, index, is_followed=self.is_following)
+
+    def end_batch(self, outputs: object) -> None:
+        """Call this when the batch is trained."""
+        self._last_outputs = outputs
+        self._release()
 
     def finish_step(self) -> None:
         self._is_in_step = False
-        self.steps.show_own(ends_step=True)
+        self._release()
         if isinstance(self._schedules, ScriptSchedules):
             self._schedules.finish_step(is_usual=not self._trainer.is_last_batch)
         self.shared.finish_step()
 
-    def wait_for_step(self) -> bool:
-        """Return whether there is a step to train, or else wait for the job's end."""
-        has_step, position = self.shared.wait_for_step(), self.shared.position
-        if not has_step:
-            # In manual optimization, the counter lacks the steps that an optimizer has left out.
-            self._trainer.should_stop |= position > self._position or not self._is_automatic
-            self._trainer.should_stop |= self.shared.stop_step is not None
-            self._move_to(position)
-        elif position < self._position:  # the trainer was about to end
+    def wait_at_end(self) -> None:
+        if not self.shared.wait_for_step():
+            self._end()
+        elif (position := self.shared.position) < self._position:
             self._move_to(position)
             self._move_batches(position + 1, 1)
             internals.continue_epoch(self._trainer)
+
+    def _wait_for_step(self) -> bool:
+        self._release()
+        if not (has_step := self._training.wait_for_step()):
+            self._end()
         return has_step
+
+    def _end(self) -> None:
+        # In manual optimization, the counter lacks the steps that an optimizer has left out.
+        is_short = self.shared.position > self._position or (not self._is_automatic and self._trainer.max_steps >= 0)
+        self._trainer.should_stop |= is_short or self.shared.stop_step is not None
+        self._move_to(self.shared.position)
+
+    def _end_epoch(self, stock: Callable[[], None]) -> None:
+        self._release()
+        if self.is_following:  # this node may have trained no batch of the epoch
+            self.hooks.tolerate(find_own(self._trainer, "on_train_epoch_end"), "on_train_epoch_end")
+        stock()
+        if not self._trainer.fit_loop.done:  # a stop mustn't come when the next epoch has begun
+            has_further = self._trainer.current_epoch < internals.count_trained_epochs(self._trainer)
+            if not self._wait_for_step() and has_further:
+                self._trainer.should_stop = True
+
+    def _release(self) -> None:
+        self._until_start.close()
+        self._until_end.close()
+        self.hooks.release()
 
     def close(self) -> None:
         """Give the trainer its own loader and accumulation back, and release the loader's workers."""
-        self.steps.show_own()
+        self._release()
         self._attached.close()
         if (step := self.shared.stop_step) is not None and step != self._position:  # the model is that of this step
             self._move_steps(step)
             self._move_epochs(-(-step // self._epoch_steps))
-        self._loader.job_batches = None
+        self._loader.job_batches = self._last_batch = self._last_outputs = None
         internals.reset_accumulation(self._trainer)
         super().close()
 
     def _read_batches(self) -> Iterator[object]:
-        while True:
-            if self._loop.batch_progress.current.ready == 0:
-                self._begin_epoch()
-            if not self.wait_for_step():
-                return
+        while self._wait_for_step():
+            if self.shared.is_behind:
+                self.shared.position += 1
+                yield from self._follow_batches(self._begin_step(), 0)
+                continue
             step = self.shared.begin_step()
-            self._schedules.begin_step(self.shared.position)
-            self._move_steps(self.shared.position - 1)
-            self._position += 1
+            usual = self._begin_step()
+            if self.shared.data.has_jumped and self._last_batch is not None:  # an epoch's short step can come anywhere
+                yield from self._follow_batches(usual, step.count)
             self._move_batches(self._position, step.count)
+            self.is_following, self.hooks.shown = False, self.hooks.missed.begin_step(self._trainer.global_step)
             for self._batches_read, batch in enumerate(step.batches, 1):
                 self.batches_left, self._is_in_step = step.count - self._batches_read, True
                 yield batch
             if self._is_in_step:  # Lightning calls no hook after a batch that is None or that the module skips
                 self.finish_step()
+
+    def _begin_step(self) -> int:
+        """Move the trainer to the start of the step, and return how many batches that has on one machine."""
+        self._schedules.begin_step(self.shared.position)
+        self._move_steps(self.shared.position - 1)
+        before, self._position = self._position % self._epoch_steps * self._accumulate, self._position + 1
+        return min(self._accumulate, self._batches - before)
+
+    def _follow_batches(self, count: int, own: int) -> Iterator[object]:
+        """Yield stand-ins for the ``count`` batches of a step, except for its last ``own`` ones."""
+        self._move_batches(self._position, count)
+        for self.batches_left in reversed(range(own, count)):
+            place = {"begins_step": not own and self.batches_left == count - 1, "ends_step": not self.batches_left}
+            self.is_following = True
+            self._until_start.enter_context(internals.keeping_batch(self._trainer))
+            self._until_end.enter_context(internals.skipping_optimization(self._trainer, self._last_outputs, **place))
+            yield self._last_batch
+            self._release()
 
     # -- Lightning's counters ------------------------------------------------------------------------------
 
@@ -269,7 +339,7 @@ class TrainerJob(JobLoop):
         if trainer.enable_validation and trainer.val_check_batch not in (None, math.inf):
             period = 0 if trainer.check_val_every_n_epoch is None else self._epoch_steps
             intervals.append(Interval(cast(int, trainer.val_check_batch) / self._accumulate, period))
-        return [*intervals, AwaitedSteps(is_awaited=self.steps.is_awaited)]
+        return [*intervals, AwaitedSteps(is_awaited=self.hooks.missed.is_awaited)]
 
 
 def _find_loader(trainer: "Trainer") -> JobLoader:

@@ -45,6 +45,7 @@ from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.global_batch_order import follow_common_order
 from gradientmail_lightning.late_join import count_steps, fast_forward_trainer
 from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, TrainerCheckpoint
+from gradientmail_lightning.script_hooks import watching_state
 from gradientmail_lightning.shared_datasets import SharedDatasets
 from gradientmail_lightning.split_work import JobLoader, TrainerJob
 
@@ -140,6 +141,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         self._skipped_batches = 0
         self._searches_rate = self._joins_late = False
         self._evaluation = ExitStack()
+        self._validation_state: set[str] = set()
         self._may_join_for_data = self._joined_for_data = False
         self._saved_files: dict[str, SavedFile] = {}
         self._loaded_state: Mapping[str, object] = {}
@@ -199,8 +201,8 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
     def on_train_batch_start(self, batch: object, batch_idx: int) -> None:
         """The stock hook, which is the last one before the training step."""
         super().on_train_batch_start(batch, batch_idx)
-        if self._job is not None:
-            self._job.steps.show(self._job.steps.shown)
+        if self._job is not None and not self._job.is_following:
+            self._job.hooks.show_missed(batch)
 
     def training_step(self, *args: object, **kwargs: object) -> "STEP_OUTPUT":
         """Run the module's step, with random numbers that no other step of a shared job has."""
@@ -376,6 +378,8 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         if is_alone and self.evaluates_committed:
             self._training.open(LightningAccess(trainer, self))
         self._evaluation.enter_context(self._training.evaluation())
+        if self.split_work:
+            self._evaluation.enter_context(watching_state(trainer.lightning_module, self._validation_state))
 
     def end_evaluation(self) -> None:
         """Restore the node's own parameters, bit for bit."""
@@ -476,10 +480,10 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             self._log_info("fast_dev_run doesn't join the run")
             return
         loaded, self._loaded_state = self._loaded_state, {}
-        job = TrainerJob(trainer, self._training.follow_unfreezing, self._tell) if self.split_work else None
-        if job is not None:
-            job.decisions.restore(loaded.get("decisions"))
-        access, self._steps = LightningAccess(trainer, self, job), 0
+        access, self._steps = LightningAccess(trainer, self), 0
+        if self.split_work:
+            access.job = TrainerJob(trainer, access, self._training, self._validation_state)
+            access.job.decisions.restore(loaded.get("decisions"))
         # With remote checkpoints, a new strategy stands for a restart, also if none of them is usable.
         is_restart = self.remote_checkpoint_every is not None and self._remote_checkpoint.is_unused
         self._training.join(
@@ -606,9 +610,10 @@ class LightningAccess(TorchAccess):
 
     handles_sigterm = True
 
-    def __init__(self, trainer: "Trainer", strategy: GradientMailMixin, job: TrainerJob | None = None) -> None:
+    def __init__(self, trainer: "Trainer", strategy: GradientMailMixin) -> None:
         super().__init__(trainer.lightning_module, strategy)
-        self._trainer, self._strategy, self._job, self.checkpoint = trainer, strategy, job, strategy._remote_checkpoint
+        self._trainer, self._strategy, self.checkpoint = trainer, strategy, strategy._remote_checkpoint
+        self.job: TrainerJob | None = None
 
     def open_stage(self) -> plugin.NodeProcesses:
         strategy, is_later = self._strategy, self.adapter is not None
@@ -624,8 +629,8 @@ class LightningAccess(TorchAccess):
         return count_steps(self._trainer)
 
     def make_job(self) -> TrainerJob:
-        assert self._job is not None, "it is made before joining, so that a trainer that can't share leaves no run"
-        return self._job
+        assert self.job is not None, "it is made before joining, so that a trainer that can't share leaves no run"
+        return self.job
 
     def skip_to(self, step: int) -> None:
         self._strategy._skipped_batches, self._strategy._is_moved = fast_forward_trainer(self._trainer, step), True

@@ -75,6 +75,9 @@ class NodeCallback(TrainingCallback):
         self._sees_batches = False
         self._counted_iterations = 0
         self._reported_tokens = 0
+        self._last_report: Mapping[str, float] = {}
+        if job is not None:
+            job.follow = self._repeat_report
 
     # -- called by mlx-lm ----------------------------------------------------------------------------------
 
@@ -110,17 +113,28 @@ class NodeCallback(TrainingCallback):
         metrics = self._node.metrics()
         if metrics:
             print(f"GradientMail: {_summarize(metrics)}", flush=True)
-        if self._next_callback is not None:
-            named = {plugin.METRIC_PREFIX + name: value for name, value in metrics.items()}
-            self._next_callback.on_train_loss_report(
-                {**train_info, "iteration": self._previous_iterations + iteration, **named}
-            )
+        named = {plugin.METRIC_PREFIX + name: value for name, value in metrics.items()}
+        if is_last or iteration < self._args.iters:  # a step may follow what seemed to be this node's last one
+            self._pass_on({**train_info, "iteration": self._previous_iterations + iteration, **named})
+
+    def _repeat_report(self, until: int) -> None:
+        """Make the reports that are due in a step of another node, with this one's latest numbers."""
+        for iteration in range(until - self._args.grad_accumulation_steps + 1, until + 1) if self._last_report else ():
+            if iteration % self._args.steps_per_report == 0 or iteration == self._args.iters:
+                self._pass_on({**self._last_report, "iteration": iteration})
+
+    def _pass_on(self, report: Mapping[str, float]) -> None:
+        if self._next_callback is not None and report["iteration"] > self._last_report.get("iteration", 0):
+            self._last_report = report
+            self._next_callback.on_train_loss_report(dict(report))
 
     def on_val_loss_report(self, val_info: Mapping[str, float]) -> None:
         """Pass the report on."""
         if self._next_callback is not None and not (self._job is not None and self._job.is_validation_deferred):
             iteration = self._previous_iterations + int(val_info["iteration"])
             self._next_callback.on_val_loss_report({**val_info, "iteration": iteration})
+        if self._job is not None and self._job.shared.evaluations is not None:
+            self._job.shared.evaluations.release()
 
     # -- batches -------------------------------------------------------------------------------------------
 

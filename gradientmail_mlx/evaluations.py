@@ -1,10 +1,13 @@
 """Lets mlx-lm's ``train`` make some of a job's validations, and report the results of all."""
 
 import math
-from collections.abc import Callable
+import time
+from collections.abc import Callable, MutableMapping
+from dataclasses import replace
 from typing import Any, Final
 
 from mlx.nn import Module
+from mlx.optimizers import Optimizer
 from mlx_lm.tuner import trainer as stock
 from mlx_lm.tuner.callbacks import TrainingCallback
 
@@ -20,11 +23,16 @@ class TrainerEvaluator(plugin.Evaluator):
     decides_at_once = False  # a callback can only stop with an exception, and all nodes should get to raise it
 
     def __init__(
-        self, model: Module, args: stock.TrainingArgs, callback: TrainingCallback | None, **arguments: Any
+        self,
+        model: Module,
+        optimizer: Optimizer,
+        args: stock.TrainingArgs,
+        callback: TrainingCallback | None,
+        **arguments: Any,
     ) -> None:
         self._model, self._callback, self._accumulate = model, callback, args.grad_accumulation_steps
         sizes = {"batch_size": args.batch_size, "num_batches": args.val_batches, "max_seq_length": args.max_seq_length}
-        self._arguments = arguments | sizes
+        self._optimizer, self._arguments = optimizer, arguments | sizes
         self._args, regular = args, plugin.Interval(args.steps_per_eval / self._accumulate)
         self.plan = EvaluationPlan(regular.last_until, frozenset({0, self._find_step(args.iters)}), keeps_best=True)
         if args.steps_per_eval == self._accumulate == 1 < args.iters:  # the first iteration's is that of step 0
@@ -41,24 +49,48 @@ class TrainerEvaluator(plugin.Evaluator):
             losses[0] = stock.evaluate(**arguments)
             return _describe(step, losses[0])
 
-        self.is_deferred = not shared.offer(step, evaluate)
+        self.is_deferred = self._is_by_all(shared) or not shared.offer(step, evaluate)
         return losses[0]
+
+    def finish_step(self, shared: plugin.SharedEvaluations, step: int) -> None:
+        """If all nodes validate after ``step``, do that and report it."""
+
+        def evaluate() -> Outcome:
+            started_at, outcome = time.monotonic(), self.evaluate(step, decides=True)
+            self._report(replace(outcome.result, seconds=time.monotonic() - started_at), self._callback)
+            return outcome
+
+        if self.plan.between(step - 1, step) and step != self.decided_step and self._is_by_all(shared):
+            shared.offer(step, evaluate)
+
+    def find_unknown(self) -> list[str]:
+        callback, hooks = self._callback, ("on_val_loss_report", "on_train_loss_report")
+        while callback is not None and not any(plugin.overrides(callback, hook, ("mlx_lm.",)) for hook in hooks):
+            callback = getattr(callback, "wrapped_callback", None)
+        return [] if callback is None else [type(callback).__name__]
+
+    def list_rates(self) -> list[tuple[MutableMapping[str, Any], str]]:
+        return [(one.state, "learning_rate") for one in getattr(self._optimizer, "optimizers", [self._optimizer])]
 
     def evaluate(self, step: int, *, decides: bool) -> Outcome:
         loss = stock.evaluate(model=self._model, **self._arguments)
         self._model.train()
         return _describe(step, loss)
 
-    def replay(self, result: Result) -> bool:
+    def replay(self, result: Result, *, has_model: bool) -> bool:
+        self._report(result, self._callback if self.trusts_script or not self.find_unknown() else None)
+        return False
+
+    def _is_by_all(self, shared: plugin.SharedEvaluations) -> bool:
+        return bool(shared.find_unknown()) and not shared.is_alone
+
+    def _report(self, result: Result, callback: TrainingCallback | None) -> None:
         end = result.step * self._accumulate
         iteration = end if end == self._args.iters else max(end - end % self._args.steps_per_eval, 1)
         loss = result.numbers.get(_LOSS.name, math.nan)
         self.show(iteration, loss, result.seconds)
-        if self._callback is not None:
-            self._callback.on_val_loss_report(
-                {"iteration": iteration - 1, "val_loss": loss, "val_time": result.seconds}
-            )
-        return False
+        if callback is not None:
+            callback.on_val_loss_report({"iteration": iteration - 1, "val_loss": loss, "val_time": result.seconds})
 
     def _find_step(self, iteration: int) -> int:
         return 0 if iteration == 1 else -(-iteration // self._accumulate)

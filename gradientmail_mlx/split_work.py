@@ -35,7 +35,9 @@ class TrainerJob(JobLoop):
         self._args, self._dataset, self.is_restored = args, cast("Sequence[object]", dataset), False
         self._batches: Iterator[object] = iter(())
         self._iteration = 0
-        self._is_in_step = False
+        self._is_in_step = self._has_ended = False
+        self.follow: Callable[[int], None] = lambda iteration: None
+        """Is called when other nodes have trained up to an iteration."""
 
     def describe(self) -> JobPlan:
         args, accumulate = self._args, self._accumulate
@@ -78,7 +80,15 @@ class TrainerJob(JobLoop):
 
     def _count_iterations(self) -> Iterator[int]:
         shared, furthest = self.shared, 0
-        while shared.wait_for_step():
+        if not shared.position:
+            self._validate()
+        while self._training.wait_for_step():
+            if shared.is_behind:
+                shared.position += 1
+                self._schedules.move_to(shared.position)
+                self.follow(shared.position * self._accumulate)
+                self._validate()
+                continue
             self._batches, self._is_in_step = shared.begin_step().batches, True
             furthest = max(furthest, shared.position)  # a step may follow what seemed to be this node's last one
             self._schedules.move_to(furthest - 1)
@@ -86,16 +96,28 @@ class TrainerJob(JobLoop):
             for iteration in range(end - self._accumulate + 1, end + 1):
                 self._iteration = iteration
                 yield iteration
+            if self._has_ended:
+                break
             self._count_step()
+            self._validate()
         self._schedules.move_to(shared.position)
         self._training.conclude()
 
     def finish(self) -> bool:
         """After the last known step of this node, wait for the job's end. Return False if another step turns up."""
         self._count_step()
-        if has_ended := not self.shared.wait_for_step():
+        self._has_ended = not self.shared.wait_for_step()
+        if self._has_ended:
+            self._validate()
             self._training.conclude()
-        return has_ended
+        return self._has_ended
+
+    def find_unknown(self) -> list[str]:
+        return self.evaluator.find_unknown() if self.evaluator is not None else []
+
+    def _validate(self) -> None:
+        if self.evaluator is not None and self.shared.evaluations is not None:
+            self.evaluator.finish_step(self.shared.evaluations, self.shared.position)
 
     def _count_step(self) -> None:
         if self._is_in_step:

@@ -121,7 +121,13 @@ def train(
         args = replace(args, iters=args.iters - args.iters % args.grad_accumulation_steps)
         if val_dataset:
             job.evaluator = TrainerEvaluator(
-                model, args, training_callback, dataset=val_dataset, loss=loss, iterate_batches=iterate_batches
+                model,
+                optimizer,
+                args,
+                training_callback,
+                dataset=val_dataset,
+                loss=loss,
+                iterate_batches=iterate_batches,
             )
     run_loop = stock.train if job is None else job.make_train()
     try:

@@ -204,6 +204,11 @@ class TorchModel:
         """Names of the parameters that are merged."""
         return frozenset(tensor.name for tensor in self._schema.tensors if tensor.role != "buffer")
 
+    @property
+    def frozen_parameters(self) -> dict[str, nn.Parameter]:
+        """The parameters that aren't merged, by name."""
+        return {tensor.name: tensor.parameter for tensor in self._frozen}
+
     def parameter(self, name: str) -> nn.Parameter:
         """Return the parameter with that name."""
         return self._trainable[name].parameter

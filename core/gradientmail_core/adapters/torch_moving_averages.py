@@ -5,7 +5,7 @@ reference model, but not for an average. Only the training shows which is which:
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 import torch
@@ -60,6 +60,29 @@ def _count_common(one: str, other: str) -> int:
 def _probe(tensor: Tensor) -> tuple[float, ...]:
     flat = gather(tensor).reshape(-1)
     return tuple(to_host(flat[:: flat.numel() // _PROBED_VALUES + 1]).float().tolist())
+
+
+class AverageWatch:
+    """Notices if a frozen parameter of ``module`` that looks like a trained one begins to change."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        plain = {
+            name: one
+            for name, one in module.named_parameters()
+            if type(one) is torch.nn.Parameter and not (one.is_meta or is_divided(one))
+        }
+        trained = {name: one for name, one in plain.items() if one.requires_grad}
+        names = sorted(find_lookalikes(plain, trained) - trained.keys())
+        self._probes = [(plain[name], _probe(plain[name])) for name in names[:: len(names) // _WATCHED + 1]]
+
+    def forget(self, merged: Iterable[Tensor]) -> None:
+        """Stop watching the tensors that are ``merged`` from now on."""
+        ids = set(map(id, merged))
+        self._probes = [pair for pair in self._probes if id(pair[0]) not in ids]
+
+    def has_moved(self) -> bool:
+        """Return whether one of them has changed without being trained."""
+        return any(not one.requires_grad and _probe(one) != values for one, values in self._probes)
 
 
 class LateAverages:

@@ -17,6 +17,10 @@ HEAD_START_SECONDS, HEAD_START_SHARE = 2.0, 0.25
 """The nodes that suit best get the time for a few requests, unless the job gets so far towards its next evaluation."""
 OVERDUE_FACTOR: Final = 4.0
 """An evaluation that takes so many times as long as usual probably hangs. A wrong guess costs one more."""
+KEPT_FOR_OTHERS: Final = 8
+"""If every node evaluates, the models of the last evaluations stay in the store for slower nodes."""
+QUIET_STEPS: Final = 3
+"""If no step is merged for this many step times, the other nodes probably wait for the same evaluation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,13 +28,14 @@ class EvaluationPlan:
     """When a script evaluates. A job may be endless, so the steps aren't listed.
 
     ``find_last(step)`` returns the last regular evaluation up to ``step``, or 0. Others are ``added`` or ``dropped``.
-    The script ``keeps_best`` if it needs the scored models again.
+    The script ``keeps_best`` if it needs the scored models again, and ``saves_best`` if it writes each new best one.
     """
 
     find_last: Callable[[int], int] = lambda step: 0
     added: frozenset[int] = frozenset()
     dropped: frozenset[int] = frozenset()
     keeps_best: bool = False
+    saves_best: bool = False
 
     def between(self, after: int, until: int) -> Sequence[int]:
         """Return the steps that follow ``after``, up to ``until``."""

@@ -94,6 +94,9 @@ class JobEvaluations:
         self._due_since = -1, 0.0
         self._news, self._appending = asyncio.Event(), asyncio.Lock()
         self.has_company = self._is_slow = self._has_skipped = self._takes_turns = False
+        self._is_by_all = False
+        self._merged_since = (-1, -1), 0.0
+        self._download: tuple[int, asyncio.Future[list[FlatArray] | Rejected]] | None = None
 
     async def open(self, steps: int) -> None:
         """Read what a job of so many ``steps`` has decided so far. Without a plan, the node only follows its stop."""
@@ -133,6 +136,30 @@ class JobEvaluations:
         """The time of all nodes' evaluations since this one has joined."""
         return sum(one.seconds for one in list(self.decisions.results.values())[self._known_results :])
 
+    def find_ready(self, reached: int) -> Result | None:
+        """Return the next result up to this step. If it is saved, the node trains on until it has the model."""
+        result = self.next_result
+        if result is None or result.step > reached:
+            return None
+        return result if not self.is_saved(result) or not self._claims.trained or self._fetch(result).done() else None
+
+    def is_saved(self, result: Result) -> bool:
+        """Return whether the script will write the model of this result into a file that it keeps."""
+        return self.plan.saves_best and result.step in (one.step for one in find_best(self.decisions.curve))
+
+    async def load_scored(self, result: Result) -> list[FlatArray] | Rejected:
+        """Return the parameters that have got this result."""
+        parameters, self._download = await self._fetch(result), None
+        return parameters
+
+    def _fetch(self, result: Result) -> "asyncio.Future[list[FlatArray] | Rejected]":
+        async def load() -> list[FlatArray] | Rejected:
+            return Rejected("not kept") if result.model is None else await self.models.load(result.model)
+
+        if self._download is None or self._download[0] != result.step:
+            self._download = result.step, asyncio.create_task(load())
+        return self._download[1]
+
     def find_unclaimed(self, until: int) -> Sequence[int]:
         """Return the steps up to this one whose evaluations no node has begun."""
         after = max(self.decisions.last_step, self.decided_step)
@@ -144,15 +171,16 @@ class JobEvaluations:
 
     # -- evaluating ----------------------------------------------------------------------------------------
 
-    async def claim_due(self, merged: int, until: int, *, is_waiting: bool = False) -> bool:
+    async def claim_due(self, merged: int, until: int, reached: int, *, is_waiting: bool = False) -> bool:
         """Return whether this node makes an evaluation now: an abandoned one, or a new one up to the step ``until``.
 
-        So many steps are ``merged``. A node that ``is_waiting`` for the result doesn't insist on a newer model.
+        The model has ``merged`` steps, and the trainer has ``reached`` one. A node that ``is_waiting`` for the result
+        doesn't insist on a newer model.
         """
-        while self.claimed is None and self.next_result is None:
+        while self.claimed is None and self.find_ready(reached) is None:
             abandoned = next(filter(self._is_abandoned, self.decisions.open_claims), None)
             step = abandoned.step if abandoned else self._choose_step(merged, until, is_waiting=is_waiting)
-            if step is None or (self._takes_turns and step > min(self.undecided, default=step)):
+            if step is None or step > reached or (self._takes_turns and step > min(self.undecided, default=step)):
                 break
             first = next(iter(self.find_unclaimed(until)), step)
             if not await self.claim(step, merged):
@@ -172,6 +200,25 @@ class JobEvaluations:
         self.claimed = claim if self.decisions.accepts(claim) and await self._try_append(claim) else None
         return self.claimed is not None
 
+    async def take_part(self, step: int, merged: int, slack: int) -> bool:
+        """Return whether the model is chosen that all nodes evaluate after ``step``. Then the node has ``claimed`` it.
+
+        The first node chooses whose model lacks at most ``slack`` steps.
+        """
+        self._is_by_all, now = True, self._host.clock.now()
+        if self._merged_since[0] != (step, merged):
+            self._merged_since = (step, merged), now
+        own, found = Claim(step, self._host.node, self._host.incarnation, merged), self.decisions.claims.get(step)
+        if found is not None and found.model is not None:
+            self.claimed = replace(own, model=found.model)
+        elif not self.decisions.accepts(own):
+            self.claimed = own
+        elif found is None or self._is_abandoned(found):
+            patience = evaluation_plan.QUIET_STEPS * self._claims.step_seconds + PAID.floor
+            if merged + slack >= step or now - self._merged_since[1] >= patience:
+                await self.claim(step, merged)
+        return self.claimed is not None
+
     async def fetch_model(self) -> list[FlatArray] | None:
         """Keep the model of the claimed evaluation, and return its parameters; None if the store has lost them."""
         claim = self.claimed
@@ -185,11 +232,14 @@ class JobEvaluations:
         self._start_task(self._append(self.claimed))
         return held.parameters
 
-    async def publish(self, result: Result) -> None:
-        """Store the result of the claimed evaluation, unless another node was first."""
+    async def publish(self, result: Result, *, is_of_model: bool = True) -> None:
+        """Store the result of the claimed evaluation, unless another node was first.
+
+        Unless it ``is_of_model``, the script has scored other weights, such as its moving average.
+        """
         claim, self.claimed = self.claimed, None
         assert claim is not None, "a claim comes first"
-        await self._append(replace(result, node=claim.node, model=claim.model))
+        await self._append(replace(result, node=claim.node, model=claim.model if is_of_model else None))
 
     def postpone(self) -> None:
         """Make the claimed evaluation, and all further ones, only when the script has the earlier results."""
@@ -235,9 +285,9 @@ class JobEvaluations:
         """Note that the script has got the result for ``step``, and whether it ``stops`` the job there."""
         if stops:
             await self.stop(step)
-        self.decided_step = step
+        self.decided_step, self._download = max(step, self.decided_step), None
         result = self.decisions.results.get(step)
-        if result is not None and result.model is not None and result.node == self._host.node:
+        if result is not None and self.decisions.claims[step].model is not None and result.node == self._host.node:
             self._start_task(self.release_models())
 
     async def stop(self, step: int) -> None:
@@ -248,10 +298,13 @@ class JobEvaluations:
     async def release_models(self) -> None:
         """Free the models of the decided evaluations. The best ones stay, and the last: a stop may still name it."""
         decided = [one for one in self.decisions.curve if one.step <= self.decided_step]
-        staying = [one.model for one in (*self.best, *decided[-1:]) if one.model is not None]
         is_over = self.decisions.stop is not None and not self.undecided
-        if staying:
-            await self.models.release(self._steps if is_over else decided[-1].step, list(dict.fromkeys(staying)))
+        is_followed = self._is_by_all and bool(self._run_view.nodes.present_nodes() - {self._host.node})
+        freed = decided[: -evaluation_plan.KEPT_FOR_OTHERS] if is_followed else decided
+        staying = [one.model for one in (*self.best, *decided[-1:]) if one.model is not None]
+        if any(one.model is not None for one in self.decisions.claims.values()):
+            last = self._steps if is_over and not is_followed else max((one.step for one in freed), default=0)
+            await self.models.release(last, list(dict.fromkeys(staying)))
 
     # -- the log -------------------------------------------------------------------------------------------
 

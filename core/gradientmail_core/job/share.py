@@ -27,6 +27,8 @@ class Work(StrEnum):
     """Call ``end_rest``, and make the evaluation that the node has claimed."""
     DECIDE = auto()
     """Pass the next result of an evaluation to the script."""
+    FOLLOW = auto()
+    """Take the trainer through the steps up to ``position``, which other nodes have trained."""
     FINISH = auto()
     """Get the last results and leave: the model holds the result of the whole job, or that was stopped early."""
 
@@ -43,7 +45,7 @@ class Worker(Protocol):
     """What the job knows of the node and of its model. Each algorithm that can share a job has one."""
 
     pace: JobPace
-    evaluations: JobEvaluations | None
+    evaluations: JobEvaluations
 
     @property
     def is_all_merged(self) -> bool:
@@ -81,13 +83,15 @@ class JobShare:
 
     ``position`` counts the steps of all nodes; during a step, up to its end. It is the job's last step if this node has
     no further one. If another one turns up, because a node has crashed, it goes back by one.
+
+    A trainer that ``follows`` passes through every position, and gets no evaluation or result before its step.
     """
 
     def __init__(self, worker: Worker) -> None:
         self._worker, self._pace, self._claims = worker, worker.pace, worker.pace.claims
         self._intervals: Sequence[Interval] = ()
         self._begun = NO_STEPS
-        self._has_result = self._has_evaluated = self.is_held_back = False
+        self._has_result = self._has_evaluated = self.is_held_back = self.follows = self._is_founder = False
         self._estimate = self.position = 0
         self.job = Job(0)
         self.stride = 1
@@ -109,11 +113,15 @@ class JobShare:
         """
         self._worker.begin(wanted := await self._claims.open(job, earlier))
         self._earlier = job.steps - len(wanted)
-        if self.evaluations is not None:
-            await self.evaluations.open(job.steps)
+        await self.evaluations.open(job.steps)
         self.job, self._intervals = job, (*intervals, Interval(job.epoch_steps))
         self._estimate = job.steps if self.is_complete else min(self._estimate_position(), job.steps - 1)
         self.position = max(self._estimate, position)
+
+    def begin_with_job(self, position: int) -> None:
+        """Let a node that the others have waited for see their first steps, unless its model has merged some."""
+        if len(self.done) == self._earlier and not self.is_complete:
+            self._is_founder, self.position = True, max(self._earlier, position)
 
     async def next_work(self) -> Work:
         """Return what the node does now."""
@@ -131,9 +139,15 @@ class JobShare:
         if was_held_back:
             self._estimate = self._estimate_position()
         if self.is_held_back:
+            reached = int(min(self._estimate, epoch_end - 1, self.job.steps - 1))
+            if self.follows and was_held_back and self._claims.is_resting and self.trained and reached > self.position:
+                self.position, self.is_held_back = reached, False  # so the next call rests, and loads merges
+                return Work.FOLLOW
             return Work.REST
         self._worker.resume()
         self.position = min(self.position, self.job.steps - 1)
+        if self.follows:
+            self.position = max(self.position, await self._choose_position() - 1)
         return Work.TRAIN
 
     async def take(self) -> bool:
@@ -147,14 +161,22 @@ class JobShare:
         return step is not None
 
     async def begin_step(self) -> Step:
-        """Return the step to train. The one after it is taken now, because a trainer must know its last step."""
+        """Return the step to train."""
         number, steps = self.upcoming[0], self.job.steps
-        if self.evaluations is not None and self.evaluations.is_alone and self._trainers_turn < steps:
+        if self.evaluations.is_alone and self._trainers_turn < steps:
             self.evaluations.plan = self.evaluations.plan.without_step(self._trainers_turn)  # it didn't want to
         self._begun |= StepSet.between(number, number + 1)
-        is_last = len(self.upcoming) == 1 and not await self.take()
-        self.position = steps if is_last else choose_position(self.position, self._estimate + 1, steps, self._intervals)
+        self.position = min(await self._choose_position(), self.position + 1 if self.follows else steps)
         return Step(number, self.position, self._pace.choose_scaling(self.stride))
+
+    async def _choose_position(self) -> int:
+        """Return where the next step ends. The one after it is taken now, because a trainer must know its last step."""
+        is_last = len(self.upcoming) == 1 and not await self.take()
+        if self._is_founder and not self.trained:
+            return min(self.position + 1, self.job.steps - (not is_last))
+        # While others train, a counter that is ahead needn't stand still: they catch up with it.
+        estimate = max(self._estimate + 1, self.position + (self.follows and self.stride > 1))
+        return self.job.steps if is_last else choose_position(self.position, estimate, self.job.steps, self._intervals)
 
     def prepare_step(self) -> None:
         """Get the model ready for the step that has begun."""
@@ -194,14 +216,12 @@ class JobShare:
 
     def follow_evaluations(self, plan: EvaluationPlan, decided_step: int | None = None) -> None:
         """Make evaluations by this ``plan``, and hand out their results after ``decided_step``, or all of this run."""
-        assert self.evaluations is not None, "the run's format has them"
         self.evaluations.plan = plan
         self.evaluations.decided_step = (self._earlier or -1) if decided_step is None else decided_step
 
     async def offer_evaluation(self, step: int) -> bool:
         """The trainer wants to evaluate after ``step``. Return whether it does; otherwise the job will."""
         evaluations, self._trainers_turn = self.evaluations, -1
-        assert evaluations is not None, "the run's format has them"
         evaluations.plan = evaluations.plan.with_step(step)
         is_next = list(evaluations.find_unclaimed(step)) == [step] and not evaluations.undecided
         return is_next and evaluations.is_alone and await evaluations.claim(step, len(self.done))
@@ -209,15 +229,22 @@ class JobShare:
     async def next_until_decided(self, step: int) -> Work:
         """Return the work of a node that waits for all results up to ``step``. It rests with :meth:`publish`."""
         evaluations, merged = self.evaluations, len(self.done)
-        if evaluations is None:
-            return Work.FINISH
         step = min(step, max(merged, self.job.steps - 1))
         is_pending, is_ready = evaluations.is_pending(step), self._worker.is_all_merged or self.is_complete
-        if is_pending and is_ready and await evaluations.claim_due(merged, step, is_waiting=True):
+        if is_pending and is_ready and await evaluations.claim_due(merged, step, step, is_waiting=True):
             return Work.EVALUATE
         if evaluations.next_result is not None and (is_pending or step < 0):
             return Work.DECIDE
         return Work.REST if is_pending else Work.FINISH
+
+    async def next_until_chosen(self, step: int) -> Work:
+        """Return the work of a node that makes the evaluation after ``step``, as all others do, on one merged model."""
+        if await self.next_until_merged() is Work.REST:
+            return Work.REST
+        # The counter is an estimate, so all nodes may wait here before they have trained that far.
+        is_chosen = await self.evaluations.take_part(step, len(self.done), slack=self.stride)
+        self._has_evaluated = True
+        return Work.EVALUATE if is_chosen else Work.REST
 
     async def next_until_merged(self) -> Work:
         """Return the work of a node that waits for the merge of its steps. It rests with :meth:`publish`."""
@@ -237,7 +264,7 @@ class JobShare:
     def _needs_merge(self) -> bool:
         """Return whether the model is to be kept or evaluated now. A lone node merges too rarely for that."""
         evaluations, position, steps = self.evaluations, self.position, self.job.steps
-        if evaluations is None or not 0 < position < steps or not evaluations.merges_rarely:
+        if not 0 < position < steps or not evaluations.merges_rarely:
             return False
         if not evaluations.is_alone and max(evaluations.find_unclaimed(position), default=0) > len(self.done):
             return True
@@ -247,25 +274,29 @@ class JobShare:
     @property
     def stop_step(self) -> int | None:
         """The step after which the job was stopped early, if it was."""
-        stop = self.evaluations.decisions.stop if self.evaluations is not None else None
+        stop = self.evaluations.decisions.stop
         return None if stop is None else stop.step
 
     async def _find_evaluation_work(self) -> Work | None:
         evaluations, merged = self.evaluations, len(self.done)
-        if evaluations is None or self.is_complete:
+        if self.is_complete:
             return None
         is_trainers_turn = evaluations.is_alone and merged == self._trainers_turn
-        if await evaluations.claim_due(merged, merged - is_trainers_turn):
+        reached = self.position if self.follows else self.job.steps
+        if await evaluations.claim_due(merged, min(merged - is_trainers_turn, reached), reached):
             self._has_evaluated = True
             return Work.EVALUATE
         if self._has_evaluated:  # the others have trained meanwhile
             await self._claims.refresh(PAID.floor)
             self._has_evaluated, self._estimate = False, self._estimate_position()
-        if evaluations.next_result is not None:
+        if evaluations.find_ready(reached) is not None:
             return Work.DECIDE
         if self.stop_step is None:
             return None
         self.is_held_back = False
+        if reached < self.stop_step:
+            self.position = self.stop_step
+            return Work.FOLLOW
         return Work.REST if evaluations.undecided else await self.next_until_merged()
 
     # -- reading -------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ needs a framework is in ``plugin.torch`` and ``plugin.mlx``.
 from gradientmail_core.adapters.data_loading.batch_source import Ranks
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource, fingerprint
 from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
-from gradientmail_core.adapters.step_counters.skipped_steps import Hook, SkippedSteps
+from gradientmail_core.adapters.step_counters.missed_steps import MissedSteps, find_last_periods, find_switches
 from gradientmail_core.adapters.step_counters.step_condition import find_conditions
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
@@ -16,10 +16,11 @@ from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.job.position import AwaitedSteps, Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.patterns.shared_passes import SharedPasses
-from gradientmail_core.plugin.attributes import replacing
+from gradientmail_core.plugin.attributes import do_nothing, replacing
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions, check_data_options
 from gradientmail_core.plugin.stages import TrainerStages
+from gradientmail_core.plugin.step_hooks import StepHooks, overrides
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess, check_internals
 from gradientmail_core.plugin.training import Training
 from gradientmail_core.protocol.decision_log import Call, Monitor, Result, rank_results
@@ -39,12 +40,13 @@ from gradientmail_core.session.environment_variables import (
     resolve_split_work,
 )
 from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
+from gradientmail_core.session.evaluator import Evaluator, Outcome, copy_metrics
 from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
 from gradientmail_core.session.migration.translation import translate_progress
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
 from gradientmail_core.session.once import Once
 from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval
-from gradientmail_core.session.shared_evaluations import Evaluator, Outcome, SharedEvaluations, copy_metrics
+from gradientmail_core.session.shared_evaluations import SharedEvaluations
 from gradientmail_core.session.stages.earlier_trainings import Recipe, Samples
 from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.stopping.sigterm import TERMINATION

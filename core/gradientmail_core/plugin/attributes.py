@@ -4,6 +4,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 
+def do_nothing(*_: object, **__: object) -> None:
+    """Stands in for a hook that is held back."""
+
+
 @contextmanager
 def replacing(owner: object, **values: object) -> Iterator[None]:
     """Within this context, ``owner`` has these attributes or methods. Its class stays as it is."""

@@ -65,9 +65,10 @@ class TrainerOptions:
     * ``own_order``: read other samples than every other node.
     * ``max_batch_size``: with ``global_batch_size``, the largest batch of one process.
     * ``follow_run``: start at the run's current step, so that the trainer's steps and epochs hold for the whole run.
-    * ``evaluate``: with ``"global"`` each node evaluates the last merged parameters while training, with ``"local"``
-      its own (default: with ``split_work``, one node evaluates the merged ones for all; else ``"local"``). A job that
-      chooses its best model, its rate or its end by a metric always evaluates once.
+    * ``evaluate``: with ``split_work``, ``"once"`` lets one node make each evaluation, and ``"all"`` every node, on the
+      same merged model (default: ``GRADIENTMAIL_EVALUATE``, else ``"all"`` if the script has hooks of its own). With
+      ``"global"`` each node evaluates its last merged parameters, and with ``"local"`` its own, which is the default
+      without ``split_work``. A job that chooses its best model, its rate or its end by a metric ignores these two.
     * ``callbacks``: functions that receive every event of the session, instead of the one that prints the important
       events.
     """
@@ -78,7 +79,9 @@ class TrainerOptions:
 
         Raises :class:`ConfigurationError` for those that can't work.
         """
-        check_data_options(tokens=given["tokens"], max_batch_size=given["max_batch_size"], evaluate=given["evaluate"])
+        asked = read_variable(ENV_PREFIX + "EVALUATE") if given["evaluate"] == "auto" else None
+        self.evaluate: str = asked.lower() if asked else given["evaluate"]
+        check_data_options(tokens=given["tokens"], max_batch_size=given["max_batch_size"], evaluate=self.evaluate)
         self.min_nodes: int = given["min_nodes"]
         self.lease_timeout: float = given["lease_timeout"]
         self.progress_timeout: float = given["progress_timeout"]
@@ -98,7 +101,6 @@ class TrainerOptions:
         self.own_order: bool = given["own_order"]
         self.max_batch_size: int | None = given["max_batch_size"]
         self.follows_run: bool = given.get("follow_run", True)
-        self.evaluate: EvaluationMode = given["evaluate"]
         self.evaluates_committed = self.evaluate == "global"
         self._secret, self._encrypt, self._callbacks = given["secret"], given["encrypt"], given["callbacks"]
         self._has_stopped_saving = False
@@ -149,7 +151,7 @@ class SessionOptions(TrainerOptions):
     def __init__(self, session: Session) -> None:
         self._session, self.mailbox, self.split_work = session, session.mailbox_url, session.splits_work
         self.fixed_name = self.remote_checkpoint_every = self._secret = None
-        self.follows_run, self.stages = True, TrainerStages(None, None, None)
+        self.follows_run, self.stages, self.min_nodes = True, TrainerStages(None, None, None), 1
 
     def make_session(self, *_: object, **__: object) -> Session:
         return self._session
@@ -168,4 +170,6 @@ def check_data_options(*, tokens: object, max_batch_size: int | None, evaluate: 
         raise ConfigurationError(f"tokens is {tokens!r}.", "Pass a function that returns the size of a batch.")
     check_limit("max_batch_size", max_batch_size)
     if evaluate not in get_args(EvaluationMode):
-        raise ConfigurationError(f"evaluate is {evaluate!r}.", "Use 'local' or 'global', or leave it out.")
+        raise ConfigurationError(
+            f"evaluate is {evaluate!r}.", "Use 'once', 'all', 'local' or 'global', or leave it out."
+        )

@@ -1,5 +1,9 @@
 """What the core offers to plugins for PyTorch."""
 
+from collections.abc import Iterator, MutableMapping
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
 from torch import nn
 from torch.optim import Optimizer
 
@@ -47,9 +51,12 @@ from gradientmail_core.adapters.torch_checkpoint import (
 from gradientmail_core.adapters.torch_deepspeed import Untyped
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules
+from gradientmail_core.adapters.torch_moving_averages import AverageWatch
 from gradientmail_core.adapters.torch_parameter_names import is_a
+from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.options import TrainerOptions
-from gradientmail_core.plugin.trainer_access import TrainerAccess
+from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
+from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.stages.earlier_trainings import Samples
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS
 
@@ -61,12 +68,16 @@ class TorchAccess(TrainerAccess):
         self.module: nn.Module = module
         self.options = options
         self.adapter: TorchModel | None = None
+        self._optimizers: list[Optimizer] = []
+        self._unfrozen: dict[str, nn.Parameter] = {}
+        self.averages = AverageWatch(module)
 
     def adapt(self, model: nn.Module, optimizers: list[Optimizer]) -> TorchModel:
         """Return the ``adapter`` of a new stage. It keeps the parameters that earlier stages have merged."""
-        trained = self.adapter.parameter_names if self.adapter is not None else ()
-        buffers = self.options.buffers or DEFAULT_BUFFERS
+        trained = {*self.adapter.parameter_names, *self._unfrozen} if self.adapter is not None else ()
+        buffers, self._optimizers = self.options.buffers or DEFAULT_BUFFERS, optimizers
         self.adapter = TorchModel(model, buffers=buffers, trained=trained, optimizers=optimizers)
+        self.averages.forget(map(self.adapter.parameter, self.adapter.parameter_names))
         return self.adapter
 
     def sample_weights(self) -> Samples:
@@ -75,6 +86,36 @@ class TorchAccess(TrainerAccess):
     def find_newly_trainable(self) -> list[str]:
         return self.adapter.find_newly_trainable() if self.adapter is not None else []
 
+    def unfreeze(self, names: list[str]) -> bool:
+        frozen = self.adapter.frozen_parameters if self.adapter is not None else {}
+        if not names or not all(name in frozen for name in names):  # a hook has added them
+            return False
+        self._unfrozen |= {name: frozen[name] for name in names}
+        # The hook that gives the others to an optimizer may look for frozen ones.
+        for name in set(names) - set(self._find_untrained()):
+            frozen[name].requires_grad_(True)
+        return True
+
+    def check_model(self, *, has_hooks: bool) -> None:
+        if names := self._find_untrained():
+            self.tell(
+                f"the job trains {names[0]}, which no optimizer on this machine has, so its steps leave that out. "
+                "Give all parameters to the optimizer from the start, also the frozen ones."
+            )
+        if not has_hooks and self.averages.has_moved():
+            self.tell(
+                "the training step updates a moving average, and runs only for this machine's steps. So the average "
+                "reaches further back than on one machine. Update it in on_train_batch_end or on_step_end instead."
+            )
+
+    def list_rates(self) -> list[tuple[MutableMapping[str, Any], str]]:
+        """Return where the optimizers keep their learning rates."""
+        return [(group, "lr") for one in self._optimizers for group in one.param_groups]
+
+    def _find_untrained(self) -> list[str]:
+        held = {id(one) for group, _ in self.list_rates() for one in group["params"]}
+        return [name for name, one in self._unfrozen.items() if id(one) not in held]
+
     def warn_about_buffers(self) -> None:
         """Tell a user who hasn't set ``buffers`` which ones stay local."""
         if self.options.buffers is None and self.adapter is not None and (names := self.adapter.unmerged_buffers):
@@ -82,3 +123,33 @@ class TorchAccess(TrainerAccess):
                 f"{len(names)} buffers (such as {names[0]}) are not merged. Each node keeps its own. To merge them, "
                 "set buffers='mean' on every node; to hide this warning, set buffers='statistics'."
             )
+
+
+class TorchEvaluator(Evaluator):
+    """The part of an :class:`Evaluator` that all trainers of a PyTorch module share."""
+
+    def __init__(self, loop: JobLoop, access: TorchAccess) -> None:
+        self._loop, self._access = loop, access
+
+    def find_unknown(self) -> list[str]:
+        return self._loop.find_unknown() or ["the model's moving average"] * self.has_moving_average()
+
+    def has_moving_average(self) -> bool:
+        return self._access.averages.has_moved()
+
+    def list_rates(self) -> list[tuple[MutableMapping[str, Any], str]]:
+        return self._access.list_rates()
+
+    @contextmanager
+    def running(self, owner: object, step: str) -> Iterator[None]:
+        """The context of an evaluation, whose batches go through the method ``step`` of ``owner``."""
+
+        def first_step(*args: object, **kwargs: object) -> object:
+            stack.close()
+            if self._loop.shared.evaluations is not None:
+                self._loop.shared.evaluations.note_first_batch()
+            return getattr(owner, step)(*args, **kwargs)
+
+        with replacing(self, is_running=True), ExitStack() as stack:
+            stack.enter_context(replacing(owner, **{step: first_step}))
+            yield

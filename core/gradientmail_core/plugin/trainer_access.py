@@ -12,9 +12,9 @@ from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.remote_checkpoint import Checkpointable
-from gradientmail_core.session.shared_evaluations import Evaluator
 from gradientmail_core.session.shared_job import SharedJob
 from gradientmail_core.session.stages.earlier_trainings import Samples
 
@@ -35,7 +35,10 @@ class JobPlan:
 
 
 class JobLoop(ABC):
-    """Feeds a trainer's loop with ``shared.begin_step()``, and keeps its counters at ``shared.position``."""
+    """Feeds a trainer's loop with ``shared.begin_step()``, and keeps its counters at ``shared.position``.
+
+    Before each step, it calls :meth:`Training.wait_for_step`. While ``shared.is_behind``, it runs only the hooks.
+    """
 
     shared: SharedJob
     """The job in the current stage, which the training sets."""
@@ -57,9 +60,13 @@ class JobLoop(ABC):
         """Note that the session has counted the step."""
         self.shared.finish_step()
 
-    def wait_for_step(self) -> bool:
-        """Return whether there is a step to train, or else wait for the job's end."""
-        return self.shared.wait_for_step()
+    def wait_at_end(self) -> None:
+        """After the node's last step, wait for the job's end. If another step turns up, take back the trainer's end."""
+        self.shared.wait_for_step()
+
+    def find_unknown(self) -> list[str]:
+        """Return the names of the script's own hooks that run between steps."""
+        return []
 
     def close(self) -> None:
         """Release the loader's workers, and undo changes to the trainer."""
@@ -108,6 +115,13 @@ class TrainerAccess(ABC):
     def find_newly_trainable(self) -> list[str]:
         """Return the names of the parameters that became trainable in this stage."""
         return []
+
+    def unfreeze(self, names: list[str]) -> bool:
+        """Train the parameters that the job has unfrozen before this node joined. Return False if some don't exist."""
+        return False
+
+    def check_model(self, *, has_hooks: bool) -> None:  # noqa: B027  # as above
+        """After a few steps beside other nodes, tell the user if the model isn't treated as on one machine."""
 
     def is_stopping(self) -> bool:
         """Return whether a trainer that ``handles_sigterm`` has got one."""

@@ -1,13 +1,16 @@
 """Takes a trainer through a run: joining, stages, its share of a job, and leaving."""
 
+import os
 from contextlib import AbstractContextManager, nullcontext
 
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import RunMismatch
+from gradientmail_core.events import join_names
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session import once
+from gradientmail_core.session.environment_variables import resolve_min_nodes
 from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.session import Session
@@ -17,12 +20,18 @@ from gradientmail_core.session.stages.stage import Stage, describe_next_stage
 from gradientmail_core.session.stopping import sigterm
 from gradientmail_core.tensors.model import Model
 
+_UNFROZEN = "unfrozen"
+STAGE_CHECK_STEPS = 25
+"""A late node's hooks may count from its join, and unfreeze too late. So it asks the run every few steps."""
+SETTLING_STEPS = 4
+"""After this many steps beside other nodes, a script's hooks have run, and a late node has thrown its switches."""
+
 
 class Training:
     """The trainings of one callback or strategy. All processes of a node call the methods in the same order.
 
         training.join(trainer, name)
-        for each step:
+        for each step, in a job while training.wait_for_step():
             training.finish_step(may_unfreeze=training.step())
         training.finish(trainer)  # after an exception: training.abort(error)
 
@@ -35,6 +44,8 @@ class Training:
         self._name: str | None = None
         self.node: NodeSession | None = None
         self.job: JobLoop | None = None
+        self._resumed_at: int | None = None
+        self._has_hooks, self._is_late, self._steps = False, False, 0
 
     def join(
         self,
@@ -67,6 +78,9 @@ class Training:
             plan = job.describe()
             with trainer.waiting():
                 job.shared, self.job = _share(node, self._options, plan, StepSet.between(0, plan.position)), job
+                is_founder = resolve_min_nodes(self._options.min_nodes, os.environ) > 1
+                job.shared.follow(plan.position, has_trained=False, is_founder=is_founder)
+                self._resumed_at, self._has_hooks, self._steps = plan.position, bool(job.find_unknown()), 0
                 job.adopt()
                 self._share_evaluations(trainer, job)
                 shared = job.shared
@@ -96,26 +110,66 @@ class Training:
             return self.node.step(is_total=is_total)
 
     def finish_step(self, *, may_unfreeze: bool = False) -> None:
-        """End a step, also one that the optimizer has skipped. In a job, wait for the next one or for the end."""
+        """End a step, also one that the optimizer has skipped. After the node's last one, wait for the job's end."""
         assert self._trainer is not None, "join comes first"
-        if self.job is not None:
-            self.job.finish_step()
-        if may_unfreeze or self.job is not None:  # a job's nodes must go through the same stages
+        if (job := self.job) is None:
+            return self.follow_unfreezing() if may_unfreeze else None
+        job.finish_step()
+        self._steps += job.shared.data.has_jumped
+        if self._steps == SETTLING_STEPS:
+            self._trainer.check_model(has_hooks=self._has_hooks)
+        if job.shared.position == job.shared.job.steps and not self._trainer.is_stopping():
             self.follow_unfreezing()
-        if self.job is not None and not self._trainer.is_stopping():
             with self._trainer.waiting():
-                self.job.wait_for_step()
+                job.wait_at_end()
+        return None
+
+    def wait_for_step(self) -> bool:
+        """When all hooks of a step have run, return whether the job has a further one. Evaluates meanwhile."""
+        trainer, job = self._trainer, self.job
+        if trainer is None or job is None:
+            return False
+        with trainer.waiting():
+            if job.shared.evaluations is not None:
+                job.shared.evaluations.release()
+            if self._resumed_at is not None:
+                self._catch_up(trainer, job, self._resumed_at)
+            elif self._is_late and job.shared.position % STAGE_CHECK_STEPS == 0:
+                self._follow_stages(trainer, job)
+            if self._has_hooks or not job.shared.is_behind:  # it visits all parameters
+                self.follow_unfreezing()
+            return job.shared.wait_for_step()
+
+    def _follow_stages(self, trainer: TrainerAccess, job: JobLoop) -> None:
+        """Go through the stages that the job has left behind."""
+        while isinstance(names := job.shared.data.look_up(_UNFROZEN), str) and trainer.unfreeze(names.split()):
+            if not self._change_stage(names.split()):
+                break
+
+    def _catch_up(self, trainer: TrainerAccess, job: JobLoop, resumed_at: int) -> None:
+        self._follow_stages(trainer, job)
+        self._resumed_at, self._is_late = None, job.shared.position > 0 and self._has_hooks
+        if job.shared.position > resumed_at and (unknown := job.find_unknown()):
+            trainer.tell(
+                f"this machine joins after step {job.shared.position:,}, as if it resumed there. Earlier steps and "
+                f"evaluations don't run again, so a count, an average or a best model in {join_names(unknown)} lacks "
+                "them. The trainer's own best model and early stopping have all."
+            )
 
     def follow_unfreezing(self) -> None:
         """If parameters became trainable, leave the run, and continue in one that merges them, too."""
+        if self._trainer is not None and self.node is not None and (unfrozen := self._trainer.find_newly_trainable()):
+            self._change_stage(unfrozen)
+
+    def _change_stage(self, unfrozen: list[str]) -> bool:
+        """Continue in the next stage. Return False if the job has stopped in this one."""
         trainer, node, job = self._trainer, self.node, self.job
-        if trainer is None or node is None or not (unfrozen := trainer.find_newly_trainable()):
-            return
+        assert trainer is not None and node is not None, "join comes first"
         if job is not None and job.shared.evaluations is not None:
             with trainer.waiting():
                 job.shared.evaluations.wait_for_results(job.shared.position)
             if job.shared.stop_step is not None:
-                return
+                return False
         self.conclude()
         done = StepSet()
         with trainer.waiting():
@@ -129,12 +183,15 @@ class Training:
         trainer.tell(describe_next_stage(unfrozen))
         node = self._join_stage(trainer, None)
         if job is not None:
-            job.shared = _share(node, self._options, job.describe(), done)
+            plan, has_trained = job.describe(), job.shared.has_trained
+            job.shared = _share(node, self._options, plan, done)
+            job.shared.follow(plan.position, has_trained=has_trained, is_founder=False)
             self._share_evaluations(trainer, job)
+        return True
 
     def evaluation(self) -> AbstractContextManager[object]:
         """Within this context no node waits for this one, and the model is the one that ``evaluate`` asks for."""
-        if self.node is None or (self.job and self.job.evaluator and self.job.evaluator.is_running):
+        if self.node is None or (self.job and self.job.shared.evaluations and self.job.shared.evaluations.is_held):
             return nullcontext()
         return self.node.evaluation(committed=self._options.evaluates_committed)
 
@@ -199,13 +256,14 @@ class Training:
 
     def _share_evaluations(self, trainer: TrainerAccess, job: JobLoop) -> None:
         evaluator, mode = job.evaluator, self._options.evaluate
-        if evaluator is None or (mode != "auto" and not evaluator.decides_by_metrics):
+        if evaluator is None or (mode in ("local", "global") and not evaluator.decides_by_metrics):
             return
-        job.shared.share_evaluations(evaluator)
-        if mode == "local" and job.shared.evaluations is not None and evaluator.decided_step is None:
+        evaluator.mode = mode
+        job.shared.share_evaluations(evaluator, trainer.tell)
+        if mode == "local" and evaluator.decided_step is None:
             trainer.tell(
-                "this script decides by its evaluations, and all machines must decide alike. So one of them evaluates "
-                "the merged model for all, in spite of evaluate='local'."
+                "this script decides by its evaluations, and all machines must decide alike. So they evaluate the "
+                "merged model, in spite of evaluate='local'."
             )
 
     def _follow_run(self, trainer: TrainerAccess, node: NodeSession) -> None:
@@ -245,7 +303,7 @@ def _share(node: NodeSession, options: TrainerOptions, plan: JobPlan, earlier: S
 
 
 def _check_same_stage(shared: SharedJob, unfrozen: list[str]) -> None:
-    if shared.data.agree("unfrozen", own := " ".join(sorted(unfrozen))) != own:
+    if shared.data.agree(_UNFROZEN, own := " ".join(sorted(unfrozen))) != own:
         raise RunMismatch(
             f"This machine has unfrozen {unfrozen[0]}, and another one other parameters, so their models would differ.",
             "Unfreeze the same ones on every machine. If they are drawn at random, use the same seed everywhere.",

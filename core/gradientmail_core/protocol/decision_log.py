@@ -82,6 +82,11 @@ class Result:
     model: int | None = None
 
     @property
+    def is_cancelled(self) -> bool:
+        """Whether a hook has called the evaluation off after it was claimed."""
+        return not self.metrics and not self.calls
+
+    @property
     def numbers(self) -> dict[str, float]:
         """The metrics that are finite numbers."""
         numbers = ((name, value) for name, value in self.metrics.items() if isinstance(value, int | float))
@@ -116,7 +121,9 @@ class Decisions:
     @property
     def curve(self) -> list[Result]:
         """The results in the order of their steps."""
-        return [self.results[step] for step in self.claims if step in self.results]
+        return [
+            self.results[step] for step in self.claims if step in self.results and not self.results[step].is_cancelled
+        ]
 
     @property
     def open_claims(self) -> list[Claim]:

@@ -51,8 +51,9 @@ _ENV_ARGUMENTS: Final = (
     "join_anyway",
     "min_nodes",
     "encrypt",
+    "evaluate",
 )
-SHARED_VARIABLES: Final = tuple(ENV_PREFIX + name.upper() for name in (*_ENV_FIELDS, "syncer", "min_nodes"))
+SHARED_VARIABLES: Final = tuple(ENV_PREFIX + name.upper() for name in (*_ENV_FIELDS, "syncer", "min_nodes", "evaluate"))
 """What a further machine should set as this one does."""
 LAUNCHED: Final = "_GRADIENTMAIL_RUN"
 """Set in the processes under ``gradientmail run``."""

@@ -12,11 +12,11 @@ from gradientmail_core.tensors.model import FlatArray, backup_parameters
 
 logger = logging.getLogger("gradientmail")
 
-EvaluationMode: TypeAlias = Literal["auto", "local", "global"]
-"""Which parameters are validated: the node's own, or the last merged ones."""
+EvaluationMode: TypeAlias = Literal["auto", "once", "all", "local", "global"]
+"""Whether one node of a job evaluates or all do; or else each its own parameters, or the last merged ones."""
 
 DEFAULT_EVALUATION: EvaluationMode = "auto"
-"""In a shared job, one node evaluates the merged parameters for all. Otherwise this is ``"local"``."""
+"""In a shared job, this is ``"once"`` if we know all hooks, and else ``"all"``. Otherwise it is ``"local"``."""
 
 
 def write_parameters(parts: Parts, parameters: Sequence[FlatArray]) -> None:

@@ -8,7 +8,7 @@ from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.job.position import Interval
 from gradientmail_core.protocol.decision_log import Monitor, Result
 from gradientmail_core.protocol.job_records import Job
-from gradientmail_core.session.shared_evaluations import Evaluator, Outcome, copy_metrics
+from gradientmail_core.session.evaluator import Evaluator, Outcome, copy_metrics
 
 Evaluate: TypeAlias = Callable[[], SupportsFloat | Mapping[str, object]]
 OnResult: TypeAlias = Callable[[int, dict[str, Any]], object]
@@ -63,6 +63,6 @@ class LoopEvaluator(Evaluator):
                 )
         return Outcome(Result(step, metrics, monitors=self._monitors))
 
-    def replay(self, result: Result) -> bool:
+    def replay(self, result: Result, *, has_model: bool) -> bool:
         answer = self._on_result(result.step, dict(result.metrics)) if self._on_result is not None else None
         return copy_metrics({"stops": answer}).get("stops") is True  # not the count that a file's write() returns

@@ -58,7 +58,7 @@ from gradientmail_core.session.pattern_requests import load_unit_number
 from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.same_batches_warning import SameBatches
-from gradientmail_core.session.shared_job import SessionJob
+from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
 from gradientmail_core.session.stages.notebook_reruns import find_module, note_optimizer, replace_earlier_sessions
@@ -308,12 +308,12 @@ class Session:
         model then holds the newest merged parameters that this node received. If no other node can aggregate, this one
         first stays until the others have finished.
         """
-        evaluations = self._state.job.evaluations if self._state.job is not None and self.is_joined else None
-        if evaluations is not None:
-            evaluations.restore_model()
+        job = self._state.job if self.is_joined else None
+        if job is not None:
+            job.model.restore()
         self._exit.close(check_limit("within", within))
-        if evaluations is not None:
-            evaluations.write_final_model(is_last=True)
+        if job is not None:
+            job.model.write_final(is_last=True)
 
     def abort(self, reason: str = "aborted") -> None:
         """Leave the run at once and publish nothing more. The model keeps this node's own parameters.

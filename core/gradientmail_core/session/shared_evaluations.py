@@ -1,181 +1,313 @@
-"""A job's evaluations as a trainer sees them: it makes some, and gets the results of all."""
+"""A job's evaluations as a trainer sees them.
+
+If we know all code that takes part, one node makes each evaluation while the others train, and they get its result
+later. Otherwise each trainer evaluates at its usual place, with the same merged model held until its next step.
+"""
 
 import time
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
-from dataclasses import replace
-from typing import NamedTuple, Protocol, TypeVar
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Final
 
+from gradientmail_core.events import join_names, logger
 from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.job.share import Work
-from gradientmail_core.protocol.decision_log import Result, encode_entry, parse_entry
-from gradientmail_core.session.leader_evaluations import LeaderEvaluations
+from gradientmail_core.protocol.decision_log import Call, Result, encode_entry, parse_entry
+from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.session.evaluator import Evaluator, Outcome
+from gradientmail_core.session.session_job import OnLeader, SessionJob
+from gradientmail_core.tensors.model import FlatArray
 
-T = TypeVar("T")
-
-MAX_LISTED_VALUES = 10_000
-"""A confusion matrix of a hundred classes. A longer array is no metric, and stays on the machine that made it."""
+RATES: Final = "rates"
+"""The call in a result that has the factors by which the script's hooks have changed the learning rates."""
 
 
-class Outcome(NamedTuple):
-    """The ``result`` of an evaluation, and whether the script ``stops`` after it.
-
-    Unless it ``is_complete``, the evaluation is repeated when the script has all earlier results.
-    """
+@dataclass(frozen=True, slots=True)
+class _Held:
+    """An evaluation whose model is loaded, with its ``result`` so far and the learning ``rates`` before it."""
 
     result: Result
-    stops: bool = False
-    is_complete: bool = True
-
-
-class Evaluator(ABC):
-    """A script's evaluation, and what it decides from the results."""
-
-    plan: EvaluationPlan
-    decides_by_metrics = False
-    """Whether the script is known to choose a model, a rate or its end by the results."""
-    decides_at_once = True
-    """Whether the script may get a result while the model still has the scored parameters."""
-    is_running = False
-    """Whether the trainer is in an evaluation of the job."""
-    decided_step: int | None = None
-    """The step of the last result that it has got, also in an earlier stage."""
-
-    @abstractmethod
-    def evaluate(self, step: int, *, decides: bool) -> Outcome:
-        """Evaluate the model as that of ``step``.
-
-        Unless it ``decides``, an earlier result is still missing, and the script gets this one in :meth:`replay`.
-        """
-
-    @abstractmethod
-    def replay(self, result: Result) -> bool:
-        """Pass a result to the script. Return whether that stops the training."""
-
-    def plan_saves(self, best: list[Result]) -> Mapping[int, Callable[[], None]]:
-        """For the steps of the ``best`` results that the script keeps on disk, return what writes the model there."""
-        return {}
-
-
-class OnLeader(Protocol):
-    """Collective. Runs a function on the leader, and returns its result on all processes of the node."""
-
-    def __call__(self, work: Callable[[LeaderEvaluations], T], /) -> T: ...
+    rates: list[float]
+    is_of_model: bool = True
 
 
 class SharedEvaluations:
     """Lets ``evaluator`` take part in the job's evaluations. All processes call the methods in the same order."""
 
-    def __init__(self, on_leader: OnLeader, evaluator: Evaluator) -> None:
-        self._ask, self._evaluator = on_leader, evaluator
+    def __init__(self, on_leader: OnLeader, evaluator: Evaluator, tell: Callable[[str], None]) -> None:
+        self._ask, self._evaluator, self._tell = on_leader, evaluator, tell
+        self._held: _Held | None = None
         self._own_step: int | None = None
-        self._has_concluded = False
-        self._ask(lambda leader: leader.follow(evaluator.plan, evaluator.decided_step))
+        self._seen: set[int] = set()
+        """The steps after which the trainer has evaluated and saved by itself."""
+        self._has_concluded = self._has_told_cost = False
+        self._ask(lambda job: job.call(lambda: job.share.follow_evaluations(evaluator.plan, evaluator.decided_step)))
 
     @property
     def is_alone(self) -> bool:
         """Whether the node has never met another one."""
-        return self._ask(LeaderEvaluations.is_alone)
+        return self._ask(_is_alone)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the model holds the parameters of an evaluation."""
+        return self._held is not None
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether the script has put other weights into the model."""
+        return self._ask(lambda job: job.model.is_changed)
 
     @property
     def is_under_way(self) -> bool:
         """Whether a node has begun an evaluation, and not finished it."""
-        return self._ask(LeaderEvaluations.is_under_way)
+        return self._ask(lambda job: bool(job.evaluations.decisions.open_claims))
 
     def is_pending(self, step: int) -> bool:
         """Return whether the script is still to get a result for a step up to this one."""
-        return self._ask(lambda leader: leader.is_pending(step))
+        return self._ask(lambda job: job.evaluations.is_pending(step))
+
+    def find_unknown(self) -> list[str]:
+        """Return the parts of the script because of which this node makes every evaluation."""
+        if self._evaluator.mode == "all":
+            return ["evaluate='all'"]
+        return [] if self._evaluator.trusts_script else self._ask(lambda _: self._evaluator.find_unknown())
+
+    # -- at the trainer's own times ------------------------------------------------------------------------
+
+    def hold(self, step: int) -> bool:
+        """Return whether the trainer makes the evaluation after ``step``. Then its model is loaded now."""
+        if self._held is not None and self._held.result.step == step:
+            return True
+        self.release()
+        if not self._ask(lambda job: _hold_own(job, step)):
+            if not self.find_unknown():
+                return False
+            if step:
+                self.wait_for_results(step - 1)
+            if not self._ask(lambda job: _hold_merged(job, step)):
+                return False
+        self._held = _Held(Result(step, {}), self._read_rates())
+        self._seen.add(step)
+        return True
 
     def offer(self, step: int, evaluate: Callable[[], Outcome], *, decides: bool = True) -> bool:
-        """The trainer is about to ``evaluate`` after ``step``. Return whether it has, as a node does that is alone.
+        """The trainer is about to ``evaluate`` after ``step``. Return whether it has.
 
         Otherwise the job makes this evaluation as soon as the step is merged.
         """
         if step == self._own_step:  # twice in one step
             evaluate()
             return True
-        if not self._ask(lambda leader: leader.offer(step)):
+        if not self.hold(step):
             return False
         self._own_step = step
-        self._evaluate(step, evaluate, decides=decides)
+        self._evaluate(evaluate, decides=decides)
+        if not (unknown := self.find_unknown()):
+            self.release()
+        elif self._held is not None and not self._has_told_cost and not self.is_alone:
+            self._has_told_cost = True
+            self._tell(
+                f"every machine makes each evaluation, because of {join_names(unknown)}. This one took "
+                f"{self._held.result.seconds:.3g} s, which more machines don't shorten. If your code needs only the "
+                "metrics, and may get them a few steps late, set evaluate='once' (gradientmail run --evaluate once)."
+            )
         return True
+
+    def note_first_batch(self) -> None:
+        """Call this when an evaluation begins to compute. A hook may have swapped in a moving average by then."""
+        if self._held is not None and self._ask(
+            lambda job: job.model.is_changed or self._evaluator.has_moving_average()
+        ):
+            self._held = replace(self._held, is_of_model=False)
+
+    def release(self) -> None:
+        """Give the model its own parameters back, and store the result of the evaluation that it was held for."""
+        held, self._held = self._held, None
+        if held is None:
+            return
+        pairs = enumerate(zip(held.rates, self._read_rates(), strict=False))
+        factors = {str(index): after / before for index, (before, after) in pairs if before and after != before}
+        result = replace(held.result, calls=(*held.result.calls, Call(RATES, factors))) if factors else held.result
+        self._ask(lambda job: _publish(job, result, is_of_model=held.is_of_model))
+        if self._evaluator.decided_step == result.step:  # only now can older models be freed
+            self._decide(result.step, stops=False)
+
+    # -- at the job's times --------------------------------------------------------------------------------
 
     def carry_out(self, work: Work) -> None:
         """Make the evaluation that the node has claimed, or pass the next result to the script."""
-        if work is Work.EVALUATE:
-            step, is_next = self._ask(LeaderEvaluations.begin)
-            decides = is_next and self._evaluator.decides_at_once
-            self._evaluate(step, lambda: self._evaluator.evaluate(step, decides=decides), decides=decides)
+        if work is Work.DECIDE:
+            for result in self._fetch(lambda job: list(filter(None, [job.evaluations.next_result]))):
+                self._decide(result.step, stops=not result.is_cancelled and self._replay(result))
             return
-        for result in self._fetch(LeaderEvaluations.find_next):
-            self._decide(result.step, stops=self._evaluator.replay(result))
+        step, is_next = self._ask(_hold_claimed)
+        self._held, decides = _Held(Result(step, {}), self._read_rates()), is_next and self._evaluator.decides_at_once
+        self._evaluate(lambda: self._evaluator.evaluate(step, decides=decides), decides=decides)
+        self.release()
 
     def wait_for_results(self, step: int) -> None:
         """Return when the script has all results up to ``step``. Meanwhile, the node makes those that no other does."""
-        while (work := Work(self._ask(lambda leader: leader.wait_for_results(step)))) is not Work.FINISH:
+
+        def wait(job: SessionJob) -> Work:
+            return job.rest_until(lambda: job.share.next_until_decided(step), job.share.publish)
+
+        self.release()
+        while (work := Work(self._ask(wait))) is not Work.FINISH:
             self.carry_out(work)
 
     def stop(self, step: int) -> None:
         """End the job after ``step`` for all nodes."""
-        self._ask(lambda leader: leader.stop(step))
+        self._ask(lambda job: job.wait_for(job.evaluations.stop(step)))
 
     def conclude(self) -> None:
         """Before the node leaves, get the last results, and write the best models where the script expects them."""
         if self._has_concluded:
             return
         self._has_concluded = True
-        self.wait_for_results(self._ask(LeaderEvaluations.find_last_step))
-        self._ask(LeaderEvaluations.conclude)
+        self.wait_for_results(self._ask(_find_last_step))
+        self._ask(lambda job: job.wait_for(job.evaluations.release_models()))
+        stop = self._ask(lambda job: None if job.evaluations.decisions.final_model is None else job.share.stop_step)
+        if stop is not None and not (stop in self._seen and self.is_alone):
+            self.end_with(stop)
         for step, save in self._evaluator.plan_saves(self.find_best()).items():
-            self._save(step, save)
+            if step not in self._seen and self._hold_scored(step):
+                save()
+                self._ask(lambda job: job.model.restore())
 
     def find_best(self) -> list[Result]:
         """Return the results that the script keeps, the best one first."""
-        return self._fetch(LeaderEvaluations.find_best)
+        return self._fetch(lambda job: job.evaluations.best)
 
     def end_with(self, step: int) -> bool:
         """After the job, load the model that was scored for ``step``. Return False if the store has lost it."""
-        return self._ask(lambda leader: leader.end_with(step))
 
-    def _save(self, step: int, save: Callable[[], None]) -> None:
-        if self._ask(lambda leader: leader.hold_scored(step)):
-            save()
-            self._ask(LeaderEvaluations.restore_model)
+        def load(job: SessionJob) -> bool:
+            job.rest_until(job.share.next_until_merged, job.share.publish)  # no snapshot follows
+            job.model.final = (parameters := _load(job, step)) or job.model.final
+            job.model.write_final()
+            return parameters is not None
 
-    def _evaluate(self, step: int, evaluate: Callable[[], Outcome], *, decides: bool) -> None:
+        return self._ask(load)
+
+    def _evaluate(self, evaluate: Callable[[], Outcome], *, decides: bool) -> None:
         started_at = time.monotonic()
         result, stops, is_complete = evaluate()
+        assert self._held is not None, "the model is loaded first"
+        self._held = replace(self._held, result=replace(result, seconds=time.monotonic() - started_at))
         if not self._ask(lambda _: is_complete):
-            self._ask(LeaderEvaluations.postpone)
-            return
-        result = replace(result, seconds=time.monotonic() - started_at)
-        self._ask(lambda leader: leader.publish(result, stops=stops))
-        if decides:
-            self._decide(step, stops=False)
+            self._held = None
+            self._ask(lambda job: job.model.restore())
+            self._ask(lambda job: job.call(job.evaluations.postpone))
+        elif decides:  # a stop is stored first, so that no node gets past this result
+            self._decide(result.step, stops=stops)
+
+    def _replay(self, result: Result) -> bool:
+        is_new, before = not self._evaluator.is_restored(result), self._read_rates()
+        is_saved = is_new and self._ask(lambda job: job.evaluations.is_saved(result))
+        stops = self._evaluator.replay(result, has_model=is_saved and self._hold_scored(result.step))
+        self._ask(lambda job: job.model.restore())
+        if is_new and self._read_rates() == before:  # the hook that has changed them didn't run here
+            factors = Result(0, dict(result.calls).get(RATES, {})).numbers
+            for index, (group, name) in enumerate(self._evaluator.list_rates()):
+                if factors.get(str(index), -1.0) >= 0:
+                    group[name] *= factors[str(index)]
+        return stops
+
+    def _hold_scored(self, step: int) -> bool:
+        return self._ask(lambda job: (parameters := _load(job, step)) is not None and _hold(job, parameters))
+
+    def _read_rates(self) -> list[float]:
+        return [float(group.get(name) or 0.0) for group, name in self._evaluator.list_rates()]
 
     def _decide(self, step: int, *, stops: bool) -> None:
         self._evaluator.decided_step = step
-        self._ask(lambda leader: leader.decide(step, stops=stops))
+        self._ask(lambda job: job.wait_for(job.evaluations.decide(step, stops=stops)))
 
-    def _fetch(self, find: Callable[[LeaderEvaluations], list[Result]]) -> list[Result]:
-        texts = self._ask(lambda leader: [encode_entry(result, "").decode() for result in find(leader)])
+    def _fetch(self, find: Callable[[SessionJob], list[Result]]) -> list[Result]:
+        texts = self._ask(lambda job: [encode_entry(result, "").decode() for result in find(job)])
         return [result for text in texts if isinstance(result := parse_entry(text, ""), Result)]
 
 
-def copy_metrics(metrics: Mapping[str, object]) -> dict[str, object]:
-    """Return the metrics as JSON can hold them. Arrays become lists, and objects such as images are left out."""
-    copies = ((str(name), value, _copy_value(value)) for name, value in metrics.items())
-    return {name: copy for name, value, copy in copies if copy is not None or value is None}
+# -- on rank 0 ---------------------------------------------------------------------------------------------
 
 
-def _copy_value(value: object) -> object:
-    value = value.tolist() if hasattr(value, "tolist") else value
-    if isinstance(value, Mapping):
-        return copy_metrics(value)
-    if isinstance(value, list | tuple):
-        return [_copy_value(item) for item in value] if _count_values(value) <= MAX_LISTED_VALUES else None
-    return value if isinstance(value, str | int | float) else None
+def _is_alone(job: SessionJob) -> bool:
+    return job.call(lambda: job.evaluations.is_alone)
 
 
-def _count_values(value: object) -> int:
-    return sum(map(_count_values, value)) if isinstance(value, list | tuple) else 1
+def _hold(job: SessionJob, parameters: list[FlatArray] | None, *, keeps_changes: bool = False) -> bool:
+    job.wait_for(job.share.end_rest())
+    job.model.hold(parameters, keeps_changes=keeps_changes)
+    return True
+
+
+def _hold_own(job: SessionJob, step: int) -> bool:
+    """Return whether a lone trainer evaluates its own parameters now. If they may be the best, they are kept first."""
+    if not job.wait_for(job.share.offer_evaluation(step)):
+        return False
+    parameters = None
+    if job.evaluations.plan.keeps_best:
+        job.rest_until(job.share.next_until_merged, job.share.publish)
+        parameters = job.wait_for(job.evaluations.fetch_model())
+    return _hold(job, None if _is_alone(job) else parameters, keeps_changes=True)
+
+
+def _hold_merged(job: SessionJob, step: int) -> bool:
+    """Load the model that all nodes evaluate after ``step``. Return False if the job is past that."""
+    evaluations, stop = job.evaluations, job.share.stop_step
+    if step <= evaluations.decided_step or (stop is not None and step > stop):
+        return False
+    plan = evaluations.plan  # from now on, only the trainer says when it evaluates
+    evaluations.plan = EvaluationPlan(keeps_best=plan.keeps_best, saves_best=plan.saves_best)
+    job.rest_until(lambda: job.share.next_until_chosen(step), job.share.publish)
+    chosen, parameters = evaluations.claimed, job.wait_for(evaluations.fetch_model())
+    if chosen is not None and chosen.model is not None and chosen != evaluations.claimed:
+        logger.warning(
+            "This machine is too far behind the others for the model of step %d, so it evaluates a newer one. Its "
+            "best model may differ from theirs. Evaluate less often, or leave this machine out.",
+            step,
+        )
+    return _hold(job, parameters, keeps_changes=True)
+
+
+def _hold_claimed(job: SessionJob) -> tuple[int, bool]:
+    """Load the model of the claimed evaluation. Return its step, and whether the script has all earlier results."""
+    claim = job.evaluations.claimed
+    assert claim is not None, "the work was to evaluate"
+    parameters = job.wait_for(job.evaluations.fetch_model())
+    job.publish()  # after the evaluation, its last steps would be stale
+    _hold(job, parameters)
+    return claim.step, job.evaluations.undecided[:1] == [claim.step]
+
+
+def _publish(job: SessionJob, result: Result, *, is_of_model: bool) -> None:
+    job.model.restore()
+    if isinstance(parse_entry(encode_entry(result, ""), ""), Rejected):
+        logger.warning("The results of the evaluation are too large, so other machines get only its numbers.")
+        calls = tuple(call._replace(values=Result(0, call.values).numbers) for call in result.calls[-3:])
+        result = replace(result, metrics=result.numbers, calls=calls)
+    job.wait_for(job.evaluations.publish(result, is_of_model=is_of_model))
+
+
+def _find_last_step(job: SessionJob) -> int:
+    """Return up to which step a node that leaves waits for results: for none, if the job continues without it."""
+    job.wait_for(job.evaluations.refresh())
+    return job.share.job.steps if job.share.is_complete or job.share.stop_step is not None else -1
+
+
+def _load(job: SessionJob, step: int) -> list[FlatArray] | None:
+    result = job.evaluations.decisions.results[step]
+    if not isinstance(found := job.wait_for(job.evaluations.load_scored(result)), Rejected):
+        return found
+    job.wait_for(job.evaluations.refresh())
+    if job.evaluations.is_saved(result) or job.share.is_complete or job.share.stop_step is not None:
+        logger.warning(
+            "The model that was scored at step %d can't be loaded (%s), so this machine may end with another one. "
+            "`gradientmail status` lists the models that the run has kept.",
+            step,
+            f"only {result.node} had these weights, such as its moving average"
+            if result.model is None
+            else found.reason,
+        )
+    return None

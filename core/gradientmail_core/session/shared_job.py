@@ -1,159 +1,28 @@
 """A shared job as a trainer sees it: the batches of its next step, and what its step counter shows after that."""
 
 import sys
-import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Protocol, TypeVar, cast
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING, TypeVar
 
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource, StepBatches
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
-from gradientmail_core.diloco.job_worker import JobWorker
-from gradientmail_core.diloco.learner import Learner
-from gradientmail_core.diloco.node import Node
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.events import NodeWaiting
+from gradientmail_core.events import logger
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
-from gradientmail_core.job.share import JobShare, Step, Work
+from gradientmail_core.job.share import Step, Work
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
-from gradientmail_core.session.job_data import JobData, NodeData
-from gradientmail_core.session.job_pauses import JobPauses
-from gradientmail_core.session.job_timer import JobTimer
-from gradientmail_core.session.joining import Joined
-from gradientmail_core.session.leader_evaluations import LeaderEvaluations
-from gradientmail_core.session.shared_evaluations import Evaluator, SharedEvaluations
-from gradientmail_core.session.step_rates import find_rate, watch_rates
-from gradientmail_core.session.training_thread import next_report
-from gradientmail_core.session.wiring import Parts
+from gradientmail_core.session.evaluator import Evaluator
+from gradientmail_core.session.job_data import JobData
+from gradientmail_core.session.session_job import OnLeader, SessionJob
+from gradientmail_core.session.shared_evaluations import SharedEvaluations
+from gradientmail_core.session.step_rates import watch_rates
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers
 
 T = TypeVar("T")
-
-
-class RunOnLoop(Protocol):
-    """Runs a coroutine on the node's loop, and returns its result."""
-
-    def __call__(self, work: Coroutine[object, None, T], /) -> T: ...
-
-
-class SessionJob:
-    """Takes the calls of a session's training thread to its ``share``, and waits while that has no work.
-
-    ``wait_for_news`` waits a moment for commits. The session began to join at ``started_at``.
-    """
-
-    def __init__(
-        self,
-        parts: Parts,
-        joined: Joined,
-        run: RunOnLoop,
-        wait_for_news: Callable[[], None],
-        started_at: float,
-        pause: Callable[[], AbstractContextManager[None]],
-    ) -> None:
-        engine, learner = parts.engine, joined.learner
-        assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
-        worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
-        self.share = JobShare(worker)
-        self.pauses = JobPauses(parts, engine, learner, joined.waiting)
-        self._rates, self._claims = learner.rates, worker.pace.claims
-        self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
-        self.timer = JobTimer(parts, self.share, worker.pace, started_at)
-        self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
-        self._learner, evaluations = learner, self.share.evaluations
-        self.evaluations = LeaderEvaluations(self, evaluations, parts, joined.waiting, pause) if evaluations else None
-
-    def open(self, job: Job, earlier: StepSet, position: int, intervals: Sequence[Interval]) -> None:
-        if self.share.is_open:
-            raise ConfigurationError(
-                "This session already shares a job.",
-                "Call split() once, before the loop over the epochs: loader = session.split(loader, epochs=3).",
-            )
-        self._run(self.share.open(job, earlier, position, intervals))
-        self.timer.start(self._run(self.timer.read_background_clock()))
-
-    def keep_models(self, saving: Saving) -> None:
-        """Keep merged models in the store as the script keeps its checkpoints."""
-        if self.share.evaluations is not None:
-            self.share.evaluations.models.saving = saving
-
-    def wait_for(self, work: Coroutine[object, None, T]) -> T:
-        """Run ``work`` on the node's loop. Its time isn't part of a step."""
-        with self.timer.waiting():
-            return self._run(work)
-
-    def wait_for_work(self) -> Work:
-        """Rest until there is other work, and return that."""
-        return self.rest_until(self.share.next_work, self.share.rest)
-
-    def rest_until(self, find_work: Callable[[], Coroutine[object, None, Work]], rest: Callable[[], bool]) -> Work:
-        """Call ``rest`` until ``find_work`` has other work, and return that."""
-        started_at, report_after = time.monotonic(), next_report(0.0)
-        with self.timer.waiting():
-            while (work := self._run(find_work())) is Work.REST:
-                if not self._waiting.update_model(rest):
-                    continue
-                self._wait_for_news()
-                if (waited := time.monotonic() - started_at) >= report_after:
-                    report_after = next_report(waited)
-                    self._report_wait(waited)
-        return work
-
-    def begin_step(self) -> Step:
-        step = self.wait_for(self.share.begin_step())
-        self.timer.times.time_copies(self.share.prepare_step)
-        self.pauses.is_between_steps = False
-        return step
-
-    def count_step(self) -> None:
-        """Note that the optimizer has made a step."""
-        if not self.share.is_open:
-            raise ConfigurationError(
-                "split_work is on, but the loop doesn't take its data from the session, so nothing is shared.",
-                "Add this before the loop: loader = session.split(loader, epochs=...).",
-            )
-        self._rates.add(rate := find_rate())
-        self._claims.is_like_adam = rate is not None and rate.is_adaptive
-        self.share.count_begun()
-        self.pauses.note_step()
-
-    def finish_step(self) -> None:
-        seconds = self.timer.measure_step()
-
-        async def finish() -> float:
-            await self.share.finish_step(seconds)
-            self.timer.note_speeds()
-            return await self.timer.read_background_clock()
-
-        self.timer.times.add(seconds, self._run(finish()))
-        if self.share.should_publish:
-            self._waiting.update_model(self._learner.publish_trained)
-
-    def _report_wait(self, seconds: float) -> None:
-        share = self.share
-        claims = share.evaluations.decisions.open_claims if share.evaluations is not None else []
-        if claims and (share.is_complete or share.stop_step is not None):
-            whose = f"node {claims[0].node} to evaluate step {claims[0].step:,}"
-            self._host.emit(NodeWaiting(f"the training is over; this node has waited {seconds:.0f} s for {whose}"))
-            return
-        if self.share.is_held_back:
-            reason = "the merges can't carry more steps at this point of the job without harm to the model"
-            self._host.emit(NodeWaiting(f"this node has rested for {seconds:.0f} s: {reason}"))
-            return
-        missing = self.share.job.steps - len(self.share.done)
-        text = f"no step is left for this node; it has waited {seconds:.0f} s for the merge of the last {missing:,}"
-        holders = self._run(self.share.describe_wait())
-        self._host.emit(NodeWaiting(f"{text}, from {holders}" if holders else text))
-
-
-class OnLeader(Protocol):
-    """Collective. Runs a function with the leader's job, and returns its result on all processes of the node."""
-
-    def __call__(self, work: Callable[[SessionJob], T], /) -> T: ...
 
 
 def set_scaling(scaling: Scaling = UNSCALED) -> None:
@@ -205,34 +74,49 @@ class SharedJob:
         self.stop_step: int | None = None
         """The step after which the job was stopped early, if it was."""
         on_leader(lambda leader: leader.keep_models(saving or Saving()))
-        self.position = 0
+        self.position = self._reached = 0
+        self._follows = self.has_trained = False
         self._ask(lambda leader: leader.open(job, earlier, position, intervals))
         on_leader(lambda leader: leader.share.expect_prefetching(source.depth))
 
-    def share_evaluations(self, evaluator: Evaluator) -> None:
-        """Take part in the job's ``evaluations``, unless the run's format has none."""
-        if self._on_leader(lambda leader: leader.evaluations is not None):
-            self.evaluations = SharedEvaluations(self._ask_evaluations, evaluator)
+    def follow(self, position: int, *, has_trained: bool, is_founder: bool) -> None:
+        """From its first step on, let the trainer pass through all steps. Its counter is at ``position``."""
+        self._follows, self.has_trained, self.position = True, has_trained, position
+        self._ask(lambda leader: setattr(leader.share, "follows", True))
+        if is_founder:
+            self._ask(lambda leader: leader.share.begin_with_job(position))
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether another node has trained the next step. The trainer then runs its hooks, and raises ``position``."""
+        return self.position < (self._reached if self.stop_step is None else min(self._reached, self.stop_step))
+
+    def share_evaluations(self, evaluator: Evaluator, tell: Callable[[str], None] = logger.warning) -> None:
+        """Take part in the job's ``evaluations``."""
+        self.evaluations = SharedEvaluations(self._ask_evaluations, evaluator, tell)
 
     def wait_for_step(self) -> bool:
-        """Return True if there is a step to train, and False once the job has ended. Evaluates meanwhile."""
-        while (work := self.wait_for_work()) not in (Work.TRAIN, Work.FINISH):
-            assert self.evaluations is not None, "other work needs a plan"
+        """Return True if there is a further step, and False once the job has ended. Evaluates meanwhile."""
+        while (work := self.wait_for_work()) in (Work.EVALUATE, Work.DECIDE):
+            assert self.evaluations is not None, "such work needs a plan"
             self.evaluations.carry_out(work)
-        return work is Work.TRAIN
+        return work is not Work.FINISH
 
     def wait_for_work(self) -> Work:
         """Rest until there is something to do, and return that."""
         self.data.catch_up()
-        if self._work is None:
+        while not self.is_behind:
+            if self._work is not None and self._work is not Work.FOLLOW:
+                return self._work
             self._work = Work(self._ask(SessionJob.wait_for_work))
             if self._work is Work.FINISH:
                 self.close()
-        return self._work
+        return Work.FOLLOW
 
     def begin_step(self) -> StepBatches:
         """Return the batches of the next step, and move ``position`` to its end."""
         step = Step(*self._ask(SessionJob.begin_step))
+        self.position, self.has_trained = step.position, True
         self.scale_steps(Scaling(*step.scaling))  # other processes get a list
         watch_rates(self._mlx)
         return self.data.begin_step(step.number)
@@ -277,13 +161,14 @@ class SharedJob:
             drawn.add(step)
             yield step
 
-    def _ask_evaluations(self, work: Callable[[LeaderEvaluations], T], /) -> T:
+    def _ask_evaluations(self, work: Callable[[SessionJob], T], /) -> T:
         self._work = self._work if self._work is Work.FINISH else None
-        return self._ask(lambda leader: work(cast(LeaderEvaluations, leader.evaluations)))
+        return self._ask(work)
 
     def _ask(self, work: Callable[[SessionJob], T]) -> T:
         """Run ``work`` on the leader, and tell all processes where the node is after it."""
-        result, self.position, self._upcoming, self.stop_step = self._on_leader(
+        result, self._reached, self._upcoming, self.stop_step = self._on_leader(
             lambda leader: (work(leader), leader.share.position, leader.share.upcoming, leader.share.stop_step)
         )
+        self.position = min(self.position, self._reached) if self._follows and self.has_trained else self._reached
         return result

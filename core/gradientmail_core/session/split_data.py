@@ -18,7 +18,8 @@ from gradientmail_core.job.position import AwaitedSteps
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.loop_evaluator import Evaluate, LoopEvaluator, OnResult
-from gradientmail_core.session.shared_job import OnLeader, SharedJob
+from gradientmail_core.session.session_job import OnLeader
+from gradientmail_core.session.shared_job import SharedJob
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules
@@ -114,11 +115,6 @@ class SplitData(Generic[T]):
             raise ConfigurationError("evaluate() was called in the loop, or twice.", "Call it once, after split().")
         evaluator = LoopEvaluator(self._shared.job, self._module, function, every, on_result, monitor, mode)
         self._shared.share_evaluations(evaluator)
-        if self._shared.evaluations is None:
-            raise ConfigurationError(
-                "An earlier version has begun this run, so it can't share evaluations.",
-                "Evaluate within session.global_model(), or use another mailbox.",
-            )
         self._evaluator = evaluator
 
     def load_best(self) -> int:

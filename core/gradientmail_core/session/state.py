@@ -3,7 +3,7 @@
 from gradientmail_core.errors import SessionClosed
 from gradientmail_core.session.background_thread import make_fork_error
 from gradientmail_core.session.joining import Joined
-from gradientmail_core.session.shared_job import SessionJob
+from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.training_thread import Waiting
 
 

@@ -4,14 +4,20 @@ import gc
 import runpy
 import sys
 from collections import defaultdict
+from functools import cache
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 from gradientmail_core.adapters import instances
+from gradientmail_core.adapters.step_counters.missed_steps import (
+    MAX_REPEATS,
+    MissedSteps,
+    find_last_periods,
+    find_switches,
+)
 from gradientmail_core.adapters.step_counters.script_loop import read_loop
-from gradientmail_core.adapters.step_counters.skipped_steps import MAX_REPEATS, Hook, SkippedSteps
 from gradientmail_core.adapters.step_counters.step_condition import StepCondition, find_conditions
 from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers
 
@@ -72,17 +78,6 @@ def test_conditions_hold_when_the_code_acts(name):
     assert [step for step in range(30) if any(one.holds(step) for one in conditions)] == acts
 
 
-def test_reading_calls_nothing_and_a_hook_in_doubt_sees_every_step():
-    steps = iter([4])
-
-    def hook(state):
-        return state.global_step == next(steps)
-
-    skipped = SkippedSteps([Hook(hook, find_conditions(hook))], [], [], pytest.fail, 0)
-    assert [step for step, _ in skipped.begin_step(5)] == [0, 1, 2, 3, 4]
-    assert list(steps) == [4]
-
-
 def test_reading_changes_nothing():
     class Logging:
         def __init__(self):
@@ -129,23 +124,88 @@ def test_threshold_needs_nothing_and_code_without_a_source_is_in_doubt():
     assert [one.test for one in find_conditions(eval("lambda state: state.global_step % 5"))] == [None]
 
 
-def test_late_node_catches_up_on_single_steps_and_on_the_last_periodic_ones():
-    hooks = [Hook(method, find_conditions(method)) for method in (Script().helper, Script().member)]
-    calls = [step for step, _ in SkippedSteps([], [], hooks, pytest.fail, 0).end_step(6000)]
-    assert calls == [3, 12, *range(6000 - 6 * MAX_REPEATS, 6000, 6)]
+def test_known_callback_catches_up_on_its_last_periods():
+    steps = find_last_periods(find_conditions(Script().helper), range(6000))
+    assert steps == list(range(6000 - 6 * MAX_REPEATS, 6000, 6))
+
+
+class Switches(torch.nn.Linear):
+    def thaw(self):
+        for name, parameter in self.named_parameters():
+            parameter.requires_grad = name.startswith("w")
+
+    def unfreeze(self):
+        self.thaw()
+        self.weight.data.zero_()
+
+    def flag(self, state):
+        self.average.update(self)
+        if state.global_step == 0:
+            torch.nn.init.zeros_(self.weight)
+        elif state.global_step == 5:
+            self.is_on = True
+            print("on")
+        if state.global_step % 10 == 0:
+            torch.save(self, "file")
+
+    def early_return(self, state):
+        if state.global_step != 5:
+            return
+        self.thaw()
+
+    def rate(self, state):
+        if state.global_step in (5, 7):
+            for group in self.optimizer.param_groups:
+                group["lr"] *= 0.1
+
+    def hidden_reset(self, state):
+        if state.global_step == 5:
+            self.unfreeze()
+
+    def save_in_the_same_step(self, state):
+        self.rate(state)
+        if state.global_step % 5 == 0:
+            self.export()
+
+    def save_by_own_count(self, state):
+        self.rate(state)
+        if self.calls % 10 == 0:
+            torch.save(self, f"step-{state.global_step}")
+
+    def stop(self, state):
+        if state.global_step == 5:
+            state.should_training_stop = True
+
+    def note(self, state):
+        if state.global_step == 5:
+            self.seen.append(state.global_step)
+
+
+@pytest.mark.parametrize(
+    ("name", "repeated", "warnings"),
+    [
+        *(("flag", [5], 1), ("early_return", [5], 0), ("rate", [5, 7], 0), ("hidden_reset", [], 1)),
+        *(("save_in_the_same_step", [7], 1), ("save_by_own_count", [], 1), ("stop", [], 1), ("note", [], 0)),
+    ],
+)
+def test_late_node_repeats_only_switches(name, repeated, warnings):
+    told = []
+    assert find_switches(find_conditions(getattr(Switches(1, 1), name)), range(50), told.append) == repeated
+    assert len(told) == warnings
 
 
 def show(conditions, steps):
-    shown, told = [], []
-    skipped = SkippedSteps([], conditions, [], told.append, 0)
-    for step in steps:
-        skipped.begin_step(step)
-        shown.append(skipped.shown)
-    return shown, told
+    told = []
+    missed = MissedSteps(conditions, cache(told.append), 0)
+    return [missed.begin_step(step) for step in steps], told
 
 
 def test_training_steps_see_skipped_values_one_by_one():
-    assert show(find_conditions(Script().member), [20, 22, 24]) == ([3, 12, 24], [])
+    assert show(find_conditions(Script().member), [0, 20, 22, 24]) == ([0, 3, 12, 24], [])
+
+
+def test_late_training_step_sees_only_the_switch():
+    assert show(find_conditions(Switches(1, 1).flag), [21, 22, 23])[0] == [5, 22, 23]
 
 
 def test_what_cannot_be_shown_is_named_once_and_only_with_other_nodes():

@@ -3,7 +3,7 @@ import pytest
 import torch
 
 from gradientmail_core import ConfigurationError, Session
-from gradientmail_core.session.shared_evaluations import copy_metrics
+from gradientmail_core.session.evaluator import copy_metrics
 
 
 @pytest.fixture

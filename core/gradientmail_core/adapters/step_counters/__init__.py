@@ -1,1 +1,1 @@
-"""What a script does at certain values of a step counter, which jumps in a shared job."""
+"""The only code that reads a script's source: for tests such as ``== N`` where no hook can show every step."""

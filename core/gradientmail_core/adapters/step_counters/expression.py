@@ -6,7 +6,7 @@ import math
 import operator
 from collections.abc import Callable, Iterator, Mapping
 from types import BuiltinMethodType, FunctionType
-from typing import Any, Final
+from typing import Any, Final, cast
 
 _OPERATORS: Final[Mapping[type, Callable[..., Any]]] = {
     ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Div: operator.truediv,
@@ -63,7 +63,7 @@ def _reads_dictionary(method: object) -> bool:
 
 def _get_attribute(owner: Any, name: str, *default: object) -> object:
     try:
-        found = inspect.getattr_static(owner.__self__ if type(owner) is super else owner, name)
+        found = inspect.getattr_static(cast(Any, owner).__self__ if type(owner) is super else owner, name)
         getter = found.fget if type(found) is property else getattr(type(found), "__get__", None)
     except AttributeError:
         getter = getattr(type(owner), "__getattr__", None)

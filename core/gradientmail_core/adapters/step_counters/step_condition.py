@@ -1,7 +1,6 @@
 """Reads from a script's source which steps it waits for, as in ``if (state.global_step + 1) % self.every == 0``.
 
-The alternatives change more. A counter that notices comparisons is no plain ``int``, so checkpoints with it don't load.
-Calling all hooks for all steps repeats their cost on each machine, and doesn't reach the training step itself.
+A counter that notices comparisons would be no plain ``int``, so checkpoints with it wouldn't load.
 """
 
 import ast
@@ -12,12 +11,13 @@ import inspect
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType
 from typing import Any, Final
 
-from gradientmail_core.adapters.step_counters.expression import PURE_FUNCTIONS, Unreadable, compute
+from gradientmail_core.adapters.step_counters.effects import Effect, judge_call, judge_target
+from gradientmail_core.adapters.step_counters.expression import PURE_FUNCTIONS, Unreadable, compute, is_of_library
 from gradientmail_core.adapters.step_counters.source import parse_code
 
 STEP, UNKNOWN, BATCH = "step", "unknown", "batch_idx"
@@ -32,7 +32,8 @@ class StepCondition:
     """A condition that a jumping counter can miss, with its ``text`` and place for messages.
 
     There is no ``test`` if it depends on values that exist only while the function runs, or if it ``counts_batches``.
-    It ``is_periodic`` with a ``%``, and ``alternates`` if an ``else`` belongs to that.
+    It ``is_periodic`` with a ``%``, and ``alternates`` if an ``else`` belongs to that. The code that depends on
+    it has this ``effect``.
     """
 
     text: str
@@ -40,6 +41,7 @@ class StepCondition:
     is_periodic: bool = False
     alternates: bool = False
     counts_batches: bool = False
+    effect: Effect | None = None
 
     def holds(self, step: int) -> bool:
         """Return whether the condition is known to hold when the counter shows ``step``."""
@@ -60,24 +62,38 @@ class ConditionReader(ast.NodeTransformer):
         self._objects: dict[str, object] = {}
         self._names: dict[str, ast.expr] = {}
         self._callers: tuple[CodeType, ...] = ()
+        self.effects: list[Effect] = []
 
     def read(self, node: ast.AST, *, is_test: bool = False, has_else: bool = False) -> Iterator[StepCondition]:
         """Yield the conditions in ``node``, in the order in which they run."""
         if (exact := _find_exact_test(node, is_test=is_test)) is not None:
             yield from self._describe(node, exact, has_else=has_else)
+        if isinstance(node, ast.If):
+            yield from self._read_branches(node)
+            return
         if isinstance(node, ast.Call):
             yield from self._follow(node)
+        self.effects.append(judge_target(node, self._code))
         values = {name: self._expand(value) for name, value in _list_assignments(node)}
         for child in sorted(ast.iter_child_nodes(node), key=lambda one: one is not getattr(node, "value", None)):
-            if isinstance(node, ast.If | ast.IfExp) and child is node.test:
-                is_chain = isinstance(node, ast.If) and all(isinstance(one, ast.If) for one in node.orelse)
-                yield from self.read(child, is_test=True, has_else=not is_chain)
+            if isinstance(node, ast.IfExp) and child is node.test:
+                yield from self.read(child, is_test=True, has_else=True)
             else:
                 yield from self.read(child, is_test=isinstance(node, ast.BoolOp | ast.UnaryOp), has_else=has_else)
         if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
             self._names[node.id] = _name(UNKNOWN)
         self._names |= {name: value for name, value in values.items() if _list_names(value) & {STEP, BATCH}}
         self._names |= {name: value for name, value in values.items() if UNKNOWN not in _list_names(value)}
+
+    def _read_branches(self, node: ast.If) -> Iterator[StepCondition]:
+        has_else = not all(isinstance(one, ast.If) for one in node.orelse)
+        tests, first = list(self.read(node.test, is_test=True, has_else=has_else)), len(self.effects)
+        inner = [one for line in node.body for one in self.read(line)]
+        is_negated = any(isinstance(one, ast.NotEq | ast.NotIn) for one in ast.walk(node.test))
+        if tests and not is_negated and not isinstance(node.body[0], ast.Return | ast.Continue | ast.Pass):
+            self.effects[first:] = [min(max(self.effects[first:]), Effect.UNKNOWN)]
+            tests = [replace(one, effect=self.effects[-1]) for one in tests]
+        yield from (*tests, *inner, *(one for line in node.orelse for one in self.read(line)))
 
     def read_function(self, function: Any, arguments: list[ast.expr], **named: ast.expr) -> Iterator[StepCondition]:
         """Yield the conditions of a call with these expanded arguments."""
@@ -95,7 +111,7 @@ class ConditionReader(ast.NodeTransformer):
                 yield StepCondition(f"a test of {self._counter} in {code.co_qualname}", None)
             return
         inner = ConditionReader(code, function.__globals__, self._counter)
-        inner._objects, inner._callers = self._objects, (*self._callers, code)
+        inner._objects, inner.effects, inner._callers = self._objects, self.effects, (*self._callers, code)
         inner._names = {name: _name(UNKNOWN) for name in (*code.co_varnames, *code.co_cellvars)}
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             inner._names[name] = ast.Attribute(self.bind(cell), "cell_contents", ast.Load())
@@ -157,19 +173,26 @@ class ConditionReader(ast.NodeTransformer):
         arguments = [self._expand(one) for one in call.args]
         named = {one.arg: self._expand(one.value) for one in call.keywords if one.arg}
         given = {name for one in (*arguments, *named.values()) for name in _list_names(one)} - {UNKNOWN}
-        if len(self._callers) <= MAX_DEPTH and (given or ast.unparse(call.func).startswith(("self", "super"))):
+        found, first, function = list[StepCondition](), len(self.effects), None
+        if len(self._callers) <= MAX_DEPTH and (
+            given or not arguments or ast.unparse(call.func).startswith(("self", "super"))
+        ):
             with suppress(Exception), warnings.catch_warnings(action="ignore"):  # it may exist only later
                 function = compute(self._expand(call.func), self._objects.__getitem__)
                 if hasattr(type(function), "forward"):
                     function = function.forward
-                return list(self.read_function(function, arguments, **named))
-        return []
+                found = list(self.read_function(function, arguments, **named))
+        if len(self.effects) == first or is_of_library(function) or getattr(function, "__module__", "") == "logging":
+            self.effects[first:] = [judge_call(call)]
+        return found
 
 
-def find_conditions(method: object, *arguments: object) -> list[StepCondition]:
-    """Return the conditions on ``global_step`` in a call of ``method`` that begins with these arguments."""
-    reader = ConditionReader(find_conditions.__code__, {})
-    return list(reader.read_function(method, [reader.bind(one) for one in arguments]))
+def find_conditions(method: object, *arguments: object, counter: str = "global_step") -> list[StepCondition]:
+    """Return the conditions on the attribute ``counter`` in a call of ``method`` that begins with these arguments."""
+    reader = ConditionReader(find_conditions.__code__, {}, counter)
+    found = list(reader.read_function(method, [reader.bind(one) for one in arguments]))
+    whole = max(reader.effects, default=Effect.UNKNOWN)
+    return [replace(one, effect=whole) if one.effect is None or whole is Effect.SAVE else one for one in found]
 
 
 def _find_exact_test(node: ast.AST, *, is_test: bool) -> ast.Compare | None:

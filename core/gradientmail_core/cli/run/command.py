@@ -41,6 +41,7 @@ def share_command(
     node: Annotated[str | None, Parameter(metavar="NAME")] = None,
     max_cost: Annotated[str | None, Parameter(metavar="DOLLARS")] = None,
     prefer: Literal["quality", "speed"] | None = None,
+    evaluate: Literal["once", "all"] | None = None,
     role: Literal["both", "learner"] | None = None,
     grace: Annotated[str | None, Parameter(metavar="TIME")] = None,
     secret: Annotated[str | None, Parameter(metavar="FILE")] = None,
@@ -62,6 +63,7 @@ def share_command(
         node: This machine's name in the run. By default the host name and a random suffix.
         max_cost: Most dollars for each machine's traffic and requests, such as 20/day.
         prefer: With speed, this machine trains even if more machines harm the model.
+        evaluate: Whether one machine makes each evaluation, or all do. By default all, if the script has its own hooks.
         role: A learner never merges for others, which saves upload.
         grace: Time between SIGTERM and the end of the process. By default 25s.
         secret: A file with the run's secret, or an invitation. Objects that were written without it are ignored.
@@ -77,7 +79,7 @@ def share_command(
     secret = os.path.abspath(secret) if secret and os.path.isfile(secret) else secret
     split_work = resolve_split_work(split_work, {ENV_PREFIX + "SPLIT_WORK": "1", **_drop_empty(os.environ)})
     encrypt = encrypt or read_switch(ENV_PREFIX + "ENCRYPT", os.environ)
-    shared = {"min_nodes": min_nodes, "max_cost": max_cost, "prefer": prefer}
+    shared = {"min_nodes": min_nodes, "max_cost": max_cost, "prefer": prefer, "evaluate": evaluate}
     own = {"mailbox": mailbox, "node": node, "role": role, "grace": grace, "secret": secret}
     settings = {**shared, **own, "split_work": int(split_work), "encrypt": 1 if encrypt else None}
     environment = os.environ | {

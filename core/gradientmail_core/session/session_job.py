@@ -1,0 +1,155 @@
+"""Takes the calls of a shared job from the training thread of rank 0 to the node's loop."""
+
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractContextManager
+from typing import Protocol, TypeVar
+
+from gradientmail_core.diloco.job_worker import JobWorker
+from gradientmail_core.diloco.learner import Learner
+from gradientmail_core.diloco.node import Node
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.events import NodeWaiting
+from gradientmail_core.job.position import Interval
+from gradientmail_core.job.saving import Saving
+from gradientmail_core.job.share import JobShare, Step, Work
+from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.session.job_data import NodeData
+from gradientmail_core.session.job_pauses import JobPauses
+from gradientmail_core.session.job_timer import JobTimer
+from gradientmail_core.session.joining import Joined
+from gradientmail_core.session.scored_model import ScoredModel
+from gradientmail_core.session.step_rates import find_rate
+from gradientmail_core.session.training_thread import next_report
+from gradientmail_core.session.wiring import Parts
+
+T = TypeVar("T")
+
+
+class RunOnLoop(Protocol):
+    """Runs a coroutine on the node's loop, and returns its result."""
+
+    def __call__(self, work: Coroutine[object, None, T], /) -> T: ...
+
+
+class SessionJob:
+    """Takes the calls of a session's training thread to its ``share``, and waits while that has no work.
+
+    ``wait_for_news`` waits a moment for commits. The session began to join at ``started_at``.
+    """
+
+    def __init__(
+        self,
+        parts: Parts,
+        joined: Joined,
+        run: RunOnLoop,
+        wait_for_news: Callable[[], None],
+        started_at: float,
+        pause: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        engine, learner = parts.engine, joined.learner
+        assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
+        worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
+        self.share = JobShare(worker)
+        self.pauses = JobPauses(parts, engine, learner, joined.waiting)
+        self._rates, self._claims = learner.rates, worker.pace.claims
+        self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
+        self.timer = JobTimer(parts, self.share, worker.pace, started_at)
+        self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
+        self._learner, self.evaluations, self.call = learner, self.share.evaluations, joined.waiting.loop.call
+        self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
+        self._rest: tuple[float, float] | None = None
+
+    def open(self, job: Job, earlier: StepSet, position: int, intervals: Sequence[Interval]) -> None:
+        if self.share.is_open:
+            raise ConfigurationError(
+                "This session already shares a job.",
+                "Call split() once, before the loop over the epochs: loader = session.split(loader, epochs=3).",
+            )
+        self._run(self.share.open(job, earlier, position, intervals))
+        self.timer.start(self._run(self.timer.read_background_clock()))
+
+    def keep_models(self, saving: Saving) -> None:
+        """Keep merged models in the store as the script keeps its checkpoints."""
+        self.evaluations.models.saving = saving
+
+    def wait_for(self, work: Coroutine[object, None, T]) -> T:
+        """Run ``work`` on the node's loop. Its time isn't part of a step."""
+        with self.timer.waiting():
+            return self._run(work)
+
+    def wait_for_work(self) -> Work:
+        """Rest until there is other work, and return that."""
+        return self.rest_until(self.share.next_work, self.share.rest)
+
+    def rest_until(self, find_work: Callable[[], Coroutine[object, None, Work]], rest: Callable[[], bool]) -> Work:
+        """Call ``rest`` until ``find_work`` has other work, and return that."""
+        started_at, report_after = self._rest or (time.monotonic(), next_report(0.0))
+        with self.timer.waiting():
+            while (work := self._run(find_work())) is Work.REST:
+                if not self._waiting.update_model(rest):
+                    continue
+                self._wait_for_news()
+                if (waited := time.monotonic() - started_at) >= report_after:
+                    report_after = next_report(waited)
+                    self._report_wait(waited)
+        self._rest = (started_at, report_after) if work is Work.FOLLOW else None
+        return work
+
+    def publish(self) -> None:
+        """Upload all that was trained, also the steps that have to wait for a round."""
+        self._waiting.update_model(self.share.publish)
+        self.pauses.publish()
+
+    def begin_step(self) -> Step:
+        step = self.wait_for(self.share.begin_step())
+        self.timer.times.time_copies(self.share.prepare_step)
+        self.pauses.is_between_steps = False
+        return step
+
+    def count_step(self) -> None:
+        """Note that the optimizer has made a step."""
+        if not self.share.is_open:
+            raise ConfigurationError(
+                "split_work is on, but the loop doesn't take its data from the session, so nothing is shared.",
+                "Add this before the loop: loader = session.split(loader, epochs=...).",
+            )
+        self._rates.add(rate := find_rate())
+        self._claims.is_like_adam = rate is not None and rate.is_adaptive
+        self.share.count_begun()
+        self.pauses.note_step()
+
+    def finish_step(self) -> None:
+        seconds = self.timer.measure_step()
+
+        async def finish() -> float:
+            await self.share.finish_step(seconds)
+            self.timer.note_speeds()
+            return await self.timer.read_background_clock()
+
+        self.timer.times.add(seconds, self._run(finish()))
+        if self.share.should_publish:
+            self._waiting.update_model(self._learner.publish_trained)
+
+    def _report_wait(self, seconds: float) -> None:
+        share = self.share
+        claims = share.evaluations.decisions.open_claims
+        if claims and (share.is_complete or share.stop_step is not None):
+            whose = f"node {claims[0].node} to evaluate step {claims[0].step:,}"
+            self._host.emit(NodeWaiting(f"the training is over; this node has waited {seconds:.0f} s for {whose}"))
+            return
+        if self.share.is_held_back:
+            reason = "the merges can't carry more steps at this point of the job without harm to the model"
+            self._host.emit(NodeWaiting(f"this node has rested for {seconds:.0f} s: {reason}"))
+            return
+        missing = self.share.job.steps - len(self.share.done)
+        text = f"no step is left for this node; it has waited {seconds:.0f} s for the merge of the last {missing:,}"
+        holders = self._run(self.share.describe_wait())
+        self._host.emit(NodeWaiting(f"{text}, from {holders}" if holders else text))
+
+
+class OnLeader(Protocol):
+    """Collective. Runs a function with the leader's job, and returns its result on all processes of the node."""
+
+    def __call__(self, work: Callable[[SessionJob], T], /) -> T: ...

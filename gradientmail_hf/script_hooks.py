@@ -1,0 +1,102 @@
+"""The hooks of a script with a ``Trainer``: which ones we don't know, and how they get to see the job's steps."""
+
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import Final
+
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainerControl
+
+from gradientmail_core import ConfigurationError, plugin
+from gradientmail_core.plugin import find_conditions, overrides, replacing
+from gradientmail_hf.internals import EVALUATE, FINISH_STEP
+
+RESULT_HOOKS: Final = ("on_log", "on_evaluate")
+_STEP_HOOKS: Final = ("on_step_begin", "on_optimizer_step", "on_step_end")
+_HOOKS: Final = (*RESULT_HOOKS, *_STEP_HOOKS, "on_epoch_begin", "on_epoch_end", "on_prediction_step", "on_save")
+_KNOWN: Final = (
+    *("transformers.", "sentence_transformers."),
+    *("trl.trainer.callbacks.SyncRefModelCallback.", "trl.trainer.callbacks.RichProgressCallback."),
+)
+"""These read only metrics, and don't mind if they come late."""
+_PERIODIC: Final = ("syncrefmodel", "lisa", "dynamiclayeractivation")
+"""TRL's reference model and LISA's layers depend on the last periods. These callbacks write no trained weights."""
+_RELORA: Final = (
+    "ReLoRA folds each machine's own adapter into its frozen weights, so several machines would train different models."
+)
+_RELORA_REMEDY: Final = "Use plain LoRA with a higher rank, or train on one machine."
+
+
+def find_unknown(trainer: Trainer) -> list[str]:
+    """Return the names of the script's own callbacks, and of its trainer if that evaluates in its own way."""
+    owners: list[object] = [*_find_own(trainer, *_HOOKS)]
+    methods = ("evaluate", "evaluation_loop", "log", EVALUATE, FINISH_STEP)
+    owners += [trainer] * any(overrides(trainer, name, (*_KNOWN, "trl.")) for name in methods)
+    return [type(one).__name__ for one in owners]
+
+
+def find_listeners(trainer: Trainer) -> list[TrainerCallback]:
+    """Return the callbacks that can take a result without its model."""
+    own = [one for one in _find_own(trainer, *RESULT_HOOKS) if not isinstance(one, EarlyStoppingCallback)]
+    return [one for one in trainer.callback_handler.callbacks if one not in own]
+
+
+def _find_own(trainer: Trainer, *hooks: str) -> list[TrainerCallback]:
+    return [one for one in _list_others(trainer) if any(overrides(one, hook, _KNOWN) for hook in hooks)]
+
+
+def _list_others(trainer: Trainer) -> list[TrainerCallback]:
+    return [one for one in trainer.callback_handler.callbacks if not isinstance(one, plugin.TrainerOptions)]
+
+
+class ScriptHooks(plugin.StepHooks):
+    """The hooks of a trainer that hasn't been moved to its job's position yet."""
+
+    def __init__(self, trainer: Trainer, tell: Callable[[str], None]) -> None:
+        super().__init__(cache(tell))
+        self._trainer, self._resumed = trainer, trainer.state.global_step
+        inside = find_conditions(trainer.training_step)
+        for one in _find_own(trainer, "on_pre_optimizer_step"):
+            inside += find_conditions(one.on_pre_optimizer_step, trainer.args, trainer.state)
+        self.missed, self.shown = plugin.MissedSteps(inside, self._tell, self._resumed), self._resumed
+        self._has_relora = any("relora" in type(one).__name__.lower() for one in _list_others(trainer))
+        if self._has_relora:
+            tell(f"{_RELORA} {_RELORA_REMEDY}")
+
+    def prepare(self, hook: str, *, is_followed: bool) -> None:
+        """Call this before the other callbacks get ``hook``. A step ``is_followed`` if another node has trained it."""
+        self.release()
+        if is_followed:
+            self._refuse_relora()
+            self.tolerate(_find_own(self._trainer, hook), hook)
+        if hook in _STEP_HOOKS:
+            self.show_once(_list_others(self._trainer), hook, self._trainer.state.global_step)
+
+    def show_missed(self) -> None:
+        """Until the next hook, set ``global_step`` to the value that the training step waits for."""
+        self._replaced.enter_context(replacing(self._trainer.state, global_step=self.shown))
+
+    def throw_switches(self, parts: Mapping[str, object]) -> None:
+        """Before the node's first step, repeat the switches that the script has thrown until now."""
+        trainer, state, calls = self._trainer, self._trainer.state, []
+        if state.global_step <= self._resumed:
+            return
+        self._refuse_relora()
+        for one in _list_others(trainer):
+            is_periodic = any(name in type(one).__name__.lower() for name in _PERIODIC)
+            for hook, shift in zip(_STEP_HOOKS, (0, 0, 1), strict=True):
+                if is_periodic or overrides(one, hook, _KNOWN):
+                    found = find_conditions(method := getattr(one, hook), trainer.args, state)
+                    missed = range(self._resumed + shift, state.global_step + shift)
+                    steps = (
+                        plugin.find_last_periods(found, missed)
+                        if is_periodic
+                        else plugin.find_switches(found, missed, self._tell)
+                    )
+                    calls += [(step - shift / 2, step, method) for step in steps]
+        for _, step, method in sorted(calls, key=lambda call: call[0]):
+            with replacing(state, global_step=step):
+                method(trainer.args, state, TrainerControl(), **parts)
+
+    def _refuse_relora(self) -> None:
+        if self._has_relora:
+            raise ConfigurationError(_RELORA, _RELORA_REMEDY)
