@@ -100,6 +100,7 @@ nav:
           - how-to/launch.md
       - The job:
           - split-work.md
+          - contract.md
           - how-to/data.md
           - how-to/evaluation.md
       - During and after it:

@@ -198,8 +198,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     def _wrap_save(self, stock: internals.Method) -> internals.Method:
         def leave_and_save(*args: object, **kwargs: object) -> object:
             """Leave before the last checkpoint, if another callback, such as early stopping, ended the training."""
-            evaluations = self._training.job and self._training.job.shared.evaluations
-            if not (evaluations and evaluations.is_held):  # that model has the score
+            if not self._training.holds_scored_model:
                 self._leave_if_stopped()
             return stock(*args, **kwargs)
 

@@ -244,7 +244,9 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         if own_loops is not None:  # it is named after an earlier step, but must continue where its schedulers are
             checkpoint["loops"] = own_loops
         super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
-        if self._training.node is not None and own_loops is None:
+        # A file with a scored model stays as it is. A lone node's differs from its merge only by rounding.
+        is_scored = self._training.holds_scored_model and self._job is not None and self._job.shared.data.has_jumped
+        if self._training.node is not None and own_loops is None and not is_scored:
             step = cast(int, checkpoint["global_step"])
             self._saved_files = {path: saved for path, saved in self._saved_files.items() if saved.step == step}
             self._saved_files[os.fspath(filepath)] = SavedFile(step, weights_only="optimizer_states" not in checkpoint)

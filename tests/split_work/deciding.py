@@ -32,7 +32,7 @@ class Deciding(Training):
     decides: bool = True
     by_epoch: bool = True
     own_callback: bool = False  # instead of the trainer's early stopping
-    evaluate: str = ""
+    evaluate: str = "once"  # its callbacks read only metrics
     evaluation_seconds: float = 0.0
     dies_in_evaluation: bool = False
     leaves_at: int = 0
@@ -42,7 +42,7 @@ class Deciding(Training):
 
     @property
     def options(self):
-        return super().options | ({"evaluate": self.evaluate} if self.evaluate else {})
+        return super().options | ({"evaluate": self.evaluate} if self.plugin != "plain" else {})
 
     def score(self, step, weights):
         self.write("evaluation", step=step)

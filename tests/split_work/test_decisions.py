@@ -97,7 +97,8 @@ def test_results_that_overtake_each_other_arrive_in_order(job):
 @pytest.mark.parametrize(
     ("plugin", "settings"),
     [(plugin, {}) for plugin in TORCH]
-    + [soak(plugin, one) for plugin in TRAINERS for one in ({"by_epoch": False}, {"own_callback": True})],
+    + [soak(plugin, {"by_epoch": False}) for plugin in TRAINERS]
+    + [soak("hf", {"own_callback": True})],
     ids=str,
 )
 def test_early_stop_ends_the_job_for_all_and_for_good(job, settings):
@@ -113,6 +114,19 @@ def test_early_stop_ends_the_job_for_all_and_for_good(job, settings):
     assert select(stock, "end")[0]["step"] == 48
     assert_like_stock(nodes, stock, ends_with=48)
     assert sum(len(select(lines, "batch")) for lines in nodes) < 160
+
+
+@pytest.mark.sweep(first=1)
+@pytest.mark.parametrize("settings", [{"own_callback": True}, {}, {"by_epoch": False}], ids=str)
+@pytest.mark.parametrize("plugin", TRAINERS[::-1])
+def test_early_stop_holds_if_every_node_evaluates(job, settings):
+    settings = settings | {"patience": 2, "epochs": 20, "loads_best": False, "evaluate": "auto"}
+    stock, nodes = job.run_here("stock", **settings), job.run_nodes(TOGETHER | settings, a={}, b={})
+    after = job.run_here("after", **settings)
+
+    assert_like_stock(nodes, stock, ends_with=48)
+    assert describe(after) == describe(nodes[0])[-1:]
+    assert not select(after, "batch")
 
 
 @pytest.mark.parametrize("plugin", TORCH)
@@ -174,5 +188,7 @@ def test_all_processes_of_a_node_decide_alike(job):
     + [soak("lightning", {"is_manual": True})],
     ids=str,
 )
-def test_other_loops_decide_as_on_one_machine(job, settings):
+@pytest.mark.parametrize("evaluate", ["once", "auto"])
+def test_other_loops_decide_as_on_one_machine(job, settings, evaluate):
+    settings = settings | {"evaluate": evaluate}
     assert_like_stock(job.run_nodes(TOGETHER | settings, a={}, b={}), job.run_here("stock", **settings))

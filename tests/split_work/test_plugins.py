@@ -18,12 +18,12 @@ AVAILABLE = [plugin for plugin in PLUGINS if plugin != "mlx" or importlib.util.f
 TORCH = ["plain", "hf", "lightning"]
 
 
-def run_nodes(folder, common, ranks=None, **nodes):
+def run_nodes(folder, common, ranks=None, program="trainings", **nodes):
     """Run a process for each node, and return what each one wrote."""
     processes = {}
     for name, settings in nodes.items():
         with (folder / f"{name}.log").open("w") as log:
-            command = ["-m", "tests.split_work.trainings", str(folder), name, json.dumps(common | settings)]
+            command = ["-m", f"tests.split_work.{program}", str(folder), name, json.dumps(common | settings)]
             processes[name] = ForkedPython(command, cwd=ROOT, stdout=log, stderr=log, ranks=(ranks or {}).get(name))
     for name, process in processes.items():
         expected = -signal.SIGKILL if nodes[name].get("dies_after") else 0

@@ -191,7 +191,7 @@ class Training:
 
     def evaluation(self) -> AbstractContextManager[object]:
         """Within this context no node waits for this one, and the model is the one that ``evaluate`` asks for."""
-        if self.node is None or (self.job and self.job.shared.evaluations and self.job.shared.evaluations.is_held):
+        if self.node is None or self.holds_scored_model:
             return nullcontext()
         return self.node.evaluation(committed=self._options.evaluates_committed)
 
@@ -209,6 +209,10 @@ class Training:
     def get_batch_part(self) -> BatchPart | None:
         """Return which samples of the next global batch are this node's, if the run has one."""
         return self.node.batch_part if self.node is not None else None
+
+    @property
+    def holds_scored_model(self) -> bool:
+        return bool(self.job and self.job.shared.evaluations and self.job.shared.evaluations.is_held)
 
     @property
     def stage_number(self) -> int:

@@ -34,6 +34,7 @@ class Evaluator(ABC):
     """Whether the trainer is in an evaluation of the job."""
     decided_step: int | None = None
     """The step of the last result that it has got, also in an earlier stage."""
+    has_told_cost = False
     mode = "auto"
     """The user's argument ``evaluate``."""
 

@@ -40,7 +40,7 @@ class SharedEvaluations:
         self._own_step: int | None = None
         self._seen: set[int] = set()
         """The steps after which the trainer has evaluated and saved by itself."""
-        self._has_concluded = self._has_told_cost = False
+        self._has_concluded, self._paused_at = False, 0.0
         self._ask(lambda job: job.call(lambda: job.share.follow_evaluations(evaluator.plan, evaluator.decided_step)))
 
     @property
@@ -80,6 +80,7 @@ class SharedEvaluations:
         if self._held is not None and self._held.result.step == step:
             return True
         self.release()
+        self._paused_at = time.monotonic()
         if not self._ask(lambda job: _hold_own(job, step)):
             if not self.find_unknown():
                 return False
@@ -105,12 +106,13 @@ class SharedEvaluations:
         self._evaluate(evaluate, decides=decides)
         if not (unknown := self.find_unknown()):
             self.release()
-        elif self._held is not None and not self._has_told_cost and not self.is_alone:
-            self._has_told_cost = True
+        elif not self._evaluator.has_told_cost and not self.is_alone:
+            self._evaluator.has_told_cost = True
             self._tell(
                 f"every machine makes each evaluation, because of {join_names(unknown)}. This one took "
-                f"{self._held.result.seconds:.3g} s, which more machines don't shorten. If your code needs only the "
-                "metrics, and may get them a few steps late, set evaluate='once' (gradientmail run --evaluate once)."
+                f"{time.monotonic() - self._paused_at:.1f} s with its merge, which more machines don't shorten. If "
+                "your code needs only the metrics, and may get them a few steps late, set evaluate='once' "
+                "(gradientmail run --evaluate once)."
             )
         return True
 
