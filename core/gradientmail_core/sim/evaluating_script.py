@@ -3,19 +3,19 @@
 1. All processes get the same results in the same order, and those that stay get all of them.
 2. The job stops where one machine would with these results, and a process that starts afterwards trains nothing.
 3. At the end, each node can load the very parameters that were scored best, and those that led to the stop.
-4. No other evaluation's model stays in the store.
+4. No other evaluation's model stays in the store, except the last ones that slower nodes may still evaluate.
 """
 
 import random
 import zlib
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
 
 from gradientmail_core.diloco.node import Node
-from gradientmail_core.job.evaluation_plan import EvaluationPlan
+from gradientmail_core.job.evaluation_plan import KEPT_FOR_OTHERS, EvaluationPlan
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.share import JobShare, Work
@@ -32,6 +32,7 @@ class Script:
     """Evaluates ``every`` so many steps, for so many ``seconds``; a ``hanging`` share of the evaluations takes long.
 
     The loss is lowest at ``best_step``. It keeps ``count`` models, and stops after ``patience`` worse results in a row.
+    A trainer ``follows`` the job through all steps. If it also ``has_hooks``, every node makes each evaluation.
     """
 
     every: int
@@ -40,6 +41,8 @@ class Script:
     patience: int | None = None
     count: int = 1
     hanging: float = 0.0
+    follows: bool = False
+    has_hooks: bool = False
 
     def stops_after(self, results: Sequence[Result]) -> bool:
         """Return whether the last of these results uses up the patience."""
@@ -58,7 +61,8 @@ def draw_script(seed: int, steps: int) -> Script | None:
         count=draw.choice((1, 1, 3)),
         hanging=draw.choice((0.0, 0.0, 0.1)),
     )
-    return script if draw.random() < 0.75 else None
+    kind = draw.random()
+    return replace(script, follows=kind < 0.5, has_hooks=kind < 0.25) if kind < 0.75 else None
 
 
 class ScriptProcess:
@@ -81,6 +85,7 @@ class ScriptProcess:
         self._plan = EvaluationPlan(Interval(script.every).last_until, keeps_best=True).with_step(share.job.steps)
         share.follow_evaluations(self._plan)
         self._evaluations.models.saving = Saving((Interval(script.every),))
+        share.follows, self._reached = script.follows, 0
         self._began_stopped = share.stop_step is not None
         self.evaluated: list[int] = []
         self.results: list[Result] = []
@@ -95,7 +100,7 @@ class ScriptProcess:
         """Evaluate, or take the next result."""
         if work is Work.EVALUATE:
             await self._evaluate()
-        elif (result := self._evaluations.next_result) is not None:
+        elif work is Work.DECIDE and (result := self._evaluations.next_result) is not None:
             self.results.append(result)
             await self._evaluations.decide(result.step, stops=self._script.stops_after(self.results))
 
@@ -107,6 +112,20 @@ class ScriptProcess:
         if step < share.job.steps and self._plan.between(step - 1, step) and await share.offer_evaluation(step):
             await self._work_until(share.next_until_merged)
             await self._evaluate()
+        await self.pass_steps()
+
+    async def pass_steps(self) -> bool:
+        """Make the evaluations of a script with hooks up to the position. Return whether there were any."""
+        share, before = self._share, self._reached
+        self._reached = max(before, min(share.position, share.job.steps - 1))
+        steps = self._plan.between(before, self._reached) if self._script.has_hooks and share.trained else ()
+        for step in steps:
+            await self._work_until(partial(share.next_until_decided, step - 1))
+            if step <= self._evaluations.decided_step or step > (share.stop_step or step) or step in self.evaluated:
+                continue
+            while not self._is_ending() and step not in self.evaluated:
+                await self._do(await share.next_until_chosen(step))
+        return bool(steps)
 
     async def conclude(self) -> None:
         """Wait for the last results, and load the models with which the script ends."""
@@ -120,8 +139,9 @@ class ScriptProcess:
             found = Rejected("not kept") if result.model is None else await evaluations.models.load(result.model)
             if isinstance(found, Rejected) or _digest(found) != result.metrics["digest"]:
                 self.violations.append(f"can't load the model that was scored at step {result.step}")
-        kept = await self._engine.kept.read()
-        if len(kept.best) > self._script.count + 1 or kept.scored_step < share.job.steps:
+        kept, earlier = await self._engine.kept.read(), self.results[:-KEPT_FOR_OTHERS]
+        freed = max((one.step for one in earlier), default=0) if self._script.has_hooks else share.job.steps
+        if len(kept.best) > self._script.count + 1 or kept.scored_step < freed:
             self.violations.append("leaves models in the store that no node needs")
         counts = range(1, len(self.results) + 1)
         ends = (self.results[count - 1].step for count in counts if self._script.stops_after(self.results[:count]))
@@ -131,13 +151,16 @@ class ScriptProcess:
 
     async def _work_until(self, find_work: Callable[[], Awaitable[Work]]) -> None:
         while not self._is_ending() and (work := await find_work()) is not Work.FINISH:
-            if self._engine.failure is not None:
-                raise self._engine.failure
-            if work is Work.REST:
-                self._share.publish()
-                await self._clock.sleep(REST_SECONDS)
-            else:
-                await self.carry_out(work)
+            await self._do(work)
+
+    async def _do(self, work: Work) -> None:
+        if self._engine.failure is not None:
+            raise self._engine.failure
+        if work is Work.REST:
+            self._share.publish()
+            await self._clock.sleep(REST_SECONDS)
+        else:
+            await self.carry_out(work)
 
     async def _evaluate(self) -> None:
         script, claim = self._script, self._evaluations.claimed

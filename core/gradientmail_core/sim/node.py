@@ -366,6 +366,8 @@ class SimulatedNode(SimulatedProcess):
             if learner.poisoned:
                 await engine.abort("its updates were refused")
                 raise make_divergence_error(self.name)
+            if self.evaluating is not None and await self.evaluating.pass_steps():
+                continue
             if work is Work.TRAIN:
                 step, started_at = await share.begin_step(), self.clock.now()
                 share.prepare_step()

@@ -29,6 +29,17 @@ async def test_resting_nodes_evaluate(loop):
     assert all(cluster.count(result.node) < 10 for result in results[:-1])
 
 
+async def test_every_node_evaluates_a_script_with_hooks_near_each_step(loop):
+    cluster, script = Cluster(loop, 200), Script(25, 3.0, 80, follows=True, has_hooks=True)
+    nodes = [cluster.start(name, seconds, script=script) for name, seconds in zip("abc", (0.5, 0.5, 1.0), strict=True)]
+    await finish(nodes)
+
+    assert [node.evaluating.evaluated[:7] for node in nodes] == [list(range(25, 200, 25))] * 3
+    claims = (await read_decisions(cluster.shared, nodes[0].engine.run_id)).claims
+    assert max(abs(claim.merged - step) for step, claim in claims.items()) <= 2 * len(nodes)
+    assert len(cluster.steps) == 200
+
+
 async def test_slow_node_leaves_the_evaluations_to_others(loop):
     cluster, script = Cluster(loop, 120), Script(40, 3.0, 80)
     nodes = [cluster.start(name, seconds, script=script) for name, seconds in (("a", 0.5), ("slow", 2.0))]
