@@ -5,12 +5,15 @@ nodes: five on each of eight are 40 of the job.
 """
 
 import math
+from collections.abc import Callable, Sequence
+from itertools import pairwise
 
 from gradientmail_core.algorithms.due_steps import choose_due_step
 from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, STEPS_PER_INTERVAL
 from gradientmail_core.protocol.records import Estimates
 
+ListSteps = Callable[[int, int], Sequence[int]]
 ROUND_REQUEST_SECONDS = 0.016
 """The processor time of a node's requests in one round: eight of 2 ms. For a small model, that is most of a merge."""
 
@@ -20,9 +23,14 @@ def estimate_request_seconds(fragments: int, latency: float) -> float:
     return fragments * min(latency, ROUND_REQUEST_SECONDS)
 
 
-def find_wanted_interval(job_steps: int, nodes: int) -> int:
-    """Return in how many steps of their own the ``nodes`` add a hundredth to the ``job_steps`` so far; at least one."""
-    return min(max(job_steps // (STEPS_PER_INTERVAL * max(nodes, 1)), 1), LONGEST_INTERVAL)
+def find_wanted_interval(job_steps: int, nodes: int, list_evaluations: ListSteps = lambda *_: ()) -> int:
+    """Return in how many steps of their own the ``nodes`` add a hundredth to the ``job_steps`` so far; at least one.
+
+    Each evaluation needs a new merge, and some merges come late. So at least two lie between two evaluations.
+    """
+    span = min(job_steps // STEPS_PER_INTERVAL, LONGEST_INTERVAL * max(nodes, 1))
+    gaps = ((later - one) // 2 for one, later in pairwise(list_evaluations(job_steps - 2 * span, job_steps + 2 * span)))
+    return max(min([span, *gaps]) // max(nodes, 1), 1)
 
 
 def choose_interval(wanted: int, step_seconds: float, busy_seconds: float, affordable_seconds: float) -> int:
