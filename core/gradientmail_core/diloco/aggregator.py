@@ -135,6 +135,7 @@ class Aggregator:
             aggregator=self._choose_next_aggregator(state.find_expected_nodes() - collected.reported),
             skipped_version=state.skipped_version,
             live_learners=self._run_view.nodes.live_learners(),
+            list_evaluations=self._run_view.list_evaluations,
             least_seconds=least_seconds,
             busy_seconds=busy_seconds,
             last_step=self._run_view.last_step if self._run.splits_work else None,

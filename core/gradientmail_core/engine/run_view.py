@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from gradientmail_core.clock import Clock, DeadlineExceeded
 from gradientmail_core.engine.learner_interface import Leaving
@@ -64,6 +64,7 @@ class RunView:
         """The time between two heartbeats."""
         self.new_data = NO_STEPS
         """The steps of a shared job that are known to repeat no sample."""
+        self.list_evaluations: Callable[[int, int], Sequence[int]] = lambda after, until: ()
         self.get_global_step: Callable[[], int] = lambda: 0
         self.has_unpublished_steps: Callable[[int], bool] = lambda fragment: False
         self.last_step: int | None = None

@@ -86,6 +86,7 @@ class JobEvaluations:
         self._run, self._run_view, self._host, self._claims = run, run_view, run_view.host, claims
         self.models, self._start_task = models, start_task
         self.plan, self.decisions = EvaluationPlan(), Decisions()
+        run_view.list_evaluations = lambda after, until: self.plan.between(after, until)
         self.claimed: Claim | None = None
         self.decided_step = -1
         """The script has the results up to this step."""

@@ -6,10 +6,14 @@ import pytest
 
 from benchmarks.merge_rate import JOBS, count_possible_merges, make_job, simulate_in_full
 from gradientmail_core import DiLoCo
+from gradientmail_core.algorithms import job_rhythm
 from gradientmail_core.algorithms.job_rhythm import choose_interval, find_wanted_interval
 from gradientmail_core.diloco.keeping_in_step import Waits, end_wait, start_wait
 from gradientmail_core.engine import run_creation
+from gradientmail_core.job.evaluation_plan import EvaluationPlan
+from gradientmail_core.protocol.decision_log import read_decisions
 from gradientmail_core.protocol.records import LEAN_FORMAT
+from gradientmail_core.sim.evaluating_script import Script
 from gradientmail_core.sim.forecast import make_job_fleet
 from gradientmail_core.sim.job_timing import _JobRun
 from gradientmail_core.sim.virtual_time import run_virtually
@@ -42,6 +46,26 @@ def test_eight_nodes_merge_adapters_at_every_step_and_share_the_first_round():
 def test_job_of_an_older_format_keeps_its_interval(monkeypatch):
     monkeypatch.setattr(run_creation, "UNITED_JOB_FORMAT", LEAN_FORMAT)
     assert simulate(replace(JOBS["lora"], nodes=2, steps=60))[0].interval == pytest.approx(5, abs=1)
+
+
+@pytest.mark.parametrize(("every", "interval"), [(1, 1), (20, 5), (1999, 499), (10**6, 500)])
+def test_interval_is_at_most_half_that_of_the_evaluations(every, interval):
+    assert find_wanted_interval(10**11, 2, EvaluationPlan(lambda step: step - step % every).between) == interval
+
+
+def test_long_job_makes_every_evaluation(monkeypatch):
+    monkeypatch.setattr(job_rhythm, "STEPS_PER_INTERVAL", 4)  # as after 25 times the steps
+
+    class EvaluatingRun(_JobRun):
+        def _start(self, node):
+            return super()._start(replace(node, script=Script(every=8, seconds=1.0, best_step=240)))
+
+    async def train(loop):
+        run = EvaluatingRun(loop, make_job_fleet(make_job(1e6, 2, 1000, 8.0, 240), DiLoCo()), 240)
+        await run.time()
+        return await read_decisions(run.shared, run.nodes[0].engine.run_id)
+
+    assert [one.step for one in run_virtually(train).curve] == list(range(8, 241, 8))
 
 
 def test_job_keeps_its_budget():
