@@ -7,34 +7,28 @@ import signal
 import sys
 import traceback
 from collections.abc import Callable
-from dataclasses import dataclass
-from types import TracebackType
+from contextlib import ExitStack
+from functools import partial
 from typing import Final
 
 _SIGNAL_MODULE, _CHECK = "torch.utils.data._utils.signal_handling", "_error_if_any_worker_fails"
 _LOADER_MODULES: Final = ("torch.utils.data.", "torchdata.")
 
 
-@dataclass(frozen=True, slots=True)
-class _TolerantCheck:
-    stock: Callable[[], None]
+def tolerate_terminated_workers(undo: ExitStack) -> None:
+    """Let a worker that SIGTERM has ended raise no error until its loader misses a batch.
 
-    def __call__(self) -> None:
+    This can't wait for the signal, because the workers may get it first.
+    """
+
+    def check(stock: Callable[[], None]) -> None:
         try:
-            self.stock()
+            stock()
         except RuntimeError as error:
             if f"signal: {signal.strsignal(signal.SIGTERM)}" not in str(error):
                 raise
 
-
-def tolerate_terminated_workers() -> None:
-    """Let a worker that SIGTERM has ended raise no error until its loader misses a batch. Safe to call twice.
-
-    This can't wait for the signal, because the workers may get it first.
-    """
-    module = sys.modules.get(_SIGNAL_MODULE)
-    if (check := getattr(module, _CHECK, None)) is not None and not isinstance(check, _TolerantCheck):
-        setattr(module, _CHECK, _TolerantCheck(check))
+    _wrap(sys.modules.get(_SIGNAL_MODULE), _CHECK, check, undo)
 
 
 def comes_from_loader(error: BaseException | None) -> bool:
@@ -43,13 +37,18 @@ def comes_from_loader(error: BaseException | None) -> bool:
     return any(frame.f_globals.get("__name__", "").startswith(_LOADER_MODULES) for frame, _ in frames)
 
 
-def exit_after_loader_error(code: int, is_terminated: Callable[[], bool]) -> None:
-    """If a loader's error ends the program while it ``is_terminated``, let it exit with ``code``."""
-    previous = sys.excepthook
+def exit_after_loader_error(is_terminated: Callable[[], bool], undo: ExitStack) -> None:
+    """If a loader's error ends the program while it ``is_terminated``, let it exit with the code of SIGTERM."""
 
-    def report(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    def report(stock: Callable[..., None], kind: type, error: BaseException, trace: object) -> None:
         if is_terminated() and comes_from_loader(error):
-            raise SystemExit(code)
-        previous(kind, error, trace)
+            raise SystemExit(128 + signal.SIGTERM)
+        stock(kind, error, trace)
 
-    sys.excepthook = report
+    _wrap(sys, "excepthook", report, undo)
+
+
+def _wrap(module: object, name: str, wrapper: Callable[..., None], undo: ExitStack) -> None:
+    if (stock := getattr(module, name, None)) is not None:
+        setattr(module, name, ours := partial(wrapper, stock))
+        undo.callback(lambda: setattr(module, name, stock) if getattr(module, name) is ours else None)

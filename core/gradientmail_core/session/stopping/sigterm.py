@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from types import FrameType
 from typing import Final, Literal, NoReturn
 
@@ -97,7 +97,7 @@ class Termination:
         self._is_overdue = False
         self._timer: threading.Timer | None = None
         self._estimates: list[Callable[[], float]] = []
-        self._waits = 0
+        self._waits, self._patches = 0, ExitStack()
 
     @property
     def is_requested(self) -> bool:
@@ -122,7 +122,7 @@ class Termination:
         if self._state == "leaving":
             self._state, self._ends_at = "running", None
         self._estimates.append(estimate_seconds)
-        tolerate_terminated_workers()
+        tolerate_terminated_workers(self._patches)
 
     def end_session(self, estimate_seconds: Callable[[], float]) -> None:
         """Count a session as ended. Safe to call twice."""
@@ -130,6 +130,9 @@ class Termination:
             self._estimates.remove(estimate_seconds)
         if not self._estimates:
             self._cancel_timer()
+            self._patches.close()
+            if self.is_requested:  # the process is ending, and its workers may still die
+                tolerate_terminated_workers(self._patches)
             self._state, self._ends_at = "running", None
 
     def estimate_seconds(self) -> float:
@@ -184,7 +187,7 @@ class Termination:
         raise SystemExit(128 + signal.SIGTERM)
 
     def _start_grace(self) -> None:
-        exit_after_loader_error(128 + signal.SIGTERM, lambda: self.is_requested)
+        exit_after_loader_error(lambda: self.is_requested, self._patches)
         if self._ends_at is None or self._ends_at < time.monotonic():
             self.announce(self.grace)
         elif time.monotonic() < self._own_signal_at:  # from a launcher, which won't wait as long as the cloud does
