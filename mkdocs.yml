@@ -121,6 +121,7 @@ nav:
       - reference/messages.md
       - reference/same-model.md
       - reference/special-cases.md
+      - reference/patches.md
       - reference/limits.md
       - reference/public.md
       - reference/deprecated.md
