@@ -20,7 +20,8 @@ import torch
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_step_scaling import find_rate, set_scaling, watch_rates
+from gradientmail_core.adapters.torch_optimizers import ModelOptimizers
+from gradientmail_core.adapters.torch_step_scaling import ScaledOptimizers
 from gradientmail_core.errors import SessionFailed
 from gradientmail_core.events import NodeFaulty, SnapshotRefused, UpdateUnchecked
 from gradientmail_core.mailbox.memory import MemoryMailbox
@@ -108,6 +109,7 @@ class Student(ToyModel):
         self._teacher, self._network = build_network(trial, 1).requires_grad_(False), build_network(trial, 0)
         self._optimizer = getattr(torch.optim, trial.optimizer)(self._network.parameters(), RATE)
         self._adapter = TorchModel(self._network)
+        self._scaled = ScaledOptimizers(ModelOptimizers(self._network, lambda: [self._optimizer]))
         self.schema, self.frozen_fingerprint = self._adapter.schema, None
 
     def read(self, layout: FragmentLayout, out: FlatArray) -> None:
@@ -135,11 +137,10 @@ class Student(ToyModel):
         share = 1e-4 if 4 * step > trial.steps and random.Random(step).random() < trial.easy_share else 1.0
         torch.autograd.backward(share * self.compute_loss(32, 1 + step + trial.seed * 10**6, hardness))
         self._optimizer.param_groups[0]["lr"] = RATE * SCHEDULES[trial.schedule](done)
-        set_scaling(self.step.scaling)
-        watch_rates()
+        self._scaled.begin_step(self.step.scaling)
         self._optimizer.step()
-        self.rate = find_rate()
-        set_scaling()
+        self.rate = self._scaled.find_rate()
+        self._scaled.end_step()
         self._optimizer.zero_grad()
         for weight in self._network.parameters() if self._noise and done >= trial.begins else ():
             weight.data += self._noise * RATE * torch.from_numpy(noise.standard_normal(weight.shape, np.float32))

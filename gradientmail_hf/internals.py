@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Final, TypeAlias, cast
 
 import transformers
@@ -84,10 +84,17 @@ def find_end(trainer: Trainer) -> str:
     return "_finalize_training" if hasattr(trainer, "_finalize_training") else "_load_best_model"
 
 
-def find_scheduler(trainer: Trainer) -> LRScheduler | None:
-    """The trainer's scheduler, without Accelerate's wrapper for DeepSpeed, whose ``step()`` does nothing."""
-    scheduler: LRScheduler | None = trainer.lr_scheduler
-    return vars(scheduler)["scheduler"] if is_a(scheduler, "DeepSpeedSchedulerWrapper") else scheduler
+def find_schedulers(trainer: Trainer) -> list[LRScheduler]:
+    """The trainer's schedulers, without Accelerate's wrapper for DeepSpeed, whose ``step()`` does nothing."""
+    outer = trainer.lr_scheduler
+    # Those of a layer-wise optimizer are known only to the hooks that step them.
+    inner = [
+        hook.__closure__[hook.__code__.co_freevars.index("scheduler_dict")].cell_contents[parameter]
+        for parameter in getattr(getattr(trainer.optimizer, "optimizer", trainer.optimizer), "optimizer_dict", 0) or ()
+        for hook in (getattr(parameter, "_post_accumulate_grad_hooks", None) or {}).values()
+        if isinstance(hook, FunctionType) and "scheduler_dict" in hook.__code__.co_freevars and hook.__closure__
+    ]
+    return list(filter(None, [*inner, vars(outer)["scheduler"] if is_a(outer, "DeepSpeedSchedulerWrapper") else outer]))
 
 
 def set_loop_variables(trainer: Trainer, **values: object) -> None:

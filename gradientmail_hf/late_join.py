@@ -14,7 +14,7 @@ import inspect
 import itertools
 import sys
 import warnings
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -23,7 +23,13 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import DefaultFlowCallback, Trainer, TrainerControl
 
 from gradientmail_hf.data import batches_done_in_epoch, steps_per_epoch, unwrap_loader
-from gradientmail_hf.internals import RUN_EPOCH, find_scheduler, set_loop_variables, skip_in_averages, start_averages_at
+from gradientmail_hf.internals import (
+    RUN_EPOCH,
+    find_schedulers,
+    set_loop_variables,
+    skip_in_averages,
+    start_averages_at,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,16 +49,15 @@ class FastForward:
 
 
 def find_stepped_schedulers(trainer: Trainer) -> list[LRScheduler]:
-    """Return the trainer's scheduler, unless it depends on metrics: those are stepped after evaluations."""
-    scheduler = find_scheduler(trainer)
-    return [scheduler] if scheduler and "metrics" not in inspect.signature(scheduler.step).parameters else []
+    """Return the trainer's schedulers, unless they depend on metrics: those are stepped after evaluations."""
+    return [one for one in find_schedulers(trainer) if "metrics" not in inspect.signature(one.step).parameters]
 
 
-def skip_schedules(schedulers: Sequence[LRScheduler], start: int, stop: int) -> None:
+def skip_schedules(trainer: Trainer, start: int, stop: int) -> None:
     """Step the schedulers as the trainer does between two of its steps."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # PyTorch expects an optimizer step before each of these
-        for scheduler, _ in itertools.product(schedulers, range(start, stop)):
+        for scheduler, _ in itertools.product(find_stepped_schedulers(trainer), range(start, stop)):
             scheduler.step()
 
 
@@ -60,7 +65,7 @@ def fast_forward_trainer(trainer: Trainer, loader: object, step: int) -> FastFor
     """Move the counters and the schedule of ``trainer``, which trains on ``loader``, forward to ``step``."""
     state, accumulated = trainer.state, trainer.args.gradient_accumulation_steps
     before, state.global_step = state.global_step, step
-    skip_schedules(find_stepped_schedulers(trainer), before, step)
+    skip_schedules(trainer, before, step)
     if (steps := steps_per_epoch(loader, accumulated)) is not None:
         state.epoch = step / steps
     return FastForward(step - before, find_epoch_position(loader, step, accumulated))

@@ -29,10 +29,10 @@ class TrainerJob(JobLoop):
     def __init__(self, trainer: Trainer, parts: Mapping[str, object], access: TorchAccess, training: Training) -> None:
         self._loader = loader = cast("Iterable[object]", parts["train_dataloader"])
         self._trainer, self._parts, self._access, self._training = trainer, parts, access, training
-        state, stepped = trainer.state, find_stepped_schedulers(trainer)
+        state, stepped = trainer.state, partial(find_stepped_schedulers, trainer)
         epoch_steps = steps_per_epoch(loader, trainer.args.gradient_accumulation_steps)
         self._job = Job(state.max_steps, epoch_steps or 0, count_dataset(loader))
-        self._schedules = TrainerSchedules(stepped, partial(skip_schedules, stepped), state.global_step)
+        self._schedules = TrainerSchedules(stepped, partial(skip_schedules, trainer), state.global_step)
         self.hooks = ScriptHooks(trainer, access.tell)
         self.is_following = False
         """Whether another node has trained the current step."""

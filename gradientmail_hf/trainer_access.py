@@ -52,10 +52,10 @@ class HfAccess(TorchAccess):
         self.close()
         trainer, model, wrapped = self._trainer, cast(nn.Module, self.parts["model"]), self.parts["optimizer"]
         optimizer, is_ignored = getattr(wrapped, "optimizer", wrapped), self._is_resumed or self.adapter is not None
-        adapter = self.adapt(model, [optimizer] if isinstance(optimizer, Optimizer) else [])
+        named = [optimizer] if isinstance(optimizer, Optimizer) else []
+        adapter = self.adapt(model, named, lambda: [trainer.model_wrapped, trainer.optimizer])
         adapter.trainer_description = describe_trainer(trainer)
         if isinstance(optimizer, Optimizer) and reports_steps(optimizer):
-            adapter.track_optimizer(optimizer)
             self._step_hook = optimizer.register_step_post_hook(self._note_overflow)
         processes = _make_processes(trainer, adapter)
         if self.options.remote_checkpoint_every is not None:

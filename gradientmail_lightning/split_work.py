@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import ExitStack
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from gradientmail_core import ConfigurationError
 from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan, Saving, Training, replacing
@@ -102,11 +102,11 @@ class TrainerJob(JobLoop):
         epoch_steps = self._epoch_steps if self._loader.has_epochs else 0
         self._job = Job(int(steps), epoch_steps, count_dataset(self._loader.loader))
         self._position = trainer.global_step // self._optimizer_steps
-        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs if not config.reduce_on_plateau]
+        scaler = getattr(trainer.precision_plugin, "scaler", None)
         self._schedules = (
-            TrainerSchedules(schedulers, self._skip_schedules, self._position)
+            TrainerSchedules(self._list_schedulers, self._skip_schedules, self._position)
             if self._is_automatic
-            else ScriptSchedules(schedulers)
+            else ScriptSchedules(self._list_schedulers(), [scaler] if scaler else [])
         )
         self.batches_left = self._batches_read = 0
         self._is_in_step = False
@@ -293,6 +293,9 @@ class TrainerJob(JobLoop):
         self._move_epochs(epoch)
         batches = min((step + 1) * self._accumulate, self._batches) - count
         internals.set_batches(self._trainer, batches, epoch * self._batches + batches)
+
+    def _list_schedulers(self) -> list[Any]:
+        return [config.scheduler for config in self._trainer.lr_scheduler_configs if not config.reduce_on_plateau]
 
     def _skip_schedules(self, start: int, stop: int) -> None:
         """Step the schedulers as Lightning does in the steps between two positions."""

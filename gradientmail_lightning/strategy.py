@@ -265,6 +265,8 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
     def teardown(self) -> None:
         """Leave the run if that hasn't happened yet, then the stock teardown."""
         self.abort_run("the strategy was torn down")
+        for hook in self._step_hooks:
+            hook.remove()
         super().teardown()
 
     def _note_optimizer_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
@@ -619,11 +621,10 @@ class LightningAccess(TorchAccess):
 
     def open_stage(self) -> plugin.NodeProcesses:
         strategy, is_later = self._strategy, self.adapter is not None
-        adapter = self.adapt(self.module, [internals.unwrap_optimizer(one) for one in strategy.optimizers])
+        named = [internals.unwrap_optimizer(one) for one in strategy.optimizers]
+        adapter = self.adapt(self.module, named, lambda: [strategy.model, *strategy.optimizers])
         if self._trainer.state.fn == "fit":
             adapter.trainer_description = _describe_trainer(self._trainer)
-            for optimizer in strategy.optimizers:
-                adapter.track_optimizer(optimizer)
             strategy._begin_stage(self._trainer, adapter, is_later=is_later)
         return strategy._make_processes(adapter)
 

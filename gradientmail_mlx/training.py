@@ -187,7 +187,7 @@ class MlxAccess(plugin.TrainerAccess):
         )
         self.module: Module = adapter.module
         self._accumulate, self._steps = args.grad_accumulation_steps, args.iters // args.grad_accumulation_steps
-        self.schedules = Schedules(optimizer)  # joining may restore the optimizer
+        self.adapter, self.schedules = adapter, Schedules(optimizer)  # joining may restore the optimizer
         self.position = DataPosition()
         self.job: TrainerJob | None = None
         if options.remote_checkpoint_every is not None:

@@ -22,7 +22,8 @@ from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script
 from gradientmail_core import DiLoCo, FactoredGossip
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_step_scaling import find_rate, set_scaling, watch_rates
+from gradientmail_core.adapters.torch_optimizers import ModelOptimizers
+from gradientmail_core.adapters.torch_step_scaling import ScaledOptimizers
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.events import Event, NodeFaulty, UpdateUnchecked
 from gradientmail_core.mailbox import prices
@@ -53,6 +54,7 @@ class TrainedModel(ToyModel):
         self.job, self.steps, self._number, self._nodes = job, 0, number, trial.nodes
         self._loop = PlainLoop(Script(job.task, trial.steps, trial.rate, trial.seed), job)
         self._adapter, self._step = TorchModel(job.model), TrainedStep(0, 0, 0)
+        self._scaled = ScaledOptimizers(ModelOptimizers(job.model, lambda: [self._loop.optimizer]))
         self.schema, self.frozen_fingerprint = self._adapter.schema, None
         self.alarms = 0
 
@@ -73,11 +75,10 @@ class TrainedModel(ToyModel):
         self._step = step
 
     def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
-        set_scaling(self._step.scaling)
-        watch_rates()
+        self._scaled.begin_step(self._step.scaling)
         self._loop.step([step], self._step.position - 1)
-        self.rate = find_rate()
-        set_scaling()
+        self.rate = self._scaled.find_rate()
+        self._scaled.end_step()
         self.steps += 1
 
     def train(self, noise: np.random.Generator) -> None:

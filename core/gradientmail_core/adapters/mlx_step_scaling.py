@@ -4,11 +4,14 @@ A compiled step would keep the numbers of its first call. So the factors are an 
 an input of such a step. They are there only during the step, and the script's own values stay where they are.
 """
 
+from collections.abc import Iterable
 from typing import Any, Final
 from weakref import WeakSet
 
 import mlx.core as mx
+from mlx.nn import Module
 from mlx.optimizers import SGD, Adam, MultiOptimizer, Optimizer
+from mlx.utils import tree_flatten
 
 from gradientmail_core.adapters.instances import find_instances
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
@@ -20,18 +23,28 @@ UNCORRECTED_RATES: Final = 5.0
 
 
 class ScaledOptimizers:
-    """The optimizers of this process. A plain loop doesn't name its own, so they are looked for."""
+    """The optimizers that a trainer has ``named``. A plain loop names none, so those of ``module`` are looked for."""
 
-    def __init__(self) -> None:
-        self._optimizers = WeakSet(one for one in find_instances(Optimizer) if not isinstance(one, MultiOptimizer))
+    def __init__(self, named: Iterable[Optimizer], module: Module | None = None) -> None:
+        self._optimizers, self._module = WeakSet(named), module
+        self._candidates: WeakSet[Optimizer] | None = WeakSet() if self._optimizers else None
 
-    def set_scaling(self, scaling: Scaling = UNSCALED) -> None:
-        """Scale each optimizer step from now on."""
+    def begin_step(self, scaling: Scaling) -> None:
+        """Scale each optimizer step until :meth:`end_step`."""
+        if self._candidates is None and scaling.is_active:
+            self._candidates = WeakSet(one for one in find_instances(Optimizer) if not isinstance(one, MultiOptimizer))
+        if self._candidates:  # only their first step shows what they train
+            begun = {one for one in self._candidates if any(isinstance(v, dict | list) for v in one.state.values())}
+            self._optimizers.update(one for one in begun if self._module is None or _trains(one, self._module))
+            self._candidates -= begun
         for optimizer in self._optimizers:
             if optimizer.state.pop(KEY, None) is not None:
                 vars(optimizer).pop("apply_single", None)
             if scaling.nodes > 1 and "learning_rate" in optimizer.state:
                 _scale(optimizer, scaling)
+
+    def end_step(self, *, is_last: bool = False) -> None:
+        self.begin_step(UNSCALED)
 
     def find_rate(self) -> Rate | None:
         """Return the highest rate of the step that was just made, with its scaling; None if it is unknown."""
@@ -39,6 +52,12 @@ class ScaledOptimizers:
         if not optimizers or any("learning_rate" not in one.state for one in optimizers):
             return None
         return Rate(max(map(_read_rate, optimizers)), not any(isinstance(one, SGD) for one in optimizers))
+
+
+def _trains(optimizer: Optimizer, module: Module) -> bool:
+    """MLX's optimizers hold no parameters. Their state has the names of these, in the model or in a part of it."""
+    names = tuple({f".{key.rpartition('.')[0]}" for key in dict(tree_flatten(optimizer.state)) if "." in key})
+    return not names or any(f".{name}".endswith(names) for name in dict(tree_flatten(module.parameters())))
 
 
 def _read_rate(optimizer: Any) -> float:

@@ -13,7 +13,7 @@ them with the same layouts in the same order.
 import logging
 import sys
 import weakref
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Final, get_args
@@ -29,18 +29,13 @@ from gradientmail_core.adapters.description.torch_description import describe_le
 from gradientmail_core.adapters.description.torch_fingerprint import describe_tensors, fingerprint
 from gradientmail_core.adapters.torch_device_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
 from gradientmail_core.adapters.torch_moving_averages import LateAverages, find_copies, find_lookalikes
-from gradientmail_core.adapters.torch_parameter_names import (
-    is_a,
-    unwrap,
-)
+from gradientmail_core.adapters.torch_optimizers import ModelOptimizers, find_outside, is_wrapper
+from gradientmail_core.adapters.torch_parameter_names import is_a, unwrap
 from gradientmail_core.adapters.torch_parameter_selection import (
     EMBEDDINGS,
     ModelTensor,
     collect_buffers,
     collect_tensors,
-    find_current_optimizers,
-    find_optimizers,
-    find_outside,
     name_outside,
     refuse_equal_names,
     refuse_untrainable,
@@ -102,13 +97,15 @@ class TorchModel:
         buffers: BufferMode = DEFAULT_BUFFERS,
         trained: Collection[str] = (),
         optimizers: Sequence[torch.optim.Optimizer] | None = (),
+        _ask_trainer: Callable[[], Iterable[object]] | None = None,
     ) -> None:
         if buffers not in get_args(BufferMode):
             raise ConfigurationError(f"buffers={buffers!r} is not supported.", "Use 'statistics', 'mean' or 'local'.")
         root = unwrap(module)
         self.module, self.root = module, root
         self._strip = is_a(root, "LightningModule") if strip_attribute is None else strip_attribute
-        self._optimizers: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
+        self._tracked: weakref.WeakSet[torch.optim.Optimizer] = weakref.WeakSet()
+        self._optimizers = ModelOptimizers(module, _ask_trainer)
         self._copies = FragmentCopies()
         self._optimizer_copy: dict[str, SavedState] = {}
         self._frozen_copies: Mapping[str, str] = {}
@@ -116,11 +113,12 @@ class TorchModel:
         self.trainer_description = Description()
         """What only the trainer knows. Integrations set it before :attr:`description` is read."""
         refuse_unusable_module(module)
+        torch_deepspeed.check_engines(self._optimizers.find_engines())
         tensors, self._attribute = collect_tensors(module, self._strip)
         trainable = select_merged(root, tensors, trained)
         self._awaits_optimizer = optimizers is None
-        optimizers = find_current_optimizers(module) if optimizers is None else optimizers
-        self._known_optimizers, self._steps, self._has_warned = weakref.WeakSet(optimizers), 0, False
+        optimizers = self._optimizers.find_in_order() if optimizers is None else optimizers
+        self._optimizers.known, self._steps, self._has_warned = weakref.WeakSet(optimizers), 0, False
         if not any(torch_deepspeed.is_managed(tensor.parameter) for tensor in trainable):
             Views(optimizers)  # refuses before the first step
             trainable += name_outside(find_outside(module, optimizers))
@@ -155,7 +153,8 @@ class TorchModel:
         self._frozen_copies = copies = find_copies(frozen, trained)
         lookalikes = find_lookalikes(frozen, trained)
         own = describe_module(self.module, self._attribute, tensors, copies=copies, lookalikes=lookalikes)
-        trainer, rates = self.trainer_description, describe_learning_rates(self._optimizers)
+        named = self._optimizers.known if self._optimizers.ask_trainer else self._tracked
+        trainer, rates = self.trainer_description, describe_learning_rates(named)
         return Description(own.frozen, {**own.model, **trainer.model}, {**rates, **trainer.training})
 
     def note_joined(self) -> None:
@@ -290,9 +289,11 @@ class TorchModel:
             yield
 
     def _find_views(self) -> Views:
-        if "schedulefree" in sys.modules and not self._optimizers and not self._known_optimizers:
-            self._known_optimizers.update(find_optimizers(self.module))
-        return Views(self._optimizers or self._known_optimizers)
+        if self._optimizers.ask_trainer:
+            return Views(self._optimizers.find())
+        if "schedulefree" in sys.modules and not self._tracked and not self._optimizers.known:
+            self._optimizers.known.update(self._optimizers.find())
+        return Views(self._tracked or self._optimizers.known)
 
     def end_training(self) -> None:
         """Leave a schedule-free optimizer with one view of the weights, so that the last merge is the result."""
@@ -301,12 +302,12 @@ class TorchModel:
     def _warn_about_unmerged(self) -> None:
         """Look for tensors that an optimizer got after the join, at steps 1, 2, 4, 8 and so on."""
         self._steps += 1
-        if self._steps == 1 and self._awaits_optimizer and not self._known_optimizers:
-            self._known_optimizers.update(find_optimizers(self.module))
+        if self._steps == 1 and self._awaits_optimizer and not self._optimizers.known:
+            self._optimizers.known.update(self._optimizers.find())
         if self._steps.bit_count() != 1 or self._has_warned or self.uses_deepspeed:
             return
         merged = self._names_by_parameter()
-        if late := [one for one in find_outside(self.module, self._known_optimizers) if one not in merged]:
+        if late := [one for one in find_outside(self.module, self._optimizers.known) if one not in merged]:
             self._has_warned = True
             logger.warning(
                 "The optimizer trains tensors that are not in the model and not merged, such as one of shape %s. "
@@ -344,7 +345,7 @@ class TorchModel:
     @cached_property
     def _has_stock_optimizers(self) -> bool:
         """Whether only optimizers without a copy of the weights train the model, so that a step back is a real step."""
-        optimizers = find_optimizers(self.module)
+        optimizers = self._optimizers.find()
         return bool(optimizers) and all(type(one).__module__.startswith(_WITHOUT_COPIES) for one in optimizers)
 
     def _load_offloaded(self, name: str) -> Tensor:
@@ -360,7 +361,7 @@ class TorchModel:
 
     def track_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Include an optimizer in :meth:`reset_optimizer`. Only a weak reference to it is kept."""
-        self._optimizers.add(getattr(optimizer, "_optimizer", optimizer))
+        self._tracked.add(getattr(optimizer, "_optimizer", optimizer))
 
     def reset_optimizer(self) -> None:
         """Clear the state of all tracked optimizers. If none is tracked, find the ones that train this module.
@@ -368,10 +369,10 @@ class TorchModel:
         This is needed after NaN or infinity, which would otherwise return from the optimizer's state at the next step.
         """
         if self.uses_deepspeed:
-            torch_deepspeed.reset_optimizer(self.module)
+            torch_deepspeed.reset_optimizer(self._optimizers.find_engines())
             return
-        for optimizer in self._own_optimizers():
-            _clear_state(optimizer)
+        for optimizer in {id(one.state): one for one in self._tracked or self._optimizers.find()}.values():
+            _clear_state(optimizer)  # the innermost of those that share a state
 
     def optimizer_bytes(self) -> Mapping[str, int]:
         """Return the size of the optimizer's state for each parameter. Empty before the first step, and for shards.
@@ -418,7 +419,7 @@ class TorchModel:
         return bool(optimizers)
 
     def _own_optimizers(self) -> list[torch.optim.Optimizer]:
-        return list(self._optimizers) or find_optimizers(self.module)
+        return list(self._tracked) or [one for one in self._optimizers.find() if not is_wrapper(one)]
 
     def _names_by_parameter(self) -> Mapping[Tensor, str]:
         return {tensor.parameter: name for name, tensor in self._trainable.items()}

@@ -112,29 +112,22 @@ def _find_local_parts(parameter: Untyped) -> list[Tensor]:
 def _finish_prefetch(parameter: Untyped) -> None:
     # A forward pass may have requested parameters that it didn't use. DeepSpeed can't partition these.
     if parameter.ds_status.name == "INFLIGHT":
-        for engine in _find_engines():
-            engine.empty_partition_cache()
+        for owner in [parameter._z3_optimizer] if getattr(parameter, "_z3_optimizer", None) else find_engines():
+            owner.empty_partition_cache()
 
 
 # -- the engine --------------------------------------------------------------------------------------------
 
 
-def _find_engines() -> list[Untyped]:
-    # A model doesn't know its engine, and Accelerate and the trainers hand out only the model or the optimizer.
+def find_engines() -> list[Untyped]:
+    """Return the engines of this process. A model doesn't know its engine, and a plain loop doesn't name it."""
     kind = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
-    if kind is None:
-        return []
-    return [engine for engine in find_instances(kind) if "optimizer" in vars(engine)]
+    return [engine for engine in find_instances(kind) if "optimizer" in vars(engine)] if kind else []
 
 
-def _find_engines_of(module: nn.Module) -> list[Untyped]:
-    own = {id(parameter) for parameter in module.parameters()}
-    return [engine for engine in _find_engines() if any(id(parameter) in own for parameter in engine.parameters())]
-
-
-def check_engine(module: nn.Module) -> None:
-    """Raise :class:`ConfigurationError` if DeepSpeed trains ``module`` in a way that can't be merged."""
-    for engine in _find_engines_of(module):
+def check_engines(engines: Sequence[Untyped]) -> None:
+    """Raise :class:`ConfigurationError` if DeepSpeed trains in a way that can't be merged."""
+    for engine in engines:
         if any(is_a(engine.optimizer, name) for name in _HIDDEN_MASTERS):
             raise ConfigurationError(
                 "In 16 bits without ZeRO, DeepSpeed trains a hidden copy of the weights, which would undo a merge.",
@@ -154,7 +147,7 @@ def call_after_engine_steps(optimizer: object, callback: Callable[[], object]) -
     are too early, because the model gets the new master weights only afterwards.
     """
     given = {id(optimizer), id(getattr(optimizer, "optimizer", optimizer))}
-    for engine in _find_engines():
+    for engine in find_engines():
         if given & {id(engine), id(engine.optimizer), id(engine.basic_optimizer)}:
             engine.step = _follow_step(engine, engine.step, callback)
             return True
@@ -172,9 +165,9 @@ def _follow_step(engine: Untyped, stock: Callable[..., None], callback: Callable
 
 
 @torch.no_grad()
-def reset_optimizer(module: nn.Module) -> None:
-    """Set the state of DeepSpeed's optimizer for ``module`` to zero, in place because DeepSpeed has views of it."""
-    for engine in _find_engines_of(module):
+def reset_optimizer(engines: Sequence[Untyped]) -> None:
+    """Set the state of DeepSpeed's optimizers to zero, in place because DeepSpeed has views of it."""
+    for engine in engines:
         for state in getattr(engine.basic_optimizer, "state", {}).values():
             for name, value in state.items():
                 if isinstance(value, Tensor):
@@ -195,9 +188,3 @@ class EngineSchedule:
     def last_epoch(self) -> int:
         """The number of its steps so far."""
         return int(self._schedule.last_batch_iteration) + 1
-
-
-def find_schedules() -> list[Untyped]:
-    """Return the schedules that DeepSpeed has created from its configuration."""
-    schedules = [engine.lr_scheduler for engine in _find_engines()]
-    return [EngineSchedule(schedule) for schedule in schedules if hasattr(schedule, "last_batch_iteration")]

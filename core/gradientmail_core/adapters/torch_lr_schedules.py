@@ -2,13 +2,14 @@
 
 import math
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from fractions import Fraction
 
 from torch import GradScaler, Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from gradientmail_core.adapters.instances import find_instances
+from gradientmail_core.adapters.torch_deepspeed import EngineSchedule, Untyped, find_engines
 
 
 class SavedSchedule:
@@ -40,11 +41,13 @@ def _copy(value: object) -> object:
 class TrainerSchedules:
     """Schedulers that a trainer steps after each step of this node. They have reached the job's ``position``.
 
-    ``skip(start, stop)`` steps them as the trainer would between two positions.
+    ``find()`` returns the current ones. ``skip(start, stop)`` steps them as the trainer would between two positions.
     """
 
-    def __init__(self, schedulers: Sequence[LRScheduler], skip: Callable[[int, int], None], position: int) -> None:
-        self._schedulers, self._skip, self._position = schedulers, skip, position
+    def __init__(
+        self, find: Callable[[], Sequence[LRScheduler]], skip: Callable[[int, int], None], position: int
+    ) -> None:
+        self._find, self._skip, self._position = find, skip, position
         self._saved: tuple[int, list[SavedSchedule]] = position, []
 
     def move_to(self, position: int) -> None:
@@ -62,18 +65,18 @@ class TrainerSchedules:
     def begin_step(self, position: int) -> None:
         """Prepare the step after which the job is at ``position``."""
         self.move_to(position - 1)
-        self._saved = self._position, [SavedSchedule(scheduler) for scheduler in self._schedulers]
+        self._saved = self._position, [SavedSchedule(scheduler) for scheduler in self._find()]
         self._position += 1
 
 
 class ScriptSchedules:
-    """Schedulers that the script steps itself.
+    """Schedulers that the script steps itself. Without a trainer's gradient ``scalers``, the heap is searched for them.
 
     If one moves during the steps of this node, it is moved at the same rate for those of the others. One that the
     script steps between epochs needs nothing, because every node runs through all epochs.
     """
 
-    def __init__(self, schedulers: Sequence[LRScheduler]) -> None:
+    def __init__(self, schedulers: Sequence[LRScheduler], scalers: Sequence[GradScaler] | None = None) -> None:
         self._schedulers = [
             one for one in schedulers if hasattr(one, "last_epoch") and not isinstance(one, ReduceLROnPlateau)
         ]
@@ -81,7 +84,7 @@ class ScriptSchedules:
         self._moves = [0] * len(self._schedulers)
         self._rates = [Fraction(0)] * len(self._schedulers)
         self._observed = self._observed_at_move = self._steps = 0
-        self._scalers = find_instances(GradScaler) if self._schedulers else []
+        self._scalers = find_instances(GradScaler) if scalers is None and self._schedulers else scalers or []
         self._scales: list[float] = []
 
     def move_to(self, position: int) -> None:
@@ -120,8 +123,11 @@ class ScriptSchedules:
         return any(getattr(getattr(one, "optimizer", None), "overflow", False) for one in self._schedulers)
 
 
-def find_schedulers() -> list[LRScheduler]:
-    """Return the schedulers of this process, without those that another one steps."""
-    found = [one for one in find_instances(LRScheduler) if hasattr(one, "last_epoch")]
+def find_schedulers(optimizers: Container[object] | None = None) -> list[LRScheduler]:
+    """Search the heap for the schedulers of a plain loop's ``optimizers``, without those that another one steps."""
+    found: list[Untyped] = [one for one in find_instances(LRScheduler) if hasattr(one, "last_epoch")]
+    configured = [engine.lr_scheduler for engine in find_engines()]
+    found += [EngineSchedule(one) for one in configured if hasattr(one, "last_batch_iteration")]
     inner = {id(part) for one in found for part in getattr(one, "_schedulers", ())}
-    return [one for one in found if id(one) not in inner]
+    own = [one for one in found if optimizers is None or getattr(one, "optimizer", None) in optimizers]
+    return [one for one in own if id(one) not in inner]

@@ -5,20 +5,15 @@ when they join. Of the names of a tied weight, the one in an ``nn.Embedding`` is
 alphabetical order.
 """
 
-import gc
-import sys
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, cast
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
 
-from gradientmail_core.adapters import torch_deepspeed
 from gradientmail_core.adapters.description.torch_fingerprint import wraps_tensors
-from gradientmail_core.adapters.instances import find_instances
 from gradientmail_core.adapters.torch_parameter_names import (
     TensorLocation,
     common_attribute,
@@ -127,7 +122,6 @@ def refuse_unusable_module(module: nn.Module) -> None:
             "Use FSDP2: fsdp_version: 2 in the configuration of Accelerate or the Trainer, "
             "torch.distributed.fsdp.fully_shard, or Lightning's ModelParallelStrategy.",
         )
-    torch_deepspeed.check_engine(module)
     if any(isinstance(parameter, nn.parameter.UninitializedParameter) for parameter in module.parameters()):
         raise ConfigurationError(
             "The model has lazy parameters without a shape.", "Pass one batch through it before you join the run."
@@ -156,36 +150,3 @@ def refuse_untrainable(tensor: ModelTensor) -> None:
             f"{tensor.name} is trainable, but a {type(parameter.data).__name__} of {parameter.dtype} can't be merged.",
             "Use float16, bfloat16, float32 or float64, or freeze it and train adapters such as LoRA.",
         )
-
-
-def find_optimizers(module: nn.Module) -> list[Optimizer]:
-    """Return the optimizers of this process that hold a parameter of ``module``."""
-    wrapper = getattr(sys.modules.get("schedulefree"), "ScheduleFreeWrapper", Optimizer)  # no subclass
-    own = {id(parameter) for parameter in module.parameters()}
-    found = [one for one in find_instances(Optimizer, wrapper) if hasattr(one, "param_groups")]
-    return [one for one in found if any(id(parameter) in own for parameter in _parameters([one]))]
-
-
-def find_current_optimizers(module: nn.Module) -> list[Optimizer]:
-    """As :func:`find_optimizers`, in an order that all nodes share, and without garbage that would add parameters."""
-    if find_outside(module, found := find_optimizers(module)):
-        found.clear()
-        gc.collect()
-        found = find_optimizers(module)
-    return sorted(found, key=lambda one: (type(one).__name__, [tuple(held.shape) for held in _parameters([one])]))
-
-
-def find_outside(module: nn.Module, optimizers: Iterable[Optimizer]) -> list[Tensor]:
-    """Return the tensors that ``optimizers`` train besides those of ``module``, in their order.
-
-    There are none if they hold no parameter of the module: then they train copies of them.
-    """
-    own = {id(parameter) for parameter in module.parameters()}
-    held = {id(parameter): parameter for parameter in _parameters(optimizers)}
-    if own.isdisjoint(held):
-        return []
-    return [parameter for key, parameter in held.items() if key not in own and parameter.requires_grad]
-
-
-def _parameters(optimizers: Iterable[Optimizer]) -> Iterator[Tensor]:
-    return (parameter for one in optimizers for group in one.param_groups for parameter in group["params"])

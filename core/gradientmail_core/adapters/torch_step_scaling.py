@@ -4,20 +4,22 @@ The values are changed only inside ``optimizer.step()``, and not during its clos
 have the script's own. :mod:`gradientmail_core.algorithms.job_rate` chooses them.
 """
 
-import functools
 import math
 import numbers
 import re
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any, Final
-from weakref import WeakSet
+from typing import Any, Final, cast
+from weakref import WeakKeyDictionary
 
 import torch
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 
+from gradientmail_core.adapters.optimizer_step_hooks import reports_steps
+from gradientmail_core.adapters.torch_optimizers import ModelOptimizers, is_wrapper, list_layers
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
 from gradientmail_core.protocol.update_checks import Rate
 
@@ -25,93 +27,87 @@ _ADAM: Final = re.compile(r"_?(Fused|Paged|DeepSpeedCPU)?AdamW?(\d+bit|Fp8)?")
 """Those of PyTorch, DeepSpeed, bitsandbytes and torchao. Others, such as schedule-free ones, use betas differently."""
 _OWN_RATE_KEYS: Final = frozenset({"d", "lr_max", "line_search_fn", "etas"})
 """Prodigy, D-Adaptation, schedule-free optimizers, L-BFGS and Rprop find their own rates, or keep them in a state."""
+_untraced: Final[Callable[..., Any]] = torch.compiler.disable  # a compiled step must not trace into the hooks
 
 
-class _Step(threading.local):
-    """The step that a thread is training, and the changed values: each with its group, its name and the script's."""
+class ScaledOptimizers:
+    """Hooks the model's ``optimizers``, whichever thread steps them; if they are unknown, all those of this thread."""
 
-    def __init__(self) -> None:
-        self.scaling = UNSCALED
-        self.changed: list[tuple[dict[str, Any], str, object, object]] = []
-        self.rates: dict[int, list[Rate | None]] | None = None
-        """While they are watched: for each optimizer that has stepped, the rates of its groups."""
+    def __init__(self, optimizers: ModelOptimizers | None) -> None:
+        self._optimizers, self._scaling, self._thread = optimizers, UNSCALED, threading.get_ident()
+        self._hooks: WeakKeyDictionary[object, list[RemovableHandle]] = WeakKeyDictionary()
+        # By the id of a group, because DeepSpeed steps one at a time. A change has our value and the script's.
+        self._changes: dict[int, list[tuple[dict[str, Any], str, object, object]]] = {}
+        self._rates: dict[int, Rate | None] = {}
 
+    def begin_step(self, scaling: Scaling) -> None:
+        """Scale each optimizer step until :meth:`end_step`."""
+        self._scaling, self._rates, self._thread = scaling, {}, threading.get_ident()
+        if self._optimizers is not None and self._optimizers.ask_trainer is not None:
+            self._hook(self._optimizers.find())
+        # A plain loop may make an optimizer at any time. The first one loads the compiler, so we needn't wait for that.
+        elif self not in self._hooks and "torch._dynamo" in sys.modules:
+            self._hooks[self] = [register_optimizer_step_pre_hook(_untraced(self._hook_if_own))]
 
-_step = _Step()
-_guarded: "WeakSet[Optimizer]" = WeakSet()
+    def end_step(self, *, is_last: bool = False) -> None:
+        """Restore the script's values, also after a step that raised. After the last one, remove the hooks."""
+        self._scaling, self._rates = UNSCALED, {}
+        self._restore()
+        while is_last and self._hooks:
+            for hook in self._hooks.popitem()[1]:
+                hook.remove()
 
+    def find_rate(self) -> Rate | None:
+        """Return the highest rate of this step, with its scaling. None if some optimizer doesn't show its rate."""
+        known = [rate for rate in self._rates.values() if rate is not None]
+        if not known or len(known) < len(self._rates):
+            return None
+        return Rate(max(rate.value for rate in known), all(rate.is_adaptive for rate in known))
 
-def set_scaling(scaling: Scaling = UNSCALED) -> None:
-    """Scale each optimizer step on this thread from now on."""
-    _restore()  # a step that raises doesn't get to that
-    _step.scaling = scaling if scaling.is_active else UNSCALED
-    _step.rates = None
-    # Each optimizer loads PyTorch's compiler. Until there is one, the hooks would only stop training for that import.
-    if _step.scaling != UNSCALED and "torch._dynamo" in sys.modules:
-        _register_hooks()
+    def _hook_if_own(self, optimizer: Optimizer, *_: object) -> None:
+        if optimizer not in self._hooks:
+            if optimizer in self._optimizers if self._optimizers else threading.get_ident() == self._thread:
+                self._hook(list_layers([optimizer]))
+            self._hooks.setdefault(optimizer, [])
 
+    def _hook(self, optimizers: list[Optimizer]) -> None:
+        for one in optimizers:
+            if reports_steps(one) and not self._hooks.get(one) and not is_wrapper(one):
+                before = one.register_step_pre_hook(_untraced(self._before_step))
+                after = one.register_step_post_hook(_untraced(self._restore))
+                self._hooks[one] = [before, after, one.register_state_dict_pre_hook(self._restore)]
+                for hook in self._hooks[one]:  # ahead of the script's, which may step a scheduler
+                    cast(Any, hook.hooks_dict_ref()).move_to_end(hook.id, last=False)
 
-def watch_rates() -> None:
-    """Note the rates of the optimizer steps on this thread, until the next :func:`set_scaling`."""
-    _step.rates = {}
-    if "torch._dynamo" in sys.modules:
-        _register_hooks()
+    def _before_step(self, optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
+        self._scale(optimizer)
+        closure = args[1] if len(args) == 2 else kwargs.get("closure")
+        if not (self._scaling.is_active and callable(closure)):
+            return None
 
+        def run_unscaled(*args: object, **kwargs: object) -> object:
+            self._restore(optimizer)  # a closure, such as Lightning's training_step, may log the rate or set it
+            loss = closure(*args, **kwargs)
+            self._scale(optimizer)
+            return loss
 
-def find_rate() -> Rate | None:
-    """Return the highest rate that was watched, with its scaling. None if some optimizer doesn't show its rate."""
-    rates = [rate for groups in (_step.rates or {}).values() for rate in groups]
-    known = [rate for rate in rates if rate is not None]
-    if not known or len(known) < len(rates):
-        return None
-    return Rate(max(rate.value for rate in known), all(rate.is_adaptive for rate in known))
+        return ((args[0], run_unscaled), kwargs) if len(args) == 2 else (args, kwargs | {"closure": run_unscaled})
 
+    def _scale(self, optimizer: Optimizer) -> None:
+        self._restore(optimizer)  # the step of a subclass may call that of its base, and the hooks with it
+        for group in optimizer.param_groups:
+            values = dict(_choose_values(optimizer, group, self._scaling)) if self._scaling.is_active else {}
+            self._changes[id(group)] = [(group, name, value, group[name]) for name, value in values.items()]
+            group.update(values)
+            # Reading a rate that is on the GPU would end the capture of a CUDA graph.
+            if not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):  # type: ignore[no-untyped-call]
+                self._rates[id(group)] = _read_rate(group)
 
-@functools.cache
-def _register_hooks() -> None:
-    # Hooks for all optimizers, because a plain loop doesn't name its own. A compiled step must not trace into them.
-    register_optimizer_step_pre_hook(torch.compiler.disable(_begin_step))  # type: ignore[no-untyped-call]
-    register_optimizer_step_post_hook(torch.compiler.disable(_restore))  # type: ignore[no-untyped-call]
-
-
-def _begin_step(
-    optimizer: Optimizer, args: tuple[object, ...], kwargs: dict[str, object]
-) -> tuple[tuple[object, ...], dict[str, object]] | None:
-    if _step.scaling == UNSCALED:
-        _note_rates(optimizer)
-        return None
-    if optimizer not in _guarded:  # a checkpoint may be saved in a hook, or after an error
-        _guarded.add(optimizer)
-        optimizer.register_state_dict_pre_hook(_restore)
-    _scale(optimizer)
-    if callable(closure := kwargs.get("closure")):
-        return args, kwargs | {"closure": functools.partial(_run_unscaled, optimizer, closure)}
-    if len(args) == 2 and callable(closure := args[1]):
-        return (args[0], functools.partial(_run_unscaled, optimizer, closure)), kwargs
-    return None
-
-
-def _run_unscaled(optimizer: Optimizer, closure: Callable[..., object], *args: object, **kwargs: object) -> object:
-    """Run a closure, such as Lightning's ``training_step``, which may log the rate or set it."""
-    _restore()
-    loss = closure(*args, **kwargs)
-    _scale(optimizer)
-    return loss
-
-
-def _scale(optimizer: Optimizer) -> None:
-    _restore()  # the step of a subclass may call that of its base, and the hooks with it
-    for group in optimizer.param_groups:
-        for name, value in _choose_values(optimizer, group, _step.scaling):
-            _step.changed.append((group, name, value, group[name]))
-            group[name] = value
-    _note_rates(optimizer)
-
-
-def _note_rates(optimizer: Optimizer) -> None:
-    # Reading a rate that is on the GPU would end the capture of a CUDA graph.
-    if _step.rates is not None and not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):  # type: ignore[no-untyped-call]
-        _step.rates[id(optimizer)] = list(map(_read_rate, optimizer.param_groups))
+    def _restore(self, optimizer: Optimizer | None = None, *_: object) -> None:
+        for key in list(self._changes) if optimizer is None else map(id, optimizer.param_groups):
+            for group, name, value, own in self._changes.pop(key, ()):
+                if group[name] is value:  # otherwise a hook has set a new one
+                    group[name] = own
 
 
 def _read_rate(group: dict[str, Any]) -> Rate | None:
@@ -125,15 +121,8 @@ def _read_rate(group: dict[str, Any]) -> Rate | None:
 
 def _choose_values(optimizer: Optimizer, group: dict[str, Any], scaling: Scaling) -> Iterator[tuple[str, object]]:
     momentum, *others = group.get("betas") or (group.get("momentum") or group.get("beta1") or 0.0,)
-    if "betas" in group and _ADAM.fullmatch(type(optimizer).__name__):
+    if "betas" in group and any(_ADAM.fullmatch(kind.__name__) for kind in type(optimizer).__mro__):
         momentum = scaling.fade_momentum(momentum)
         yield "betas", (momentum, *others)
     if scaling.nodes > 1 and group.get("lr") is not None and _OWN_RATE_KEYS.isdisjoint(group):
         yield "lr", group["lr"] * scaling.choose_rate_factor(momentum if isinstance(momentum, int | float) else None)
-
-
-def _restore(*_: object) -> None:
-    changed, _step.changed = _step.changed, []
-    for group, name, value, own in changed:
-        if group[name] is value:  # otherwise a hook has set a new one
-            group[name] = own

@@ -1,6 +1,6 @@
 """What the core offers to plugins for PyTorch."""
 
-from collections.abc import Iterator, MutableMapping
+from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -72,11 +72,11 @@ class TorchAccess(TrainerAccess):
         self._unfrozen: dict[str, nn.Parameter] = {}
         self.averages = AverageWatch(module)
 
-    def adapt(self, model: nn.Module, optimizers: list[Optimizer]) -> TorchModel:
-        """Return the ``adapter`` of a new stage. It keeps the parameters that earlier stages have merged."""
+    def adapt(self, model: nn.Module, optimizers: list[Optimizer], ask: Callable[[], list[object]]) -> TorchModel:
+        """Return a new stage's ``adapter``, with the parameters of earlier ones. For ``ask``, see ModelOptimizers."""
         trained = {*self.adapter.parameter_names, *self._unfrozen} if self.adapter is not None else ()
         buffers, self._optimizers = self.options.buffers or DEFAULT_BUFFERS, optimizers
-        self.adapter = TorchModel(model, buffers=buffers, trained=trained, optimizers=optimizers)
+        self.adapter = TorchModel(model, buffers=buffers, trained=trained, optimizers=optimizers, _ask_trainer=ask)
         self.averages.forget(map(self.adapter.parameter, self.adapter.parameter_names))
         return self.adapter
 

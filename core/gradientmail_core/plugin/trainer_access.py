@@ -78,6 +78,8 @@ class TrainerAccess(ABC):
 
     module: object
     """The model."""
+    adapter: object = None
+    """The model's adapter in this process, which knows the trainer's optimizers."""
     checkpoint: Checkpointable | None = None
     """What remote checkpoints contain in the current stage."""
     restores_later_stages = False

@@ -77,7 +77,7 @@ class Training:
             job = trainer.make_job()
             plan = job.describe()
             with trainer.waiting():
-                job.shared, self.job = _share(node, self._options, plan, StepSet.between(0, plan.position)), job
+                job.shared, self.job = self._share(node, plan, StepSet.between(0, plan.position)), job
                 is_founder = resolve_min_nodes(self._options.min_nodes, os.environ) > 1
                 job.shared.follow(plan.position, has_trained=False, is_founder=is_founder)
                 self._resumed_at, self._has_hooks, self._steps = plan.position, bool(job.find_unknown()), 0
@@ -184,7 +184,7 @@ class Training:
         node = self._join_stage(trainer, None)
         if job is not None:
             plan, has_trained = job.describe(), job.shared.has_trained
-            job.shared = _share(node, self._options, plan, done)
+            job.shared = self._share(node, plan, done)
             job.shared.follow(plan.position, has_trained=has_trained, is_founder=False)
             self._share_evaluations(trainer, job)
         return True
@@ -292,18 +292,18 @@ class Training:
         if trainer is not None and not trainer.handles_sigterm:
             sigterm.restore_default_sigterm()  # any sooner, the signal would end the process while it leaves
 
-
-def _share(node: NodeSession, options: TrainerOptions, plan: JobPlan, earlier: StepSet) -> SharedJob:
-    return SharedJob(
-        lambda work: node.run_on_leader(lambda session: work(session._get_job())),
-        plan.job,
-        plan.source,
-        earlier=earlier,
-        position=plan.position,
-        intervals=plan.intervals,
-        saving=plan.saving,
-        own_order=options.own_order,
-    )
+    def _share(self, node: NodeSession, plan: JobPlan, earlier: StepSet) -> SharedJob:
+        return SharedJob(
+            lambda work: node.run_on_leader(lambda session: work(session._get_job())),
+            plan.job,
+            plan.source,
+            earlier=earlier,
+            position=plan.position,
+            intervals=plan.intervals,
+            saving=plan.saving,
+            own_order=self._options.own_order,
+            adapter=self._trainer and self._trainer.adapter,
+        )
 
 
 def _check_same_stage(shared: SharedJob, unfrozen: list[str]) -> None:

@@ -61,7 +61,7 @@ from gradientmail_core.session.same_batches_warning import SameBatches
 from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
-from gradientmail_core.session.stages.notebook_reruns import find_module, note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.stages.notebook_reruns import note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.stopping.leaving import Exit, choose_close_timeout
 from gradientmail_core.session.stopping.program_end import call_after_fork, call_at_exit
@@ -295,6 +295,8 @@ class Session:
         samples = parse_sample_count(samples)
         call_after_steps(optimizer, lambda: self.step(samples) if self.is_joined else None)
         note_optimizer(self, optimizer)
+        if framework_of(self.model) == "torch":  # it may train copies of the parameters
+            cast(Any, getattr(self.model, "mirrored", self.model))._optimizers.attached.add(optimizer)
         return self.join()
 
     def close(self, *, within: float | None = None) -> None:
@@ -492,7 +494,7 @@ class Session:
             use_own_seeds=self._use_own_seeds,
             url=self.mailbox_url,
             abort=self.abort,
-            module=find_module(getattr(self.model, "mirrored", self.model)),
+            adapter=getattr(self.model, "mirrored", self.model),
         )
 
     def _run_on_leader(self, work: Callable[["Session"], T]) -> T:

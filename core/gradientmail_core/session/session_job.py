@@ -20,7 +20,7 @@ from gradientmail_core.session.job_pauses import JobPauses
 from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.scored_model import ScoredModel
-from gradientmail_core.session.step_rates import find_rate
+from gradientmail_core.session.step_rates import StepRates
 from gradientmail_core.session.training_thread import next_report
 from gradientmail_core.session.wiring import Parts
 
@@ -53,6 +53,7 @@ class SessionJob:
         worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
         self.share = JobShare(worker)
         self.pauses = JobPauses(parts, engine, learner, joined.waiting)
+        self.step_rates = StepRates(getattr(parts.model, "mirrored", parts.model))
         self._rates, self._claims = learner.rates, worker.pace.claims
         self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
         self.timer = JobTimer(parts, self.share, worker.pace, started_at)
@@ -115,7 +116,7 @@ class SessionJob:
                 "split_work is on, but the loop doesn't take its data from the session, so nothing is shared.",
                 "Add this before the loop: loader = session.split(loader, epochs=...).",
             )
-        self._rates.add(rate := find_rate())
+        self._rates.add(rate := self.step_rates.find_rate())
         self._claims.is_like_adam = rate is not None and rate.is_adaptive
         self.share.count_begun()
         self.pauses.note_step()

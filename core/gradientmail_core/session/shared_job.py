@@ -1,11 +1,10 @@
 """A shared job as a trainer sees it: the batches of its next step, and what its step counter shows after that."""
 
-import sys
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource, StepBatches
-from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+from gradientmail_core.algorithms.job_rate import Scaling
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import logger
 from gradientmail_core.job.position import Interval
@@ -17,20 +16,9 @@ from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.job_data import JobData
 from gradientmail_core.session.session_job import OnLeader, SessionJob
 from gradientmail_core.session.shared_evaluations import SharedEvaluations
-from gradientmail_core.session.step_rates import watch_rates
-
-if TYPE_CHECKING:
-    from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers
+from gradientmail_core.session.step_rates import StepRates
 
 T = TypeVar("T")
-
-
-def set_scaling(scaling: Scaling = UNSCALED) -> None:
-    """Tell PyTorch's optimizers for how many of the job's steps this thread's next one stands."""
-    if "torch" in sys.modules:  # the core has to work without PyTorch
-        from gradientmail_core.adapters import torch_step_scaling
-
-        torch_step_scaling.set_scaling(scaling)
 
 
 class SharedJob:
@@ -55,6 +43,7 @@ class SharedJob:
         intervals: Sequence[Interval] = (),
         saving: Saving | None = None,
         own_order: bool = True,
+        adapter: object = None,
     ) -> None:
         if job.steps < 1:
             raise ConfigurationError("The job has no steps to share.", "Train on at least one batch.")
@@ -66,7 +55,8 @@ class SharedJob:
             own_order=own_order,
         )
         self.job = job = self.data.check(job)
-        self._mlx: ScaledOptimizers | None = None
+        self.step_rates = StepRates(adapter)
+        on_leader(lambda leader: setattr(self, "step_rates", leader.step_rates))  # rank 0 shares its session's
         self._on_leader = on_leader
         self._upcoming: Sequence[int] = ()
         self._work: Work | None = None
@@ -117,26 +107,15 @@ class SharedJob:
         """Return the batches of the next step, and move ``position`` to its end."""
         step = Step(*self._ask(SessionJob.begin_step))
         self.position, self.has_trained = step.position, True
-        self.scale_steps(Scaling(*step.scaling))  # other processes get a list
-        watch_rates(self._mlx)
+        self.step_rates.begin_step(Scaling(*step.scaling))  # other processes get a list
         return self.data.begin_step(step.number)
 
     def finish_step(self) -> None:
         """Note that the step has ended, and that the session has counted it unless the optimizer skipped it."""
-        self.scale_steps()
+        self.step_rates.end_step()
         self._work = None
         self.data.finish_step()
         self._ask(SessionJob.finish_step)
-
-    def scale_steps(self, scaling: Scaling = UNSCALED) -> None:
-        """Let the optimizers' steps stand for several of the job's, or no longer."""
-        set_scaling(scaling)
-        if self._mlx is None and scaling.is_active and "mlx.optimizers" in sys.modules:
-            from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers
-
-            self._mlx = ScaledOptimizers()
-        if self._mlx is not None:
-            self._mlx.set_scaling(scaling)
 
     def find_done_steps(self) -> StepSet:
         """Return the steps that the merged model contains."""
@@ -144,8 +123,8 @@ class SharedJob:
         return StepSet(tuple((start, stop) for start, stop in ranges))  # other processes get lists
 
     def close(self) -> None:
-        """Release the loader's workers."""
-        self.scale_steps()
+        """Release the loader's workers and the optimizers."""
+        self.step_rates.end_step(is_last=True)
         self.data.close()
 
     # -- for the source of batches -------------------------------------------------------------------------

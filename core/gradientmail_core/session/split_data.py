@@ -4,13 +4,14 @@ import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from functools import partial
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource, Ranks
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import (
     SequenceSource,
     StreamSource,
 )
+from gradientmail_core.adapters.framework_choice import framework_of
 from gradientmail_core.adapters.step_counters.script_loop import ScriptLoop, read_loop
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.events import logger
@@ -20,6 +21,7 @@ from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.loop_evaluator import Evaluate, LoopEvaluator, OnResult
 from gradientmail_core.session.session_job import OnLeader
 from gradientmail_core.session.shared_job import SharedJob
+from gradientmail_core.session.stages.notebook_reruns import find_module
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules
@@ -47,9 +49,9 @@ class SplitData(Generic[T]):
         use_own_seeds: Callable[[], None],
         url: str,
         abort: Callable[[str], None],
-        module: object = None,
+        adapter: Any,
     ) -> None:
-        self._data, self._module = data, module
+        self._data, self._module, self._adapter = data, find_module(adapter), adapter
         self._evaluator: LoopEvaluator | None = None
         self._has_ended = False
         batches = _count_batches(data)
@@ -61,7 +63,12 @@ class SplitData(Generic[T]):
         awaited = AwaitedSteps(is_awaited=lambda position: self._loop.is_awaited(position))
         try:
             self._shared = SharedJob(
-                on_leader, Job(steps, epoch_steps, samples), source, own_order=own_order, intervals=[awaited]
+                on_leader,
+                Job(steps, epoch_steps, samples),
+                source,
+                own_order=own_order,
+                intervals=[awaited],
+                adapter=adapter,
             )
             if self._shared.stop_step is not None:
                 raise RunFinished(
@@ -168,8 +175,9 @@ class SplitData(Generic[T]):
                 for batch in self._unfinished:
                     with shared.data.noise:
                         yield cast(T, batch)
-            finally:  # the loop may be left, and go on with another training
-                shared.scale_steps()
+            except BaseException:  # the loop was left, and may go on with another training
+                shared.step_rates.end_step(is_last=True)
+                raise
             self._finish_step()
             is_epoch_end = not is_last and self._epoch * shared.job.epoch_steps <= shared.position < self.steps
             if is_epoch_end and (shared.evaluations is None or shared.wait_for_step()):  # a stop ends this epoch
@@ -190,11 +198,10 @@ class SplitData(Generic[T]):
         for text in self._loop.warnings:
             logger.warning("GradientMail: %s", text)
         if "torch" in sys.modules:
-            from gradientmail_core.adapters.torch_deepspeed import find_schedules
             from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers
 
-            schedulers = find_schedulers()
-            self._schedules = ScriptSchedules([*schedulers, *find_schedules()])
+            schedulers = find_schedulers(self._adapter._optimizers if framework_of(self._adapter) == "torch" else None)
+            self._schedules = ScriptSchedules(schedulers)
             if self._evaluator is None and any(hasattr(one, "patience") for one in schedulers):
                 logger.warning(
                     "GradientMail: each machine steps ReduceLROnPlateau with its own evaluations, so their learning "

@@ -1,32 +1,35 @@
-"""Finds the learning rate of the step that a thread trains, in PyTorch or MLX."""
+"""Scales the learning rate of a model's steps, and finds the rate that was used, in PyTorch or MLX."""
 
 import sys
-from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import Any
 
+from gradientmail_core.adapters.framework_choice import framework_of
+from gradientmail_core.algorithms.job_rate import Scaling
 from gradientmail_core.protocol.update_checks import Rate
 
-if TYPE_CHECKING:
-    from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers
 
-_mlx: "ContextVar[ScaledOptimizers | None]" = ContextVar("mlx_optimizers", default=None)
+class StepRates:
+    """The optimizers of this process's ``adapter``. A script's own adapter may train with either framework."""
 
+    def __init__(self, adapter: Any) -> None:
+        self._parts: list[Any] = []
+        framework = framework_of(adapter)
+        if framework != "mlx" and "torch" in sys.modules:  # the core has to work without them
+            from gradientmail_core.adapters import torch_step_scaling
 
-def watch_rates(mlx: "ScaledOptimizers | None") -> None:
-    """Note that a step begins, with PyTorch's optimizers or these."""
-    _mlx.set(mlx)
-    if "torch" in sys.modules:  # the core has to work without PyTorch
-        from gradientmail_core.adapters import torch_step_scaling
+            self._parts.append(torch_step_scaling.ScaledOptimizers(adapter._optimizers if framework else None))
+        if framework == "mlx" or (not framework and "mlx.optimizers" in sys.modules):
+            from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers as Scaled
 
-        torch_step_scaling.watch_rates()
+            self._parts.append(Scaled(adapter._optimizers, adapter.module) if framework else Scaled(()))
 
+    def begin_step(self, scaling: Scaling) -> None:
+        for part in self._parts:
+            part.begin_step(scaling)
 
-def find_rate() -> Rate | None:
-    """Return the rate of the optimizer's step since then; None if it is unknown."""
-    if "torch" in sys.modules:
-        from gradientmail_core.adapters import torch_step_scaling
+    def end_step(self, *, is_last: bool = False) -> None:
+        for part in self._parts:
+            part.end_step(is_last=is_last)
 
-        if (rate := torch_step_scaling.find_rate()) is not None:
-            return rate
-    mlx = _mlx.get()
-    return None if mlx is None else mlx.find_rate()
+    def find_rate(self) -> Rate | None:
+        return next((rate for part in self._parts if (rate := part.find_rate()) is not None), None)

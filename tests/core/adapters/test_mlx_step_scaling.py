@@ -2,7 +2,7 @@ import pytest
 
 mx = pytest.importorskip("mlx.core")
 
-from mlx import optimizers  # noqa: E402
+from mlx import nn, optimizers  # noqa: E402
 
 from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers, without_scaling  # noqa: E402
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling  # noqa: E402
@@ -10,13 +10,13 @@ from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling  # noqa: E40
 
 def train(optimizer, scalings, dtype=mx.float32):
     """Return the weights after a compiled step with each scaling."""
-    scaled, weights = ScaledOptimizers(), {"w": mx.zeros(3, dtype)}
+    scaled, weights = ScaledOptimizers([optimizer]), {"w": mx.zeros(3, dtype)}
     step = mx.compile(lambda *trees: optimizer.apply_gradients(*trees), optimizer.state, optimizer.state)
     for number, scaling in enumerate(scalings):
-        scaled.set_scaling(scaling)
+        scaled.begin_step(scaling)
         weights = step({"w": mx.array([1.0, number, -2.0], dtype)}, weights)
         saved = without_scaling(optimizer.state)
-        scaled.set_scaling()
+        scaled.end_step()
         assert saved.keys() == optimizer.state.keys() == {"step", "learning_rate", "w"}
     return weights["w"]
 
@@ -32,6 +32,19 @@ def test_both_moments_of_adam_fade_with_the_steps_of_the_job():
     expected = train(optimizers.AdamW(0.2, [0.9**4, 0.999**4]), [UNSCALED] * 3)
     assert mx.allclose(train(optimizer, [Scaling(4, 4)] * 3), expected, rtol=1e-3)
     assert optimizer.betas == [0.9, 0.999]
+
+
+def test_plain_loop_scales_the_optimizers_of_the_model_and_its_parts():
+    model = nn.Sequential(nn.Linear(1, 1))
+    trees = [model.parameters(), model.layers[0].parameters(), {"shift": mx.zeros(1)}]
+    found, scaled = [optimizers.SGD(1.0) for _ in trees], ScaledOptimizers((), model)
+    for _ in range(2):
+        scaled.begin_step(Scaling(4, 4))
+        for optimizer, tree in zip(found, trees, strict=True):
+            optimizer.apply_gradients(tree, tree)
+    assert ["apply_single" in vars(one) for one in found] == [True, True, False]
+    scaled.end_step(is_last=True)
+    assert not any("apply_single" in vars(one) for one in found)
 
 
 def test_half_precision_stays():

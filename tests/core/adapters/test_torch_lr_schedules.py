@@ -32,7 +32,7 @@ def test_each_position_gets_the_settings_of_one_machine(name, is_script):
     stock, (optimizer, scheduler) = make(name), make(name)
     expected = [step(*stock) for _ in range(20)]
     skip = lambda start, stop: [scheduler.step() for _ in range(start, stop)]  # noqa: E731
-    schedules = ScriptSchedules([scheduler]) if is_script else TrainerSchedules([scheduler], skip, 0)
+    schedules = ScriptSchedules([scheduler]) if is_script else TrainerSchedules(lambda: [scheduler], skip, 0)
 
     for position in POSITIONS:
         schedules.begin_step(position)

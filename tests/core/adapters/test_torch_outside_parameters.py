@@ -6,7 +6,7 @@ from safetensors.torch import load_file
 
 from gradientmail_core import Session, load_latest
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_parameter_selection import find_outside
+from gradientmail_core.adapters.torch_optimizers import find_outside
 from gradientmail_core.cli.main import run_command
 
 

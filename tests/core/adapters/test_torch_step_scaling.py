@@ -6,14 +6,16 @@ import pytest
 import schedulefree
 import torch
 
-from gradientmail_core.adapters.torch_step_scaling import set_scaling
+from gradientmail_core.adapters.torch_step_scaling import ScaledOptimizers
 from gradientmail_core.algorithms.job_rate import Scaling
+
+scaled = ScaledOptimizers(None)
 
 
 @pytest.fixture(autouse=True)
 def reset_stride():
     yield
-    set_scaling()
+    scaled.end_step(is_last=True)
 
 
 def train(make, stride, compiles=False, nodes=1, lr=0.1, **settings):
@@ -23,7 +25,7 @@ def train(make, stride, compiles=False, nodes=1, lr=0.1, **settings):
     optimizer = make([weights], lr=lr, **settings)
     getattr(optimizer, "train", bool)()
     step = torch.compile(optimizer.step, backend="eager") if compiles else optimizer.step
-    set_scaling(Scaling(stride, nodes))
+    scaled.begin_step(Scaling(stride, nodes))
     for _ in range(4):
         weights.grad = torch.randn(5)
         step()
@@ -77,13 +79,14 @@ def test_training_does_not_stop_for_imports_before_there_is_an_optimizer():
     program = """
 import sys, torch
 import gradientmail_core.adapters.torch
-from gradientmail_core.adapters.torch_step_scaling import set_scaling
+from gradientmail_core.adapters.torch_step_scaling import ScaledOptimizers
 from gradientmail_core.algorithms.job_rate import Scaling
 
-set_scaling(Scaling(2))
+scaled = ScaledOptimizers(None)
+scaled.begin_step(Scaling(2))
 print({"torch._dynamo", "torch.distributed.tensor"} & set(sys.modules))
 optimizer = torch.optim.Adam([torch.nn.Parameter(torch.ones(1))])
-set_scaling(Scaling(2))
+scaled.begin_step(Scaling(2))
 optimizer.register_step_pre_hook(lambda *_: print(optimizer.param_groups[0]["betas"]))
 optimizer.step()
 """
@@ -97,6 +100,19 @@ def test_rate_grows_with_the_root_of_the_nodes(make, kind):
     weights, optimizer = train(make, 1, nodes=4, lr=kind(0.125))
     assert weights == train(make, 1, lr=kind(0.25))[0]
     assert optimizer.param_groups[0]["lr"] == 0.125
+
+
+def test_wrapper_that_copies_its_rate_is_scaled_once():
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self, parameters, lr):
+            super().__init__(parameters, {"lr": lr})
+            self.inner = torch.optim.SGD(parameters, lr)
+
+        def step(self):
+            self.inner.param_groups[0]["lr"] = self.param_groups[0]["lr"]
+            self.inner.step()
+
+    assert train(Wrapper, 1, nodes=4)[0] == train(torch.optim.SGD, 1, lr=0.2)[0]
 
 
 def test_optimizer_that_keeps_its_rate_in_a_state_is_not_scaled():
@@ -113,6 +129,6 @@ def test_closure_sees_and_sets_the_rate_of_the_script(by_name):
         optimizer.param_groups[0]["lr"], weight.grad = 3.0, torch.ones(())
         return 7
 
-    set_scaling(Scaling(4, 4))
+    scaled.begin_step(Scaling(4, 4))
     assert (optimizer.step(closure=closure) if by_name else optimizer.step(closure)) == 7
     assert (seen, weight.item(), optimizer.param_groups[0]["lr"]) == ([1.0], -6.0, 3.0)

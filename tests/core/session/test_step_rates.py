@@ -2,11 +2,11 @@ import pytest
 import torch
 
 import gradientmail_core as gm
+from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.algorithms.job_rate import Scaling
 from gradientmail_core.events import UpdateUnchecked
 from gradientmail_core.protocol.update_checks import Rate
-from gradientmail_core.session.shared_job import set_scaling
-from gradientmail_core.session.step_rates import find_rate, watch_rates
+from gradientmail_core.session.step_rates import StepRates
 
 
 @pytest.mark.parametrize(
@@ -14,13 +14,16 @@ from gradientmail_core.session.step_rates import find_rate, watch_rates
     [("AdamW", Rate(0.5, True)), ("SGD", Rate(0.5, False)), ("Adagrad", Rate(0.5, True)), ("Rprop", None)],
 )
 def test_rate_is_the_highest_one_with_its_scaling(name, rate) -> None:
-    optimizer = getattr(torch.optim, name)([{"params": [torch.zeros(1)], "lr": lr} for lr in (0.25, 0.1)])
-    set_scaling(Scaling(4, 4))
-    watch_rates(None)
-    optimizer.step()
-    found = find_rate()
-    set_scaling()
-    assert found == rate and find_rate() is None
+    model = torch.nn.Linear(1, 1)
+    optimizer = getattr(torch.optim, name)([{"params": model.weight, "lr": 0.25}, {"params": model.bias, "lr": 0.1}])
+    rates = StepRates(TorchModel(model))
+    rates.begin_step(Scaling(4, 4))
+    for group in optimizer.param_groups:  # one at a time, as DeepSpeed does
+        optimizer.param_groups = [group]
+        optimizer.step()
+    found = rates.find_rate()
+    rates.end_step(is_last=True)
+    assert found == rate and rates.find_rate() is None
 
 
 def test_rate_of_mlx() -> None:
@@ -28,11 +31,10 @@ def test_rate_of_mlx() -> None:
     from gradientmail_core.adapters.mlx_step_scaling import ScaledOptimizers
 
     optimizer = optimizers.Adam(1024.0, bias_correction=True)
-    scaled = ScaledOptimizers()
-    scaled.set_scaling(Scaling(4, 4))
-    watch_rates(scaled)
-    found = find_rate()
-    scaled.set_scaling()
+    scaled = ScaledOptimizers([optimizer])
+    scaled.begin_step(Scaling(4, 4))
+    found = scaled.find_rate()
+    scaled.end_step()
     assert found.value == 2 * optimizer.learning_rate.item()
 
 

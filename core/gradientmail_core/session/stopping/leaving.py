@@ -17,7 +17,6 @@ from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.metrics import summarize
 from gradientmail_core.session.resuming import Resuming
-from gradientmail_core.session.shared_job import set_scaling
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
 from gradientmail_core.session.stages.notebook_reruns import note_finished
 from gradientmail_core.session.state import SessionState
@@ -276,7 +275,7 @@ class Exit:
             TERMINATION.end_session(self.estimate_notice)
             job = self._state.job if self._state.job is not None and self._state.job.share.is_open else None
             if job is not None:
-                set_scaling()  # a step may have begun
+                job.step_rates.end_step(is_last=True)  # a step may have begun
                 self._parts.host.emit(job.timer.summarize())
             is_complete = job is not None and job.timer.is_over
             self._parts.host.emit(summarize(self._parts, self._state.joined.learner, is_job_complete=is_complete))
