@@ -84,7 +84,7 @@ def find_end(trainer: Trainer) -> str:
     return "_finalize_training" if hasattr(trainer, "_finalize_training") else "_load_best_model"
 
 
-def find_schedulers(trainer: Trainer) -> list[LRScheduler]:
+def get_schedulers(trainer: Trainer) -> list[LRScheduler]:
     """The trainer's schedulers, without Accelerate's wrapper for DeepSpeed, whose ``step()`` does nothing."""
     outer = trainer.lr_scheduler
     # Those of a layer-wise optimizer are known only to the hooks that step them.

@@ -23,13 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import DefaultFlowCallback, Trainer, TrainerControl
 
 from gradientmail_hf.data import batches_done_in_epoch, steps_per_epoch, unwrap_loader
-from gradientmail_hf.internals import (
-    RUN_EPOCH,
-    find_schedulers,
-    set_loop_variables,
-    skip_in_averages,
-    start_averages_at,
-)
+from gradientmail_hf.internals import RUN_EPOCH, get_schedulers, set_loop_variables, skip_in_averages, start_averages_at
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,13 +44,12 @@ class FastForward:
 
 def find_stepped_schedulers(trainer: Trainer) -> list[LRScheduler]:
     """Return the trainer's schedulers, unless they depend on metrics: those are stepped after evaluations."""
-    return [one for one in find_schedulers(trainer) if "metrics" not in inspect.signature(one.step).parameters]
+    return [one for one in get_schedulers(trainer) if "metrics" not in inspect.signature(one.step).parameters]
 
 
 def skip_schedules(trainer: Trainer, start: int, stop: int) -> None:
     """Step the schedulers as the trainer does between two of its steps."""
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # PyTorch expects an optimizer step before each of these
+    with warnings.catch_warnings(action="ignore"):  # PyTorch expects an optimizer step before each of these
         for scheduler, _ in itertools.product(find_stepped_schedulers(trainer), range(start, stop)):
             scheduler.step()
 

@@ -1,7 +1,6 @@
 """Finds the objects of a class, for those that nothing else leads to: an optimizer doesn't know its schedulers."""
 
 import gc
-from collections.abc import Iterator
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -11,7 +10,9 @@ FROZEN_BY_PYTHON = 10_000
 
 def find_instances(*kinds: type[T]) -> list[T]:
     """Return the objects of this process that have one of these classes, or a subclass. They are written in Python."""
-    classes = tuple(child for kind in kinds for child in _subclasses(kind))
+    classes = list(kinds)
+    for kind in classes:
+        classes += type.__subclasses__(kind)
     known = {id(kind) for kind in classes}
     # isinstance() would run the code of objects that override __class__, and make lazy modules load.
     # gc.get_objects() would also hold tuples that other threads are still filling, which makes these threads fail.
@@ -28,10 +29,3 @@ def find_instances(*kinds: type[T]) -> list[T]:
 def has_program_frozen() -> bool:
     """Return whether the program has called ``gc.freeze()``. This visits each frozen object."""
     return gc.get_freeze_count() > FROZEN_BY_PYTHON
-
-
-def _subclasses(kind: type) -> Iterator[type]:
-    yield kind
-    children: list[type] = type.__subclasses__(kind)
-    for child in children:
-        yield from _subclasses(child)

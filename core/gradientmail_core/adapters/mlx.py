@@ -147,10 +147,9 @@ class MlxModel:
         self.set_arrays(saved)
 
     def track_optimizer(self, optimizer: Optimizer) -> None:
-        """Include an optimizer in :meth:`reset_optimizer`. Only a weak reference to it is kept."""
+        """Include an optimizer in :meth:`reset_optimizer` and in a job's scaling. Only a weak reference is kept."""
         parts = optimizer.optimizers if isinstance(optimizer, MultiOptimizer) else [optimizer]
-        for part in parts:
-            self._optimizers.add(part)
+        self._optimizers.update(parts)
 
     def reset_optimizer(self) -> None:
         """Reset the state of all tracked optimizers, and their step count unless a learning rate schedule uses it."""

@@ -18,9 +18,7 @@ from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Final, get_args
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradientmail_core.adapters import torch_deepspeed, torch_optimizer_state, torch_shards
@@ -220,16 +218,9 @@ class TorchModel:
             return None
         return [_FORMATS[one.dtype] for one in tensors]
 
-    def read(self, layout: FragmentLayout, out: FlatArray) -> None:
-        """Copy the fragment's current values into ``out``."""
-        self._read(layout, out)
-
-    def read_bf16(self, layout: FragmentLayout, out: NDArray[np.uint16]) -> None:
-        """Copy the bit patterns of a fragment whose parameters are all in bf16."""
-        self._read(layout, out)
-
     @torch.no_grad()
-    def _read(self, layout: FragmentLayout, out: ModelArray) -> None:
+    def read(self, layout: FragmentLayout, out: ModelArray) -> None:
+        """Copy the fragment's current values into ``out``: in fp32, or as bit patterns if all are in bf16."""
         _reshard(self.module)
         views = self._find_views()
         for piece in layout.pieces:
@@ -237,6 +228,8 @@ class TorchModel:
             self._copies.download(source, out[piece.offset : piece.offset + piece.elements])
         self._copies.wait_for_downloads()
         self._watch.note_read(_parameter_names(layout))
+
+    read_bf16 = read
 
     @torch.no_grad()
     def add(self, layout: FragmentLayout, change: ModelArray) -> None:

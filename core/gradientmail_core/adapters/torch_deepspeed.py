@@ -149,19 +149,15 @@ def call_after_engine_steps(optimizer: object, callback: Callable[[], object]) -
     given = {id(optimizer), id(getattr(optimizer, "optimizer", optimizer))}
     for engine in find_engines():
         if given & {id(engine), id(engine.optimizer), id(engine.basic_optimizer)}:
-            engine.step = _follow_step(engine, engine.step, callback)
+            engine.step = functools.wraps(engine.step)(functools.partial(_step, engine, engine.step, callback))
             return True
     return False
 
 
-def _follow_step(engine: Untyped, stock: Callable[..., None], callback: Callable[[], object]) -> Callable[..., None]:
-    @functools.wraps(stock)
-    def step(*args: object, **kwargs: object) -> None:
-        stock(*args, **kwargs)
-        if engine.was_step_applied():
-            callback()
-
-    return step
+def _step(engine: Untyped, stock: Callable[..., None], then: Callable[[], object], *args: Any, **kwargs: Any) -> None:
+    stock(*args, **kwargs)
+    if engine.was_step_applied():
+        then()
 
 
 @torch.no_grad()

@@ -20,7 +20,6 @@ from typing import Final, TypeVar, cast
 import numpy as np
 import torch
 import torch.distributed as dist
-from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from gradientmail_core.adapters.torch import TorchModel
@@ -28,6 +27,7 @@ from gradientmail_core.adapters.torch_device_copies import HOST, overwrite, to_d
 from gradientmail_core.adapters.torch_shards import is_divided
 from gradientmail_core.errors import SessionFailed
 from gradientmail_core.tensors.model import FlatArray, RestorableModel
+from gradientmail_core.tensors.model_formats import ModelArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 T = TypeVar("T")
@@ -179,15 +179,12 @@ class _MirroredModel:
         self._values = values
         self._layouts: list[FragmentLayout] = []
 
-    def read(self, layout: FragmentLayout, out: FlatArray) -> None:
+    def read(self, layout: FragmentLayout, out: ModelArray) -> None:
         if self._model.is_sharded:
             self._commands.send(_Command.READ, self._index_layout(layout))
         self._model.read(layout, out)
 
-    def read_bf16(self, layout: FragmentLayout, out: NDArray[np.uint16]) -> None:
-        if self._model.is_sharded:
-            self._commands.send(_Command.READ, self._index_layout(layout))
-        self._model.read_bf16(layout, out)
+    read_bf16 = read
 
     def write(self, layout: FragmentLayout, values: FlatArray) -> None:
         self._commands.send(_Command.WRITE, self._index_layout(layout))

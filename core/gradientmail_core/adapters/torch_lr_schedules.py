@@ -44,9 +44,7 @@ class TrainerSchedules:
     ``find()`` returns the current ones. ``skip(start, stop)`` steps them as the trainer would between two positions.
     """
 
-    def __init__(
-        self, find: Callable[[], Sequence[LRScheduler]], skip: Callable[[int, int], None], position: int
-    ) -> None:
+    def __init__(self, find: Callable[[], list[LRScheduler]], skip: Callable[[int, int], None], position: int) -> None:
         self._find, self._skip, self._position = find, skip, position
         self._saved: tuple[int, list[SavedSchedule]] = position, []
 
@@ -57,8 +55,7 @@ class TrainerSchedules:
             for saved in schedules:
                 saved.restore()
         elif position > self._position:
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # PyTorch expects an optimizer step before each of these
+            with warnings.catch_warnings(action="ignore"):  # PyTorch expects an optimizer step before each of these
                 self._skip(self._position, position)
         self._position = position
 
@@ -94,8 +91,7 @@ class ScriptSchedules:
         for scheduler, rate, (_, saved) in zip(self._schedulers, self._rates, self._saved, strict=False):
             if rate and scheduler.last_epoch > math.ceil(rate * position):
                 saved.restore()
-            with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # as above
+            with warnings.catch_warnings(action="ignore"):  # as above
                 for _ in range(math.floor(rate * position) - scheduler.last_epoch if rate else 0):
                     scheduler.step()
 

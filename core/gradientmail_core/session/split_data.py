@@ -61,15 +61,9 @@ class SplitData(Generic[T]):
         source, samples = _open_source(data, batches, accumulate, steps, processes)
         self._loop = ScriptLoop()
         awaited = AwaitedSteps(is_awaited=lambda position: self._loop.is_awaited(position))
+        job = Job(steps, epoch_steps, samples)
         try:
-            self._shared = SharedJob(
-                on_leader,
-                Job(steps, epoch_steps, samples),
-                source,
-                own_order=own_order,
-                intervals=[awaited],
-                adapter=adapter,
-            )
+            self._shared = SharedJob(on_leader, job, source, own_order=own_order, intervals=[awaited], adapter=adapter)
             if self._shared.stop_step is not None:
                 raise RunFinished(
                     f"Nothing is left to train: the run at {url} stopped early, at step {self._shared.stop_step:,}.",

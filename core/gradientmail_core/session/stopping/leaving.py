@@ -27,7 +27,7 @@ from gradientmail_core.session.stopping.program_end import (
     control_c_enabled,
     ends_by_control_c,
 )
-from gradientmail_core.session.stopping.sigterm import MAX_STEP_SHARE, OPEN_SESSIONS, TERMINATION, postpone_sigterm
+from gradientmail_core.session.stopping.sigterm import MAX_STEP_SHARE, TERMINATION, postpone_sigterm
 from gradientmail_core.session.stopping.spot_notices import WATCHER
 from gradientmail_core.session.wiring import Parts
 from gradientmail_core.tensors.kernels import stop_threads
@@ -56,15 +56,6 @@ def choose_for_abort(now: float, *, can_publish: bool, is_interrupted: bool) -> 
     if can_publish and is_interrupted:
         return Leaving("interrupted", now + INTERRUPTED_LEAVE_SECONDS)
     return ABORTED
-
-
-def estimate_notice(parts: Parts, resuming: Resuming) -> float:
-    """Return how many seconds a session needs to end its step, to publish everything and to hand over."""
-    speed = parts.host.uploader.bytes_per_second
-    if speed is None:
-        return 0.0
-    delta_bytes = 2 * sum(math.prod(tensor.shape) for tensor in parts.model.schema.tensors)
-    return (delta_bytes / speed + resuming.estimate_seconds()) / (1 - MAX_STEP_SHARE)
 
 
 def finish(parts: Parts, joined: Joined, timeout: float, pause: Callable[[], AbstractContextManager[None]]) -> None:
@@ -180,7 +171,7 @@ class Exit:
 
     def watch_signals(self, grace: float) -> None:
         """From now on, leave after SIGTERM, within ``grace`` seconds, and after the notice of a spot machine."""
-        self._ends_on_sigterm = OPEN_SESSIONS.begin()
+        self._ends_on_sigterm = TERMINATION.handle_signal(self)
         TERMINATION.grace = grace
         WATCHER.start()
 
@@ -237,8 +228,11 @@ class Exit:
         self._shut_down()
 
     def estimate_notice(self) -> float:
-        """Return how many seconds the session needs after SIGTERM."""
-        return estimate_notice(self._parts, self._resuming)
+        """Return how many seconds the session needs to end its step, to publish everything and to hand over."""
+        if (speed := self._parts.host.uploader.bytes_per_second) is None:
+            return 0.0
+        delta_bytes = 2 * sum(math.prod(tensor.shape) for tensor in self._parts.model.schema.tensors)
+        return (delta_bytes / speed + self._resuming.estimate_seconds()) / (1 - MAX_STEP_SHARE)
 
     @property
     def _can_publish(self) -> bool:
@@ -279,9 +273,7 @@ class Exit:
                 self._parts.host.emit(job.timer.summarize())
             is_complete = job is not None and job.timer.is_over
             self._parts.host.emit(summarize(self._parts, self._state.joined.learner, is_job_complete=is_complete))
-        ends_on_sigterm, self._ends_on_sigterm = self._ends_on_sigterm, False
-        if ends_on_sigterm:
-            OPEN_SESSIONS.end()
+        TERMINATION.release_signal(self)
         if self._state.waiting is not None:
             try:
                 self._state.waiting.loop.run(self._parts.host.mailbox.close())

@@ -12,21 +12,18 @@ from contextlib import contextmanager
 from gradientmail_core.session.stopping.sigterm import on_main_thread
 from gradientmail_core.tensors.model import Model
 
-_ON_FORK: "set[weakref.WeakMethod[Callable[[], None]]]" = set()
+
+def _weaken(method: Callable[[], None]) -> Callable[[], None]:
+    reference = weakref.WeakMethod(method)
+    return lambda: alive() if (alive := reference()) is not None else None
 
 
 def call_at_exit(method: Callable[[], None]) -> None:
     """Call a bound method when the interpreter exits, if its object still exists by then."""
-    reference = weakref.WeakMethod(method)
-
-    def call() -> None:
-        if (still_there := reference()) is not None:
-            still_there()
-
     # Thread pools end before the functions of atexit are called, but a mailbox may need them for its last request. So
     # this uses the undocumented hook that thread pools use themselves.
     register: Callable[[Callable[[], None]], object] = getattr(threading, "_register_atexit", atexit.register)
-    register(call)
+    register(_weaken(method))
 
 
 def can_close_at_exit(model: Model, *, ends_on_sigterm: bool, is_model_torn: bool) -> bool:
@@ -43,17 +40,8 @@ def can_close_at_exit(model: Model, *, ends_on_sigterm: bool, is_model_torn: boo
 
 def call_after_fork(method: Callable[[], None]) -> None:
     """Call a bound method in each forked copy of this process, if its object still exists by then."""
-    _ON_FORK.add(weakref.WeakMethod(method, _ON_FORK.discard))
-
-
-def _notice_fork() -> None:
-    for reference in tuple(_ON_FORK):
-        if (method := reference()) is not None:
-            method()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_notice_fork)
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=_weaken(method))
 
 
 INTERRUPTED_LEAVE_SECONDS = 5.0

@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from types import FrameType
 from typing import Final, Literal, NoReturn
 
@@ -55,7 +55,11 @@ def restore_default_sigterm() -> None:
 
 
 @contextmanager
-def _postponed() -> Iterator[None]:
+def postpone_sigterm() -> Iterator[None]:
+    """Hold back SIGTERM until the ``with`` block ends. Then the program's handler gets it."""
+    if not on_main_thread() or signal.getsignal(signal.SIGTERM) is None:  # not set by Python, so it can't be restored
+        yield
+        return
     received: list[int] = []
     handler = signal.signal(signal.SIGTERM, lambda number, _: received.append(number))
     try:
@@ -64,12 +68,6 @@ def _postponed() -> Iterator[None]:
         signal.signal(signal.SIGTERM, handler)
         if received:
             signal.raise_signal(signal.SIGTERM)
-
-
-def postpone_sigterm() -> AbstractContextManager[None]:
-    """Hold back SIGTERM until the ``with`` block ends. Then the program's handler gets it."""
-    can_restore = on_main_thread() and signal.getsignal(signal.SIGTERM) is not None  # None: not set by Python
-    return _postponed() if can_restore else nullcontext()
 
 
 def send_sigterm() -> None:
@@ -98,6 +96,7 @@ class Termination:
         self._timer: threading.Timer | None = None
         self._estimates: list[Callable[[], float]] = []
         self._waits, self._patches = 0, ExitStack()
+        self._handled: set[int] = set()
 
     @property
     def is_requested(self) -> bool:
@@ -113,6 +112,20 @@ class Termination:
     def seconds_left(self) -> float:
         """How long leaving may take."""
         return self.grace if self._ends_at is None else max(self._ends_at - time.monotonic(), MIN_SECONDS_LEFT)
+
+    def handle_signal(self, session: object) -> bool:
+        """Let SIGTERM end a new session, until :meth:`release_signal`. Return False if it won't."""
+        is_free = signal.getsignal(signal.SIGTERM) in (_note_signal, signal.SIG_DFL)
+        if is_free and on_main_thread() and "ipykernel" not in sys.modules:
+            exit_on_sigterm()
+            self._handled.add(id(session))
+        return id(session) in self._handled
+
+    def release_signal(self, session: object) -> None:
+        """After the last such session, the signal has its default effect again. Safe to call twice."""
+        if self._handled == {id(session)}:
+            restore_default_sigterm()
+        self._handled.discard(id(session))
 
     def begin_session(self, estimate_seconds: Callable[[], float]) -> None:
         """Count a session that has joined its run. ``estimate_seconds`` returns how long it needs to leave.
@@ -203,33 +216,6 @@ class Termination:
 
 
 TERMINATION = Termination()
-
-
-class OpenSessions:
-    """Counts the sessions that end on SIGTERM. After the last one, the signal has its default effect again."""
-
-    def __init__(self) -> None:
-        self._count = 0
-
-    def begin(self) -> bool:
-        """Let SIGTERM end a new session. Returns False if it won't; otherwise :meth:`end` must be called later."""
-        if not on_main_thread() or "ipykernel" in sys.modules:
-            return False
-        if signal.getsignal(signal.SIGTERM) not in (_note_signal, signal.SIG_DFL):
-            return False
-        exit_on_sigterm()
-        self._count += 1
-        return True
-
-    def end(self) -> None:
-        """Count a session as ended."""
-        self._count -= 1
-        if not self._count:
-            restore_default_sigterm()
-
-
-OPEN_SESSIONS = OpenSessions()
-"""The sessions of this process."""
 
 
 def _note_signal(number: int, frame: FrameType | None) -> None:
