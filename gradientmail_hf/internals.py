@@ -86,11 +86,11 @@ def find_end(trainer: Trainer) -> str:
 
 def get_schedulers(trainer: Trainer) -> list[LRScheduler]:
     """The trainer's schedulers, without Accelerate's wrapper for DeepSpeed, whose ``step()`` does nothing."""
-    outer = trainer.lr_scheduler
+    outer, optimizer = trainer.lr_scheduler, getattr(trainer.optimizer, "optimizer", trainer.optimizer)
     # Those of a layer-wise optimizer are known only to the hooks that step them.
     inner = [
         hook.__closure__[hook.__code__.co_freevars.index("scheduler_dict")].cell_contents[parameter]
-        for parameter in getattr(getattr(trainer.optimizer, "optimizer", trainer.optimizer), "optimizer_dict", 0) or ()
+        for parameter in getattr(optimizer, "optimizer_dict", None) or ()
         for hook in (getattr(parameter, "_post_accumulate_grad_hooks", None) or {}).values()
         if isinstance(hook, FunctionType) and "scheduler_dict" in hook.__code__.co_freevars and hook.__closure__
     ]

@@ -39,6 +39,7 @@ from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferM
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.kernels import for_blocks
 from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.tensors.model_formats import ModelArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Role, Schema, TensorSpec
 
 HostArray: TypeAlias = NDArray[np.generic]
@@ -101,22 +102,18 @@ class MlxModel:
         """Return the current array with that name."""
         return get_array(self.module, self._trainable[name][0].keys)
 
-    def read(self, layout: FragmentLayout, out: FlatArray) -> None:
-        """Copy the fragment's current values into ``out``."""
+    def read(self, layout: FragmentLayout, out: ModelArray) -> None:
+        """Copy the fragment's current values into ``out``: in fp32, or as bit patterns if all are in bf16."""
         arrays = {piece.name: self.array(piece.name) for piece in layout.pieces}
         mx.eval(list(arrays.values()))
         for piece in layout.pieces:
-            _copy_as_fp32(_rows(_to_host(arrays[piece.name]), piece), out[piece.offset : piece.offset + piece.elements])
+            rows, target = _rows(_to_host(arrays[piece.name]), piece), out[piece.offset : piece.offset + piece.elements]
+            if out.dtype == np.uint16:
+                np.copyto(target, np.ravel(rows).view(np.uint16))
+            else:
+                _copy_as_fp32(rows, target.view(np.float32))
 
-    def read_bf16(self, layout: FragmentLayout, out: NDArray[np.uint16]) -> None:
-        """Copy the bit patterns of a fragment whose parameters are all in bf16."""
-        arrays = {piece.name: self.array(piece.name) for piece in layout.pieces}
-        mx.eval(list(arrays.values()))
-        for piece in layout.pieces:
-            np.copyto(
-                out[piece.offset : piece.offset + piece.elements],
-                np.ravel(_rows(_to_host(arrays[piece.name]), piece)).view(np.uint16),
-            )
+    read_bf16 = read
 
     def write(self, layout: FragmentLayout, values: FlatArray) -> None:
         """Overwrite the fragment's parameters with ``values``."""
