@@ -106,7 +106,7 @@ def _list_arguments(name: str, function: object) -> Iterator[str]:
         return
     parameters = [each for each in inspect.signature(function).parameters.values() if each.name not in ("self", "cls")]
     for position, parameter in enumerate(parameters, 1):
-        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
+        if parameter.kind in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY) and parameter.name[0] != "_":
             yield f"{name}({parameter.name}=)"
             if parameter.default is not parameter.empty:
                 yield f"{name}({parameter.name}=) is optional"
