@@ -86,7 +86,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._attached: weakref.WeakSet[Trainer] = weakref.WeakSet()
         self._trainer: Trainer | None = None
         self._directory = OutputDirectory()
-        self._has_trained = self._awaits_summary = self._is_evaluating = False
+        self._has_trained = self._awaits_summary = False
 
         # of the current training
         self._node_name = self.node or ""
@@ -174,8 +174,11 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
 
     def _wrap_evaluate(self, stock: internals.Method) -> internals.Method:
         def evaluate(*args: object, **kwargs: object) -> object:
-            with self._training.evaluation(), plugin.replacing(self, _is_evaluating=True):
-                return stock(*args, **kwargs)
+            awaits_summary, self._awaits_summary = self._awaits_summary, False
+            with self._training.evaluation():
+                metrics = stock(*args, **kwargs)
+            self._awaits_summary = awaits_summary
+            return metrics
 
         return evaluate
 
@@ -322,7 +325,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             return
         if "loss" in logs and self._training.node is not None:
             self._training.node.report_loss(logs["loss"])
-        if "loss" in logs or (self._awaits_summary and not self._is_evaluating):
+        if "loss" in logs or self._awaits_summary:
             metrics = {plugin.METRIC_PREFIX + name: value for name, value in self._refresh_metrics().items()}
             logs.update(metrics)
             if metrics and state.log_history:

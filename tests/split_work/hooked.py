@@ -21,6 +21,10 @@ class Hooked(Training):
     average: str = ""  # "swapped" for the evaluations, "inside" the model, or "swa"
     keeps_state: bool = False  # in Lightning's validation_step
     unfreezes_at: int = 0  # by the callback's own count
+    prunes: bool = False  # while the scored model is loaded
+    moves_evaluation: bool = False  # in the Trainer
+    has_backbone: bool = False  # which Lightning's own callback gives to the optimizer
+    is_manual: bool = False  # with two optimizers, in Lightning
     leaves_at: int = 0
     endless: bool = False
 
@@ -30,6 +34,7 @@ class Hooked(Training):
         if self.average == "inside":
             table.mean = torch.nn.ParameterDict({"weights": torch.zeros(self.samples)}).requires_grad_(False)
             table.register_forward_hook(lambda *_: self.update_mean(table))
+        table.pruned = torch.nn.Parameter(torch.ones(2))
         table.optimizer, self.calls = torch.optim.SGD(table.parameters(), 0.5), 0
         return table
 
@@ -37,7 +42,7 @@ class Hooked(Training):
         table.mean.weights.data.lerp_(table.weights.data, 0.5 * table.training)
 
     def begin_step(self, step, table):
-        self.write("begin", step=step)
+        self.write("begin", step=step, pruned=table.pruned[0].item())
 
     def switch(self, step, table):
         if step == 0:
@@ -51,6 +56,11 @@ class Hooked(Training):
         if self.calls == self.unfreezes_at:
             table.extra.requires_grad_(True)
         return 0 < self.leaves_at <= step
+
+    def end_epoch(self, step, table):
+        self.write("epoch", step=step)
+        if self.prunes and step == self.epoch_steps:
+            table.pruned.data[0] = 0.0
 
     def score(self, table):
         self.write("evaluation")
@@ -84,9 +94,11 @@ def train_hf(training):
 
         def on_step_end(self, args, state, control, **_):
             control.should_training_stop |= training.end_step(state.global_step, table)
+            control.should_evaluate ^= training.moves_evaluation and 15 <= state.global_step <= 16
+            control.should_save |= control.should_evaluate
 
         def on_epoch_end(self, args, state, control, **_):
-            training.write("epoch", step=state.global_step)
+            training.end_epoch(state.global_step, table)
             trainer.log({"train_runtime": 1.0})
 
         def on_evaluate(self, args, state, control, metrics, **_):
@@ -126,20 +138,31 @@ def train_hf(training):
 
 def train_lightning(training):
     import lightning
-    from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint, StochasticWeightAveraging
+    from lightning.pytorch.callbacks import (
+        BackboneFinetuning,
+        EMAWeightAveraging,
+        ModelCheckpoint,
+        StochasticWeightAveraging,
+    )
 
     from gradientmail_lightning import GradientMailDDPStrategy, GradientMailStrategy
 
     class Module(lightning.LightningModule):
         def training_step(self, batch):
-            return table(batch)
+            if not training.is_manual:
+                return table(batch)
+            self.zero_grad()
+            self.manual_backward(loss := table(batch)["loss"])
+            for optimizer in self.optimizers():
+                optimizer.step()
+            return loss
 
         def validation_step(self, batch):
             self.scores += [self.global_step] * training.keeps_state
             self.log("sum", 0.0 if self.trainer.sanity_checking else training.score(table))
 
         def configure_optimizers(self):
-            return table.optimizer
+            return [table.optimizer, *[torch.optim.SGD([table.pruned], 0.5)] * training.is_manual]
 
     class Switch(lightning.Callback):
         def on_train_epoch_start(self, trainer, module):
@@ -158,7 +181,7 @@ def train_lightning(training):
             trainer.should_stop |= training.end_step(trainer.global_step, table)
 
         def on_train_epoch_end(self, trainer, module):
-            training.write("epoch", step=trainer.global_step)
+            training.end_epoch(trainer.global_step, table)
             if trainer.is_last_batch:
                 score, group = trainer.callback_metrics["sum"], table.optimizer.param_groups[0]
                 training.note_result(trainer.global_step, score, table.weights, group)
@@ -166,6 +189,8 @@ def train_lightning(training):
     module = Module()
     module.table = table = training.make_table()
     module.scores, module.norm = [], torch.nn.BatchNorm1d(1, affine=False)
+    module.automatic_optimization, module.backbone = not training.is_manual, torch.nn.Linear(1, 1).requires_grad_(False)
+    finetuning = [BackboneFinetuning(1)] * training.has_backbone
     mode = "max" if training.average else "min"
     best = ModelCheckpoint(f"{training.folder}/{training.name}", monitor="sum", mode=mode, save_top_k=2)
     averages = {"swapped": [EMAWeightAveraging(decay=0.8)], "swa": [StochasticWeightAveraging(0.5, 2)]}
@@ -174,10 +199,10 @@ def train_lightning(training):
         strategy=strategy(**training.options) if training.has_run else "auto", accelerator="cpu",
         devices=training.world, **({"max_steps": 10**12} if training.endless else {"max_epochs": training.epochs}),
         accumulate_grad_batches=training.accumulate, logger=False, enable_model_summary=False,
-        callbacks=[*[Switch(), Watcher()] * training.has_hooks, best, *averages.get(training.average, ())],
+        callbacks=[*[Switch(), Watcher()] * training.has_hooks, best, *finetuning, *averages.get(training.average, ())],
     )  # fmt: skip
     trainer.fit(module, training.loader(), DataLoader(list(range(training.world))))
-    training.write("state", steps=module.scores)
+    training.write("state", steps=module.scores, groups=len(table.optimizer.param_groups))
     files = [(score, torch.load(path)["state_dict"]) for path, score in best.best_k_models.items()]
     training.write_end(table, trainer.global_step, files)
 

@@ -57,7 +57,12 @@ def test_joining_is_like_resuming(alone, plugin):
     [(plugin, {}) for plugin in ALL]
     + [soak(plugin, {"accumulate": 3, "samples": 124}) for plugin in TRAINERS]
     + [soak(plugin, {"unfreezes_at": 21}) for plugin in TRAINERS]
-    + [soak(plugin, {"samples": 8, "epochs": 16}) for plugin in TRAINERS],
+    + [soak(plugin, {"samples": 8, "epochs": 16}) for plugin in TRAINERS]
+    + [
+        soak("hf", {"moves_evaluation": True}),
+        soak("lightning", {"is_manual": True}),
+        soak("lightning", {"has_backbone": True}),
+    ],
     ids=str,
 )
 def test_own_hooks_see_every_step_and_each_scored_model(alone, together, settings, tmp_path):
@@ -143,3 +148,16 @@ def test_endless_job_evaluates(alone):
     stock, lone = (alone(name, endless=True, leaves_at=16) for name in ("stock", "lone"))
 
     assert list_hooks(lone) == list_hooks(stock)
+
+
+@pytest.mark.parametrize("plugin", ["lightning"])
+def test_late_node_trains_a_backbone_that_was_added_to_the_optimizer(alone):
+    stock, _ = alone("stock", has_backbone=True), alone("first", has_backbone=True, leaves_at=40)
+
+    assert select(alone("late", has_backbone=True), "state")[0]["groups"] == select(stock, "state")[0]["groups"] == 2
+
+
+@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in TRAINERS])
+def test_change_to_the_scored_model_is_kept(alone, together):
+    for lines in (alone("stock", prunes=True), *together({"prunes": True})):
+        assert [line["pruned"] for line in select(lines, "begin")][15:17] == [1.0, 0.0]
