@@ -408,10 +408,15 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             for path, saved in last_files.items():
                 trainer.save_checkpoint(path, weights_only=saved.weights_only)
 
-    def leave_run(self) -> None:
-        """See :meth:`Training.leave`."""
+    def leave_run(self, within: float | None = None) -> None:
+        """See :meth:`Training.leave`. It takes at most ``within`` seconds if given, and a failure then only ends it."""
         session = self.session
-        self._training.leave()
+        try:
+            self._training.leave(within)
+        except Exception as error:
+            if within is None:
+                raise
+            self._training.abort(error)
         self._forget_run(session)
 
     def abort_run(self, reason: str | BaseException) -> None:

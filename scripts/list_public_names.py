@@ -42,6 +42,7 @@ DOCUMENTED: Final = (
     "gradientmail_core.adapters.torch.TorchModel",
     "gradientmail_core.adapters.torch_checkpoint.TorchCheckpoint",
     "gradientmail_core.protocol.saved_state.SavedState",
+    "gradientmail_core.session.split_data.SplitData",
     "gradientmail_lightning.pytorch_lightning.GradientMailDDPStrategy",
     "gradientmail_lightning.pytorch_lightning.GradientMailDeepSpeedStrategy",
     "gradientmail_lightning.pytorch_lightning.GradientMailModelParallelStrategy",
@@ -49,15 +50,10 @@ DOCUMENTED: Final = (
 )
 """Further names that the documentation offers."""
 
-WITH_MEMBERS: Final = ("Mailbox", "Session", "SharedQueue", "TokenAccounting")
-"""Classes whose methods and properties are all public. Of others, only presets and the following are."""
+WITH_MEMBERS: Final = ("Mailbox", "Session", "SharedQueue", "SplitData", "TokenAccounting")
+"""Classes whose methods and properties are all public. Of the core's other classes, only presets are."""
 
-MEMBERS: Final = {
-    "gradientmail_hf.GradientMailCallback": ("attach",),
-    "gradientmail_lightning.GradientMailStrategy": ("session",),
-    "gradientmail_mlx.GradientMailCallback": ("iterate_batches",),
-}
-MADE_BY_SESSIONS: Final = ("SharedQueue", "TokenAccounting")
+MADE_BY_SESSIONS: Final = ("SharedQueue", "SplitData", "TokenAccounting")
 
 
 def list_public_names() -> set[str]:
@@ -95,10 +91,16 @@ def _describe(name: str, value: object) -> Iterator[str]:
         yield from _list_arguments(name, inspect.getattr_static(value, "__init__"))
     for member, attribute in inspect.getmembers_static(value):
         is_preset = isinstance(attribute, classmethod | staticmethod) and dataclasses.is_dataclass(value)
-        is_public = is_preset or value.__name__ in WITH_MEMBERS or member in MEMBERS.get(name, ())
+        is_public = is_preset or value.__name__ in WITH_MEMBERS or _is_added_by_plugin(value, member)
         if is_public and not member.startswith("_"):
             yield f"{name}.{member}"
             yield from _list_arguments(f"{name}.{member}", getattr(attribute, "__func__", attribute))
+
+
+def _is_added_by_plugin(owner: type, member: str) -> bool:
+    """Whether a callback or strategy has this member, and the trainer's base class doesn't. Subclasses can use it."""
+    modules = [base.__module__ for base in owner.__mro__ if member in vars(base)]
+    return not owner.__module__.startswith("gradientmail_core") and all(m.startswith("gradientmail_") for m in modules)
 
 
 def _list_arguments(name: str, function: object) -> Iterator[str]:

@@ -2,9 +2,12 @@
 
 import inspect
 
+import lightning
 import pytest
+from lightning.pytorch.demos.boring_classes import BoringModel
 
 import gradientmail_core as gm
+from gradientmail_lightning import GradientMailStrategy
 from scripts.list_public_names import list_public_names, read_list, write_list
 
 
@@ -35,3 +38,41 @@ def test_list_only_grows(tmp_path):
     with pytest.raises(SystemExit, match=r"gone.*\n  b"):
         write_list({"a", "c"}, path)
     assert path.read_text() == "a\nb\n"
+
+
+def test_methods_of_plugins_are_guarded(names):
+    assert "gradientmail_lightning.GradientMailStrategy.leave_run(within=)" in names
+    assert "gradientmail_hf.GradientMailCallback.set_options" in names
+
+
+def test_set_options_accepts_the_keywords_of_387cbfd(tmp_path):
+    strategy = GradientMailStrategy(mailbox=tmp_path, own_order=False, evaluate="global")
+    unset = (
+        "algorithm",
+        "max_cost",
+        "syncer",
+        "role",
+        "secret",
+        "close_timeout",
+        "remote_checkpoint_every",
+        "callbacks",
+    )
+    given = {"mailbox": tmp_path / "b", "split_work": True, "min_nodes": 3, "lease_timeout": 9, "progress_timeout": 20}
+    strategy.set_options(node="b", encrypt=False, **given, **dict.fromkeys(unset))
+    assert {name: getattr(strategy, name) for name in given} == given
+    assert (strategy.fixed_name, strategy.own_order, strategy.evaluate) == ("b", False, "global")
+
+
+def test_leave_run_within_merges_the_last_steps(tmp_path):
+    class Leaving(BoringModel):
+        def on_train_batch_end(self, *_):
+            if self.global_step == 3:
+                session = self.trainer.strategy.session
+                self.trainer.strategy.leave_run(within=30)
+                assert session.has_ended
+                self.trainer.should_stop = True
+
+    model, merged, strategy = Leaving(), BoringModel(), GradientMailStrategy(mailbox=tmp_path)
+    lightning.Trainer(strategy=strategy, accelerator="cpu", max_steps=9, barebones=True).fit(model)
+    gm.load_latest(merged, mailbox=tmp_path)
+    assert model.global_step == 3 and merged.layer.weight.equal(model.layer.weight)

@@ -74,11 +74,16 @@ class TrainerOptions:
     """
 
     # Not a constructor, because a strategy passes its other arguments on to Lightning's.
-    def set_options(self, given: Mapping[str, Any]) -> None:
+    def set_options(self, given: Mapping[str, Any] | None = None, **keywords: object) -> None:
         """Take the options from the arguments of an integration, by name, and missing ones from the environment.
 
+        ``keywords`` can stand for ``given``. Then the options for data and evaluation keep their values by default.
         Raises :class:`ConfigurationError` for those that can't work.
         """
+        if given is None:
+            defaults = {"buffers": None, "own_order": True, "max_batch_size": None, "evaluate": "auto"}
+            kept = {name: getattr(self, name, default) for name, default in defaults.items()}
+            given = {**kept, "tokens": None, "follow_run": getattr(self, "follows_run", True), **keywords}
         asked = read_variable(ENV_PREFIX + "EVALUATE") if given["evaluate"] == "auto" else None
         self.evaluate: str = asked.lower() if asked else given["evaluate"]
         check_data_options(tokens=given["tokens"], max_batch_size=given["max_batch_size"], evaluate=self.evaluate)

@@ -225,12 +225,13 @@ class Training:
             return job.wait_for(request(job._host))
         return once.ask(request, self._options.mailbox, self._options._secret)
 
-    def leave(self) -> None:
+    def leave(self, within: float | None = None) -> None:
         """Wait for the rounds in flight, load the merged model, and leave. Does nothing outside of a run."""
-        self.conclude()
+        if within is None:
+            self.conclude()
         if self.node is not None and self._trainer is not None:
-            with self._trainer.waiting():
-                self.node.close()
+            with self._trainer.waiting() if within is None else nullcontext():
+                self.node.close(within=within)
         self._forget_run()
 
     def finish(self, trainer: TrainerAccess) -> None:

@@ -227,13 +227,13 @@ class NodeSession:
         self.batch_part = BatchPart(tuple(part[0]), part[1]) if part else None  # other processes get lists
         return result
 
-    def close(self) -> None:
+    def close(self, *, within: float | None = None) -> None:
         """Wait for the rounds in flight, load the newest commit into the model, and leave. Safe to call twice."""
         if self._has_left:
             return
         self._has_left = True
         if self._has_joined:
-            self.run_on_leader(lambda session: session.close())
+            self.run_on_leader(lambda session: session.close(within=within))
         self._processes.close()
 
     # -- any process by itself -----------------------------------------------------------------------------
