@@ -5,7 +5,8 @@
 For each case of ``tests/released/program.py``, two nodes of that commit train and stop. The mailbox goes into
 ``tests/released/runs/COMMIT/CASE.tar.xz``, and the digest of what that commit exports into ``exports.json`` beside it.
 For each trainer of ``job_program.py``, they begin a job. ``job-TRAINER.tar.xz`` has its mailbox and the nodes'
-checkpoints, and ``jobs.json`` the digest.
+checkpoints, and ``jobs.json`` the digest. ``evaluating-TRAINER.tar.xz`` and ``evaluating.json`` have the mailboxes and
+digests of ``evaluating_program.py``.
 """
 
 import argparse
@@ -19,12 +20,14 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+from tests.released import evaluating_program
 from tests.released.job_program import TRAINERS
 from tests.released.stored_runs import hash_export
 
 ROOT = Path(__file__).resolve().parent.parent
 PROGRAM = ROOT / "tests" / "released" / "program.py"
 JOB_PROGRAM = PROGRAM.with_name("job_program.py")
+EVALUATING = {f"evaluating-{trainer}": trainer for trainer in evaluating_program.TRAINERS}
 RUNS = ROOT / "tests" / "released" / "runs"
 SECONDS_PER_CASE = 120
 
@@ -90,16 +93,21 @@ def main() -> None:
         described = json.loads(listing.stdout)
         target = options.to / options.commit
         target.mkdir(parents=True, exist_ok=True)
-        exports, jobs = {}, {}
-        for case in options.only or (*described, *TRAINERS):
+        exports, jobs, evaluating = {}, {}, {}
+        for case in options.only or (*described, *TRAINERS, *EVALUATING):
             if case in TRAINERS:
                 jobs[case] = store_run(JOB_PROGRAM, case, folder / case / "run", environment, None)
                 pack(folder / case, target / f"job-{case}.tar.xz")
+            elif trainer := EVALUATING.get(case):
+                mailbox = folder / case / "run"
+                evaluating[trainer] = store_run(Path(evaluating_program.__file__), trainer, mailbox, environment, None)
+                pack(mailbox, target / f"{case}.tar.xz")
             else:
                 exports[case] = store_run(PROGRAM, case, folder / case, environment, described[case])
                 pack(folder / case, target / f"{case}.tar.xz")
-        for name, digests in (("exports.json", exports), ("jobs.json", jobs)):
-            (target / name).write_text(json.dumps(digests, indent=1) + "\n", encoding="utf-8")
+        for name, digests in (("exports.json", exports), ("jobs.json", jobs), ("evaluating.json", evaluating)):
+            if digests:
+                (target / name).write_text(json.dumps(digests, indent=1) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

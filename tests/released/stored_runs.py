@@ -12,7 +12,7 @@ from gradientmail_core.tensors.payload import encode_tensors
 
 RUNS = Path(__file__).parent / "runs"
 TAPE = "c57d8d8"
-RELEASED = (TAPE, "985eea5", "387cbfd")
+RELEASED = (TAPE, "985eea5", "387cbfd", "be0e48f")
 
 
 def read_digests(name):
@@ -22,6 +22,7 @@ def read_digests(name):
 
 
 EXPORTS, JOBS = read_digests("exports.json"), read_digests("jobs.json")
+EVALUATING_JOBS = read_digests("evaluating.json")
 
 
 def unpack(commit, case, folder):

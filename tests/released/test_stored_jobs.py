@@ -6,8 +6,10 @@ import pytest
 from safetensors.torch import load_file
 
 from gradientmail_core import events
-from tests.released import job_program
-from tests.released.stored_runs import JOBS, export, unpack
+from gradientmail_core.cli.main import run_command
+from gradientmail_core.protocol.decision_log import decision_key
+from tests.released import evaluating_program, job_program
+from tests.released.stored_runs import EVALUATING_JOBS, JOBS, export, unpack
 
 
 def find_missing_samples(mailbox):
@@ -47,3 +49,31 @@ def test_stored_job_is_finished(commit, trainer, checkpoint, tmp_path):
     export(mailbox)
     assert find_missing_samples(mailbox) == []
     assert (mailbox / "manifest.json").read_text() == manifest
+
+
+def read_scores(mailbox):
+    entries = [json.loads(path.read_text()) for path in sorted((mailbox / decision_key(0)).parent.iterdir())]
+    results = [(entry["step"], json.loads(entry["metrics"])) for entry in entries if entry["kind"] == "result"]
+    return [(step, metrics.get("eval_loss", metrics.get("loss"))) for step, metrics in results]
+
+
+def score_best_model(mailbox):
+    target = mailbox.with_name("best.safetensors")
+    assert run_command(["export", str(mailbox), str(target), "--best"]) == 0
+    return sum(weights.count_nonzero() for weights in load_file(target).values())
+
+
+@pytest.mark.parametrize(("commit", "trainer"), EVALUATING_JOBS)
+def test_stored_job_keeps_its_evaluations_and_best_model(commit, trainer, tmp_path):
+    mailbox = unpack(commit, f"evaluating-{trainer}", tmp_path)
+    assert export(mailbox, with_metadata=False) == EVALUATING_JOBS[commit, trainer]
+    before = read_scores(mailbox)
+    best = min(score for _, score in before)
+    assert len(before) >= 2 and find_missing_samples(mailbox) and score_best_model(mailbox) == best
+
+    model = evaluating_program.train(trainer, mailbox, "new")
+
+    after, steps, every = read_scores(mailbox), evaluating_program.STEPS, evaluating_program.EVERY
+    assert after[: len(before)] == before and after[-1] == (steps, 2 * steps)
+    assert sorted(step for step, _ in after) == list(range(every, steps + 1, every))
+    assert model.score() == score_best_model(mailbox) == best
