@@ -142,6 +142,7 @@ nav:
           - protocol/evaluations.md
           - protocol/kept-models.md
           - protocol/faulty-machines.md
+          - protocol/older-jobs.md
       - simulator.md
       - contributing.md
       - changelog.md

@@ -11,7 +11,6 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 from typing import get_args
-from unittest import mock
 
 import numpy as np
 import torch
@@ -19,7 +18,6 @@ import torch
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.algorithms import default_codec
-from gradientmail_core.engine import run_creation
 from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
@@ -29,6 +27,8 @@ from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.kernels import checksum
 from gradientmail_core.tensors.schema import ROLES, FragmentLayout, Piece
 from tests.core.protocol.records import CLAIM, MANIFEST, ROUND, RUN, SNAPSHOT
+from tests.released import job_program
+from tests.released.stored_runs import unpack
 
 FOLDER = Path(__file__).parent
 SHA = "1" * 64
@@ -173,23 +173,27 @@ def write_format_2():
         yield from list_fields("description", json.loads(path.read_bytes()))
 
 
+def _list_old_assignments(commit):
+    """No code writes these any more, so they come from a stored job. It has no earlier steps."""
+    with tempfile.TemporaryDirectory() as folder:
+        path = unpack(commit, "job-plain", Path(folder)) / "run" / job_records.assignment_key(1)
+        fields = json.loads(path.read_bytes())
+    yield from list_fields("assignment", fields | {"earlier": fields["free"]})
+    yield f"assignment has format {fields['format']}"
+
+
 def write_format_3():
     steps = StepSet.between(0, 4)
-    assignment = job_records.Assignment(
-        RUN, "0", job_records.Job(4), steps, steps, (job_records.Holder("a", "0", steps),)
-    )
+    yield from _list_old_assignments("a8ce6dc")
     examples = {"commit": replace(ROUND, job_steps=steps), "snapshot": replace(SNAPSHOT, job_steps=steps)}
-    for name, record in (examples | {"assignment": assignment}).items():
+    for name, record in examples.items():
         yield from list_fields(name, json.loads(record.encode()))
         yield f"{name} has format {json.loads(record.encode())['format']}"
-    with tempfile.TemporaryDirectory() as folder, mock.patch.object(run_creation, "UNITED_JOB_FORMAT", 4):
-        loader = torch.utils.data.DataLoader(range(4), batch_size=2, shuffle=True)
-        with gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()) as session:
-            for _ in session.split(loader, steps=2):
-                session.step()
+    with tempfile.TemporaryDirectory() as folder:
+        mailbox = unpack("a8ce6dc", "job-plain", Path(folder)) / "run"
         yield from _list_content(keys.MANIFEST, replace(MANIFEST, format=3).encode())
-        for path in (Path(folder) / keys.JOB).rglob("*/*"):
-            yield "key " + re.sub(r"[0-9a-f]{64}|\d{10}", "N", path.relative_to(folder).as_posix())
+        for path in (mailbox / keys.JOB).rglob("*/*"):
+            yield "key " + re.sub(r"[0-9a-f]{64}|\d{10}", "N", path.relative_to(mailbox).as_posix())
 
 
 def write_format_4():
@@ -205,12 +209,10 @@ def write_format_4():
 
 def write_format_5():
     steps = StepSet.between(0, 4)
-    holders = (job_records.Holder("a", "0", steps),)
-    assignment = job_records.Assignment(RUN, "0", job_records.Job(4), steps, steps, holders, 5)
+    yield from _list_old_assignments("8ec43ce")
     commit = replace(ROUND, job_steps=steps, measures=records.JobMeasures(1.0, 1.0, 0.1))
-    for name, record in {"commit": commit, "assignment": assignment}.items():
-        yield from list_fields(name, json.loads(record.encode()))
-        yield f"{name} has format {json.loads(record.encode())['format']}"
+    yield from list_fields("commit", json.loads(commit.encode()))
+    yield f"commit has format {json.loads(commit.encode())['format']}"
     yield from _list_content(keys.MANIFEST, replace(MANIFEST, format=5).encode())
 
 
@@ -220,6 +222,17 @@ def write_format_6():
     for feature in (data, decisions, kept_models, takeover, update_checks, verdict):
         yield from feature.list_stored()
     yield f"key {Once('upload').key}"
+    yield from _list_content(keys.MANIFEST, replace(MANIFEST, format=6).encode())
+
+
+def write_format_7():
+    with tempfile.TemporaryDirectory() as folder:
+        mailbox = unpack("387cbfd", "job-plain", Path(folder)) / "run"
+        job_program.train("plain", mailbox, "new", lambda *batch: None, callbacks=())
+        yield from list_fields("manifest.json.origin", json.loads((mailbox / keys.MANIFEST).read_bytes())["origin"])
+        log = [json.loads(path.read_bytes()) for path in sorted((mailbox / keys.JOB / "assignments").iterdir())]
+        yield from list_fields("fence", next(fields for fields in log if "fence" in fields))
+        yield f"assignment has format {log[-1]['format']}"
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()).join().close()
         yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
@@ -232,6 +245,7 @@ WRITERS = {
     4: write_format_4,
     5: write_format_5,
     6: write_format_6,
+    7: write_format_7,
 }
 
 

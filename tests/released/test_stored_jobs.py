@@ -5,9 +5,11 @@ import json
 import pytest
 from safetensors.torch import load_file
 
+import gradientmail_core as gm
 from gradientmail_core import events
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.protocol.decision_log import decision_key
+from gradientmail_core.protocol.records import digest
 from tests.released import evaluating_program, job_program
 from tests.released.stored_runs import EVALUATING_JOBS, JOBS, export, unpack
 
@@ -48,7 +50,9 @@ def test_stored_job_is_finished(commit, trainer, checkpoint, tmp_path):
     assert [event for event in seen if isinstance(event, unwanted)] == []
     export(mailbox)
     assert find_missing_samples(mailbox) == []
-    assert (mailbox / "manifest.json").read_text() == manifest
+    old, new = json.loads(manifest), json.loads((mailbox / "manifest.json").read_text())
+    changed = {"format": 7, "readable_since": "0.5.0", "origin": {"format": old["format"], "digest": digest(manifest)}}
+    assert new == {"base": [], "splits_work": True} | old | changed
 
 
 def read_scores(mailbox):
@@ -77,3 +81,21 @@ def test_stored_job_keeps_its_evaluations_and_best_model(commit, trainer, tmp_pa
     assert after[: len(before)] == before and after[-1] == (steps, 2 * steps)
     assert sorted(step for step, _ in after) == list(range(every, steps + 1, every))
     assert model.score() == score_best_model(mailbox) == best
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True])
+@pytest.mark.parametrize("commit", [commit for commit, trainer in JOBS if trainer == "plain"])
+def test_commands_work_before_and_after_the_upgrade(commit, is_upgraded, tmp_path, capsys):
+    mailbox, fork = unpack(commit, "job-plain", tmp_path) / "run", tmp_path / "fork"
+    if is_upgraded:
+        gm.Session(job_program.Table(None), mailbox=mailbox, split_work=True).join().abort()
+    assert run_command(["status", str(mailbox)]) == run_command(["gc", str(mailbox), "--older-than", "1s"]) == 0
+    assert f"of the job's {job_program.STEPS} steps are merged" in capsys.readouterr().out
+    export(mailbox)
+    missing, trained = find_missing_samples(mailbox), []
+    step = job_program.STEPS - len(missing) // job_program.BATCH
+    assert run_command(["fork", str(mailbox), str(fork), "--step", str(step)]) == 0
+    formats = [json.loads((run / "manifest.json").read_text())["format"] for run in (mailbox, fork)]
+    assert (formats[0] == 7, formats[1]) == (is_upgraded, 7)
+    job_program.train("plain", fork, "new", lambda samples, *_: trained.extend(samples), seed=1)
+    assert sorted(trained) == missing

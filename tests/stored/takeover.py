@@ -3,7 +3,6 @@
 import json
 
 from gradientmail_core.protocol.job_records import Assignment, Holder, Job
-from gradientmail_core.protocol.records import UNITED_JOB_FORMAT
 from gradientmail_core.protocol.step_sets import StepSet
 from tests.core.protocol.records import RUN
 from tests.released.stored_fields import list_fields
@@ -11,5 +10,5 @@ from tests.released.stored_fields import list_fields
 
 def list_stored():
     steps = StepSet.between(0, 1)
-    assignment = Assignment(RUN, "0", Job(4), steps, steps, (Holder("a", "0", steps, sent=steps),), UNITED_JOB_FORMAT)
+    assignment = Assignment(RUN, "0", Job(4), steps, steps, (Holder("a", "0", steps, sent=steps),))
     yield from list_fields("assignment", json.loads(assignment.encode()))

@@ -8,7 +8,7 @@ from numpy.typing import NDArray
 
 from gradientmail_core.algorithms.whitening import Band, Group, Matrix, Stack, whiten_slab
 from gradientmail_core.tensors import compiled_loops
-from gradientmail_core.tensors.kernels import dot, scratch
+from gradientmail_core.tensors.kernels import scratch
 from gradientmail_core.tensors.model import FlatArray
 
 S = TypeVar("S", bound=np.generic)
@@ -38,23 +38,12 @@ class Shares(NamedTuple):
     kept_size: float = 0.0
 
 
-def step_bands(
-    group: Group, arrays: StepArrays, roots: Stack, shares: Sequence[Shares], *, sums_scale: bool
-) -> list[list[float]]:
-    """Take the step. A parameter that is zero stays so if its delta is zero, as a pruned weight must.
-
-    With ``sums_scale``, return the inner products of each band's old parameters with its delta and with themselves.
-    Numpy needs two more passes for them.
-    """
-    totals = np.zeros((len(group.bands), 2))
-    if not compiled_loops.step_bands(arrays, group.places, roots, np.array(shares, np.float32), totals):
-        for band, own_roots, of, own_totals in zip(group.bands, group.split(roots), shares, totals, strict=True):
+def step_bands(group: Group, arrays: StepArrays, roots: Stack, shares: Sequence[Shares]) -> None:
+    """Take the step. A parameter that is zero stays so if its delta is zero, as a pruned weight must."""
+    if not compiled_loops.step_bands(arrays, group.places, roots, np.array(shares, np.float32)):
+        for band, own_roots, of in zip(group.bands, group.split(roots), shares, strict=True):
             for slabs in map(StepArrays, *map(band.view_slabs, arrays)):
-                if sums_scale:
-                    own_totals += dot(slabs.parameters, slabs.delta), dot(slabs.parameters, slabs.parameters)
                 _step_slab(band, own_roots, slabs, of)
-    listed: list[list[float]] = totals.tolist() if sums_scale else []
-    return listed
 
 
 def _step_slab(band: Band, roots: Stack, slabs: StepArrays, of: Shares) -> None:

@@ -31,14 +31,12 @@ class Scaling(NamedTuple):
 
     All nodes train ``stride`` steps during it, and are together worth so many ``nodes`` of equal speed. Their
     merges are ``interval`` steps apart, and have this ``trend``; None until it is measured.
-    ``trend_nodes`` is :data:`TREND_NODES` from format 6 on.
     """
 
     stride: int = 1
     nodes: float = 1.0
     trend: float | None = None
     interval: float = 1.0
-    trend_nodes: int = 1
 
     @property
     def is_active(self) -> bool:
@@ -56,7 +54,7 @@ class Scaling(NamedTuple):
             usual = self.fade_momentum(USUAL_MOMENTUM)
             trend += compute_noise_cosine(usual, self.interval) - compute_noise_cosine(momentum, self.interval)
         most = math.log2(self.nodes)
-        doublings = min(max(most / 2 + TREND_WEIGHT * trend * math.log2(max(self.nodes, self.trend_nodes)), 0.0), most)
+        doublings = min(max(most / 2 + TREND_WEIGHT * trend * math.log2(max(self.nodes, TREND_NODES)), 0.0), most)
         return math.exp2(round(doublings * FACTORS_PER_DOUBLING) / FACTORS_PER_DOUBLING)
 
 

@@ -41,7 +41,7 @@ class JobStep:
 
     ``gains`` says for each piece by how much the mean has reduced the squared length of the deltas: 1 if they were
     equal, and their number if they had nothing in common. With a ``boost`` of 0 instead of 1, the step only averages.
-    ``trend`` is that of the earlier merges, and 0 in jobs of format 5.
+    ``trend`` is that of the earlier merges.
     """
 
     outer: Isotropic
@@ -60,7 +60,7 @@ class JobStep:
             group = groups[index]
             with np.errstate(all="ignore"):  # Apple's BLAS reports floating-point errors that didn't happen
                 roots, sums = measure_group(group, arrays.delta, arrays.earlier)
-                step_bands(group, arrays, roots, list(map(self._choose_shares, group.bands, sums)), sums_scale=False)
+                step_bands(group, arrays, roots, list(map(self._choose_shares, group.bands, sums)))
             for band, own in zip(group.bands, sums, strict=True):
                 if (cosine := _find_cosine(own)) is not None:  # the earlier deltas were whitened, which turned them
                     (of_matrices if band.width > 1 else of_others).append(cosine / max(own.cosine, MIN_KEPT_COSINE))

@@ -19,7 +19,6 @@ from typing import Protocol, cast
 import numpy as np
 
 from gradientmail_core.algorithms.band_steps import Shares, StepArrays, step_bands
-from gradientmail_core.algorithms.scale_growth import ScaleSums, choose_growth
 from gradientmail_core.algorithms.settings_json import NamedAlgorithm, Settings, check_range, parse_algorithm
 from gradientmail_core.algorithms.whitening import MIN_SQUARES, Band, BandSums, group_bands, measure_group
 from gradientmail_core.tensors.codecs import Codec
@@ -37,12 +36,10 @@ class MeasuredMerge:
     """The tensors in a merged delta, and by how much merging has reduced the squared norm of the nodes' deltas.
 
     ``noise_reduction`` is 1 if the deltas were equal, and the number of nodes if they had nothing in common.
-    ``has_new_data`` is True if the nodes are known to have seen all of the round's samples for the first time.
     """
 
     layout: FragmentLayout
     noise_reduction: float = 1.0
-    has_new_data: bool = False
 
 
 class OuterOptimizer(Protocol):
@@ -142,9 +139,7 @@ class Isotropic(NamedAlgorithm):
         reduction = min(max(merge.noise_reduction, 1.0), MAX_NOISE_REDUCTION)
         boost = choose_boost(run_step, last_step)
         lr, continued = self.lr * math.sqrt(reduction), CONTINUED_SHARE * reduction * steps / (steps + INNER_MEMORY)
-        return _IsotropicRound(
-            lr, self.momentum, layout=merge.layout, continued=continued, boost=boost, grows=merge.has_new_data
-        )
+        return _IsotropicRound(lr, self.momentum, layout=merge.layout, continued=continued, boost=boost)
 
     def step(
         self,
@@ -172,7 +167,6 @@ class _IsotropicRound(Isotropic):
     layout: FragmentLayout = field(repr=False)
     continued: float
     boost: float
-    grows: bool
 
     def step(
         self,
@@ -191,14 +185,7 @@ class _IsotropicRound(Isotropic):
             with np.errstate(all="ignore"):  # Apple's BLAS reports floating-point errors that didn't happen
                 roots, sums = measure_group(group, delta, arrays.earlier)
                 shares = list(map(self._choose_shares, group.bands, sums))
-                grows = self.grows and group.bands[0].width > 1
-                totals = step_bands(group, arrays, roots, shares, sums_scale=grows)
-                if not grows:
-                    return
-                for band, own, of, (product, squares) in zip(group.bands, sums, shares, totals, strict=True):
-                    if growth := choose_growth(ScaleSums(band.elements, product, squares, own.squares), of.white):
-                        for slab in band.view_slabs(after.parameters):
-                            multiply(slab, 1.0 + growth, slab)
+                step_bands(group, arrays, roots, shares)
 
         for_each(len(groups), step_group, len(groups) if delta.size <= TASK_ELEMENTS else 1)
 

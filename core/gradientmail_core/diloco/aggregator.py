@@ -104,7 +104,7 @@ class Aggregator:
         if (replacing := await self._find_replacing_commit()) is not None:
             return RoundOutcome(replacing, clock.now())
         collected = collector.judge()
-        if self._run.manifest.acts_as_one:
+        if self._run.splits_work:
             collected = without_repeats(collected, read_merged_steps(latest))
         result = await self._merge(collected)
         if isinstance(result, CommittedRound):
@@ -212,9 +212,9 @@ class Aggregator:
         latest, parameters, own = self._state.latest, self._state.parameters, self._state.round.own_snapshot
         is_own = own is not None and [own.digest] == [snapshot.digest for snapshot in collected.accepted]
         trained = own.trained if own is not None and is_own else None
-        job = self._run_view.last_step, self._run_view.new_data
+        last_step = self._run_view.last_step
         return await self._host.clock.compute(
-            lambda: merge_snapshots(self._run, latest, parameters, outer_state, collected.accepted, trained, *job)
+            lambda: merge_snapshots(self._run, latest, parameters, outer_state, collected.accepted, trained, last_step)
         )
 
     async def _load_outer_state(self) -> OuterState | CommittedRound:

@@ -118,7 +118,7 @@ class SnapshotCollector:
     def judge(self) -> CollectedSnapshots:
         """Return the round's snapshots, with those refused that are too large to be merged."""
         collected, latest, nodes = self._round.collected, self._state.latest, self._run_view.nodes
-        if not self._run.manifest.acts_as_one:
+        if not self._run.splits_work:
             return without_outliers(collected, latest.version + 1, latest.estimates, self.parameter_norm)
         joining = (node for node in nodes.present_nodes() if nodes.known.heartbeats[node].state == "j")
         trainers = {*nodes.live_trainers(), *joining}

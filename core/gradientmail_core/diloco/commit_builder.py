@@ -106,13 +106,12 @@ def merge_snapshots(
     accepted: Sequence[AcceptedSnapshot],
     trained: FlatArray | None = None,
     last_step: int | None = None,
-    new_data: StepSet = NO_STEPS,
 ) -> AggregationResult | None:
     """Merge the deltas and take the outer optimizer's step; return None if the result is not finite.
 
     If there is a single snapshot, and the parameters are known that it was ``trained`` to, they are the result. What
     rounding leaves out is not kept then, because the node's model still has it. ``last_step`` is the step at which
-    training ends, if this node knows it. ``new_data`` are the steps of a shared job that repeat no sample.
+    training ends, if this node knows it.
     """
     settings, layout = run.settings, run.layouts[latest.fragment]
     is_lean = settings.commit_codec == AUTOMATIC
@@ -154,14 +153,13 @@ def merge_snapshots(
         if run.scales_steps and isinstance(settings.outer, Isotropic):
             boost = 0.0 if is_average else choose_boost(latest.newest_step, last_step)
             step = plan_step(settings.outer, layout, accepted, weights, _find_squares(layout, merged), boost)
-            if run.manifest.acts_as_one and latest.record is not None and latest.record.measures is not None:
+            if latest.record is not None and latest.record.measures is not None:
                 step = replace(step, trend=latest.record.measures.trend or 0.0)
             cosine = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, state[0], stepped))
             trend = None if cosine is None else find_trend(cosine, accepted, settings.outer.momentum)
         else:
             steps = median_low(snapshot.record.steps for snapshot in accepted)
-            is_new = all(one.record.job_steps and not one.record.job_steps - new_data for one in accepted)
-            measured = replace(_measure_merge(layout, accepted, weights, merged), has_new_data=is_new)
+            measured = _measure_merge(layout, accepted, weights, merged)
             outer = settings.outer.for_round(steps, latest.newest_step, last_step, measured)
             result_state = CommittedState(stepped, state)
             outer.step(exact, merged.delta, outer_state.arrays, latest.version + 1, len(accepted), out=result_state)
@@ -402,10 +400,8 @@ def make_round_record(
         final=collected.is_final,
         shares=_compute_batch_shares(run, latest, collected, live_learners),
         job_steps=collect_job_steps(latest, collected) if run.splits_work else None,
-        checks=(collected.checks or latest.checks) if run.manifest.acts_as_one else None,
-        measures=update_measures(latest.measures, collected.accepted, trend)
-        if run.manifest.scales_with_nodes
-        else None,
+        checks=(collected.checks or latest.checks) if run.splits_work else None,
+        measures=update_measures(latest.measures, collected.accepted, trend) if run.splits_work else None,
     )
 
 
@@ -427,7 +423,7 @@ def _compute_weights(run: Run, latest: LatestCommit, accepted: Sequence[Accepted
         latest.due_step - latest.step,
         usual_norm,
         adds_steps=run.scales_steps,
-        keeps_steps=run.manifest.acts_as_one,
+        keeps_steps=run.splits_work,
     )
 
 

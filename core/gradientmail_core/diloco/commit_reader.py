@@ -315,7 +315,7 @@ def apply_change(
 
 def digest_result(manifest: Manifest, parameters: FlatArray) -> str:
     """Return what a record says of the parameters that result from its change."""
-    if manifest.format >= LEAN_FORMAT:
+    if (manifest.origin or manifest).format >= LEAN_FORMAT:
         return checksum(parameters)
     return digest_parameters(parameters, _find_master_codec(manifest))
 

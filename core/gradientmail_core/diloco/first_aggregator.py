@@ -25,7 +25,7 @@ def must_claim_first_round(state: FragmentState) -> bool:
     run = state.run
     can_be_shared = run.fragment_count > 1 and not run.has_single_aggregator
     has_no_creator = run.manifest.node == FORK_NODE
-    return state.latest.version == 0 and run.manifest.scales_with_nodes and (can_be_shared or has_no_creator)
+    return state.latest.version == 0 and run.splits_work and (can_be_shared or has_no_creator)
 
 
 async def find_first_aggregator(state: FragmentState) -> str:

@@ -35,7 +35,7 @@ class FullCopies:
         self._uploaded: tuple[Section, ...] = ()
         self._has_committed = asyncio.Event()
         self._uploading = asyncio.Lock()
-        self._limits_size = state.run.manifest.acts_as_one and state.run.settings.full_every == COPY_EVERY
+        self._limits_size = state.run.splits_work and state.run.settings.full_every == COPY_EVERY
         self._change_sizes: dict[int, float] = {}
         self._lead = FIRST_LEAD
 

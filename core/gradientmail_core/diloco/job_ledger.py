@@ -3,7 +3,7 @@
 A step is done when every fragment has merged it. A step that the node has trained is *lost* if some fragment has
 neither merged it nor still holds it. The node then trains it again.
 
-From format 6 on, no fragment merges a step twice. A node undoes a step in the fragments that had it before, and drops
+No fragment merges a step twice. A node undoes a step in the fragments that had it before, and drops
 its unmerged training of a fragment if another node was first with one of these steps.
 """
 
@@ -47,8 +47,6 @@ class JobLedger:
     wanted: StepSet
     fragments: tuple[FragmentSteps, ...]
     trained: StepSet = NO_STEPS
-    counts_once: bool = False
-    """Whether no fragment may merge a step twice."""
 
     @property
     def merged(self) -> StepSet:
@@ -67,7 +65,7 @@ class JobLedger:
         """Return whether another node was first with a step that the model would keep after this commit."""
         steps = self.fragments[latest.fragment]
         kept = steps.unpublished if merged or not steps.has_published else steps.unpublished | steps.published
-        return self.counts_once and bool(kept & read_merged_steps(latest))
+        return bool(kept & read_merged_steps(latest))
 
 
 def intersect(sets: Iterable[StepSet]) -> StepSet:
@@ -83,9 +81,7 @@ def read_merged_steps(latest: LatestCommit) -> StepSet:
 def add_trained(ledger: JobLedger, steps: StepSet, undone: Collection[int] = ()) -> JobLedger:
     """Record that the model was trained on ``steps``, except for the fragments in which that was ``undone``."""
     fragments = tuple(
-        one
-        if number in undone
-        else replace(one, unpublished=one.unpublished | (steps - one.held if ledger.counts_once else steps))
+        one if number in undone else replace(one, unpublished=one.unpublished | (steps - one.held))
         for number, one in enumerate(ledger.fragments)
     )
     return replace(ledger, fragments=fragments, trained=(ledger.trained - ledger.merged) | steps)
@@ -102,8 +98,7 @@ def add_commit(ledger: JobLedger, latest: LatestCommit, *, keeps_published: bool
     steps = ledger.fragments[latest.fragment]
     keeps_published = keeps_published and steps.has_published
     kept = (steps.published if keeps_published else NO_STEPS) | (steps.unpublished if keeps_rest else NO_STEPS)
-    if ledger.counts_once:  # an alignment that overwrites steps on purpose still names them
-        kept -= read_merged_steps(latest)
+    kept -= read_merged_steps(latest)  # an alignment that overwrites steps on purpose still names them
     return _replace_fragment(ledger, latest.fragment, FragmentSteps(read_merged_steps(latest), unpublished=kept))
 
 

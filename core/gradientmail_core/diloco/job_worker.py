@@ -24,9 +24,7 @@ class JobWorker:
 
     def begin(self, wanted: StepSet) -> None:
         self._learner.begin_job(wanted)
-        if (claims := self.pace.claims).takes_over:
-            self._learner.job = replace(self._ledger, counts_once=True)
-            self._node.add_background_task(claims.watch_training(lambda: self._learner.blocked, self._find_sent))
+        self._node.add_background_task(self.pace.claims.watch_training(lambda: self._learner.blocked, self._find_sent))
 
     @property
     def is_all_merged(self) -> bool:
@@ -37,17 +35,15 @@ class JobWorker:
 
     def take_lost(self) -> StepSet:
         lost = self._ledger.lost
-        if lost and self._ledger.counts_once:  # the next commits say in which fragments these are missing
+        if lost:  # the next commits say in which fragments these are missing
             lost -= self._find_sent() | intersect(self._list_held())
-        if lost:
             self._learner.job = replace(self._ledger, trained=self._ledger.trained - lost)
         return lost
 
     def prepare_step(self, step: int) -> None:
-        if self._ledger.counts_once:
-            self._prepared = StepSet.of([step])
-            repeating = [number for number, held in enumerate(self._list_held()) if self._prepared & held]
-            self._undo = {fragment: self._learner.back_up(fragment) for fragment in repeating}
+        self._prepared = StepSet.of([step])
+        repeating = [number for number, held in enumerate(self._list_held()) if self._prepared & held]
+        self._undo = {fragment: self._learner.back_up(fragment) for fragment in repeating}
 
     def add_trained(self, steps: StepSet) -> None:
         undo, self._undo = self._undo if steps == self._prepared else {}, {}

@@ -64,6 +64,7 @@ from gradientmail_core.job.checks import check_split_work
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.job.evaluations import JobEvaluations
 from gradientmail_core.job.pace import JobPace
+from gradientmail_core.job.upgrade import upgrade_job
 from gradientmail_core.mailbox.base import CreateGuarantee
 from gradientmail_core.mapped_files import surviving
 from gradientmail_core.polling import PAID, PAUSED
@@ -142,6 +143,7 @@ class Node(NodeBase[Learner]):
             report_adopted(self._host, found, settings, run.settings, schema)
             await run_together(self._apply_store_capabilities(run), self._heartbeats.list_nodes())
             check_split_work(self._host, run, self._role)
+            await upgrade_job(self._host, found)
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
             own = parameters if run.manifest.base and tuple(layouts) == run.layouts else ()
             held = await find_held_parts(self._host.clock, run.manifest, run.layouts, own, described)
@@ -183,7 +185,7 @@ class Node(NodeBase[Learner]):
         checkpoint, commits = self._checkpoint, [commit.latest for commit in self._commits]
         if checkpoint is None or self._run is None:
             return
-        if self._run.manifest.acts_as_one:
+        if self._run.splits_work:
             await check_checkpoint(self._host, self._run, commits, checkpoint.run, self._checkpoint_step)
         if checkpoint.run != self.run_id or len(checkpoint.state.counters) != len(commits):
             self._host.emit(NodeWaiting("the loaded state is of another run: starting from the run's newest commits"))
@@ -265,7 +267,7 @@ class Node(NodeBase[Learner]):
             for commit in commits
         ]
         self.kept = KeptModels(run, self.run_view, self.fragments)
-        if run.manifest.acts_as_one:
+        if run.splits_work:
             self._start_task(self.kept.keep_saving())
             self._start_task(self.kept.keep_sweeping())
         for fragment in self.fragments:
@@ -274,7 +276,7 @@ class Node(NodeBase[Learner]):
             self._start_task(fragment.garbage_collector.keep_deleting_orphans())
         self._start_task(self._heartbeats.keep_sending())
         self._start_task(self._maintain())
-        if run.manifest.acts_as_one:
+        if run.splits_work:
             Pulse(self.run_view, self._heartbeats, self._start_task, run.settings.budget).start()
         others = self.run_view.nodes.other_active_nodes()
         rounds = sum(commit.latest.version for commit in commits)
@@ -390,21 +392,12 @@ class Node(NodeBase[Learner]):
         """Return this node's claims on the run's job, with their pace."""
         assert self._run is not None, "join comes first"
         merges = CommittedSteps(self._run, self.run_view, lambda: [one.state.latest for one in self.fragments])
-        claims = JobClaims(
-            self._run,
-            self.run_view,
-            merges,
-            self._heartbeats.list_nodes,
-            self._start_task,
-            follows_crash=self._heartbeats.follows_crash,
-        )
+        claims = JobClaims(self._run, self.run_view, merges, self._heartbeats.list_nodes, self._start_task)
         return JobPace(self._run, self._host, claims, merges)
 
-    def open_evaluations(self, claims: JobClaims) -> JobEvaluations | None:
-        """Return this node's part in the job's evaluations; None if the run's format has none."""
+    def open_evaluations(self, claims: JobClaims) -> JobEvaluations:
+        """Return this node's part in the job's evaluations."""
         assert self._run is not None, "join comes first"
-        if not self._run.manifest.acts_as_one:
-            return None
         return JobEvaluations(self._run.id, self.run_view, claims, self.kept, self._start_task)
 
     def begin_rest(self) -> None:

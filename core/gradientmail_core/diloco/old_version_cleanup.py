@@ -53,7 +53,7 @@ class GarbageCollector:
         if skips_own:
             self._to_delete.discard(SnapshotKey(latest.round, self._host.node).path)
         self._sections[latest.version] = latest.sections
-        obsolete, keeps_models = await self._find_obsolete_outer_state(latest), self._run.manifest.acts_as_one
+        obsolete, keeps_models = await self._find_obsolete_outer_state(latest), self._run.splits_work
         if not keeps_models:
             obsolete |= await self._find_obsolete_parameters(latest)
         self._to_delete.update(key for key in obsolete if self._is_from_earlier_round(key, latest))

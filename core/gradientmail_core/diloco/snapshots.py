@@ -103,7 +103,7 @@ def encode_snapshot(
             lag_steps=snapshot.lag_steps,
             loss=host.loss.average(),
             job_steps=snapshot.job_steps,
-            rate=snapshot.rate if run.manifest.acts_as_one else None,
+            rate=snapshot.rate if run.splits_work else None,
         )
         record_text = record.encode()
         signature = {} if host.signer is None else {SIGNATURE_METADATA: host.signer.sign(host.node, record_text)}

@@ -46,8 +46,6 @@ class Heartbeats:
         self._missed_listings = 0
         self.are_missing = False
         """Whether the last listing lacked a heartbeat that this node has written a while ago."""
-        self.follows_crash = False
-        """Whether an earlier process of this node has ended without leaving."""
         self.role = role
         self.state: NodeState = "j"
 
@@ -62,7 +60,6 @@ class Heartbeats:
         own = without_impossible([key for key in self.first_listing if key.node == self._run_view.host.node], None)
         self._written = sorted(own, key=lambda key: key.number)
         self._number = self._written[-1].number + 1 if self._written else 0
-        self.follows_crash = bool(self._written) and self._written[-1].state != "x"
 
     async def send(self, state: NodeState | None = None) -> None:
         """Write a heartbeat, and delete the older ones. The node stays in ``state`` until another one is given."""

@@ -94,12 +94,12 @@ class Run:
     @property
     def has_job_rhythm(self) -> bool:
         """True if the run merges as often as it can: see :mod:`gradientmail_core.algorithms.job_rhythm`."""
-        return self.manifest.scales_with_nodes and not self.settings.sync_every
+        return self.splits_work and not self.settings.sync_every
 
     @property
     def scales_steps(self) -> bool:
         """True if rates and outer step grow with the nodes: see :mod:`gradientmail_core.algorithms.job_rate`."""
-        return self.manifest.scales_with_nodes and isinstance(self.settings.outer, Isotropic)
+        return self.splits_work and isinstance(self.settings.outer, Isotropic)
 
     @property
     def is_patient(self) -> bool:

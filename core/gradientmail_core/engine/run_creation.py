@@ -27,9 +27,9 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import KnownNodes, 
 from gradientmail_core.protocol.keys import MANIFEST, creation_key
 from gradientmail_core.protocol.records import (
     DESCRIBED_FORMAT,
+    JOB_FORMAT,
     LEAN_FORMAT,
     MAX_MANIFEST_BYTES,
-    UNITED_JOB_FORMAT,
     Claim,
     Manifest,
     digest,
@@ -114,7 +114,7 @@ def _choose_format(host: Host, settings: AlgorithmSettings) -> int:
     """Return the oldest format that has what the run needs, so that older versions can join where possible."""
     if not isinstance(settings, DiLoCo):
         return DESCRIBED_FORMAT
-    return UNITED_JOB_FORMAT if host.splits_work else LEAN_FORMAT
+    return JOB_FORMAT if host.splits_work else LEAN_FORMAT
 
 
 async def _create_manifest(

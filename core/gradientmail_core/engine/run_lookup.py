@@ -46,7 +46,7 @@ RUN_PREFIXES = (
 
 @dataclass(frozen=True, slots=True)
 class FoundRun:
-    """A run's manifest, the digest of its bytes, and the fragments that it describes.
+    """A run's manifest, the digest of its bytes before any upgrade, and the fragments that it describes.
 
     It ``is_own`` if this process has just created it.
     """
@@ -84,7 +84,7 @@ def open_manifest(host: Host, body: bytes) -> FoundRun:
             "Use the version of gradientmail that created the run. For a new run, use another mailbox.",
         )
     assert isinstance(manifest, Manifest)
-    return FoundRun(manifest, digest(body), layouts)
+    return FoundRun(manifest, manifest.origin.digest if manifest.origin else digest(body), layouts)
 
 
 async def read_manifest(host: Host) -> bytes | None:

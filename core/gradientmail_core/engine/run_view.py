@@ -23,7 +23,7 @@ from gradientmail_core.protocol.keys import (
     MissingPayloadKey,
     SnapshotKey,
 )
-from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+from gradientmail_core.protocol.step_sets import StepSet
 
 
 class Waker:
@@ -62,8 +62,6 @@ class RunView:
         """The nodes that a shared job doesn't need now, with their steps. All but one of these are trained."""
         self.pulse_seconds = host.timeouts.heartbeat_interval
         """The time between two heartbeats."""
-        self.new_data = NO_STEPS
-        """The steps of a shared job that are known to repeat no sample."""
         self.list_evaluations: Callable[[int, int], Sequence[int]] = lambda after, until: ()
         self.get_global_step: Callable[[], int] = lambda: 0
         self.has_unpublished_steps: Callable[[int], bool] = lambda fragment: False

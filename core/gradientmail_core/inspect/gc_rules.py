@@ -155,7 +155,7 @@ async def read_mailbox(host: Host, now: float) -> MailboxContents:
 
 async def _read_kept_models(host: Host, manifest: Manifest) -> KeptList | None:
     """Search several times: a single missed answer gives an older list, which lacks the newest models."""
-    if not manifest.acts_as_one:
+    if not manifest.splits_work:
         return None
     count, kept = 0, make_empty_list(manifest)
     for _ in range(MIN_FAILED_READS):

@@ -86,7 +86,7 @@ class OutcomeReader:
         self._decisions, self._kept, self._count = Decisions(), make_empty_list(manifest), 0
 
     async def read(self) -> JobOutcome:
-        if self._manifest.acts_as_one:
+        if self._manifest.splits_work:
             self._decisions, (self._count, newer) = await run_together(
                 read_decisions(self._mailbox, self._manifest.run, self._decisions),
                 find_newer_list(self._mailbox, self._manifest, self._count),

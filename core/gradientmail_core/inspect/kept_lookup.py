@@ -89,9 +89,9 @@ async def find_stored_model(stages: Sequence[tuple[Host, FoundRun]], step: int |
     Raises :class:`RunMismatch`, with the steps that there are, if none has.
     """
     url, steps = stages[-1][0].mailbox.url, set[int]()
-    if not any(found.manifest.acts_as_one for _, found in stages):
+    if not any(found.manifest.splits_work for _, found in stages):
         raise RunMismatch(
-            f"The run at {url} keeps only its newest model: others need split_work, and a run begun with 0.4 or later.",
+            f"The run at {url} keeps only its newest model: others need split_work.",
             "Export the newest model, or resume from a local checkpoint with another mailbox.",
         )
     for host, found in stages:
@@ -117,7 +117,7 @@ async def find_stored_model(stages: Sequence[tuple[Host, FoundRun]], step: int |
 
 async def find_final_model(host: Host, found: FoundRun) -> StoredModel | None:
     """Return the model with which the nodes of a job have ended if it was stopped early. Later commits don't count."""
-    if not found.manifest.acts_as_one:
+    if not found.manifest.splits_work:
         return None
     final = (await read_decisions(host.mailbox, found.manifest.run)).final_model
     model = None if final is None else (await read_kept_list(host.mailbox, found.manifest)).find(final)

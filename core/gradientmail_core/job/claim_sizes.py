@@ -77,14 +77,13 @@ def choose_claim_size(
     claim_seconds: float,
     is_warming_up: bool = False,
     has_run_out: bool = False,
-    can_give_back: bool = False,
     waiting: int = 0,
 ) -> int:
     """Return how many of the ``free`` steps of a job of so many ``steps`` a node claims that has ``trained`` some.
 
     A node that ``is_warming_up`` may be much faster than it seems. One that ``has_run_out`` of steps has moved its
-    schedule to the end, from where it can't go back. So it leaves the rest to faster nodes. One that
-    ``can_give_back`` steps risks little with a large claim. So many other nodes are ``waiting`` for their first one.
+    schedule to the end, from where it can't go back. So it leaves the rest to faster nodes.
+    So many other nodes are ``waiting`` for their first one.
     """
     first = min(max(steps // CLAIMS_PER_JOB, 2), FIRST_STEPS)  # a trainer asks for a second step before it trains one
     if not free or own.step_seconds <= 0:
@@ -101,7 +100,7 @@ def choose_claim_size(
     size = min(max(min(by_time, round(share * steps / CLAIMS_PER_JOB)), by_turns), share * free / 2)
     # Training shouldn't wait for claims. But the first steps say little about the speed.
     least = count_steps_ahead(own.step_seconds, claim_seconds) + 1
-    most = max(trained, first, max(least, by_turns) if can_give_back else 0)
+    most = max(trained, first, least, by_turns)
     size = min(max(size, least), most)
     return min(max(math.floor(size), 1), free)
 

@@ -31,7 +31,6 @@ from gradientmail_core.protocol.job_records import (
     find_newer_assignment,
     parse_assignment,
 )
-from gradientmail_core.protocol.records import JOB_FORMAT, SCALED_JOB_FORMAT, UNITED_JOB_FORMAT
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 SECOND_OPINION_PULSES = 10
@@ -51,26 +50,20 @@ class JobClaims:
         merges: Merges,
         list_nodes: Callable[[], Awaitable[None]],
         start_task: Callable[[Coroutine[object, object, None]], "asyncio.Task[None]"],
-        *,
-        follows_crash: bool = False,
     ) -> None:
         self._run, self._run_view, self._host = run, run_view, run_view.host
         self._merges, self._start_task = merges, start_task
         self._process: Process = self._host.node, self._host.incarnation
-        number = SCALED_JOB_FORMAT if run.manifest.scales_with_nodes else JOB_FORMAT
-        number = UNITED_JOB_FORMAT if run.manifest.acts_as_one else number
-        self._assignment = Assignment(run.id, "", Job(0), NO_STEPS, NO_STEPS, format=number)
+        self._assignment = Assignment(run.id, "", Job(0), NO_STEPS, NO_STEPS)
         self.may_rest = run.has_job_rhythm and run.settings.prefer == "quality"
         self._since: int | None = None if self.may_rest else 0
         self._assignments = 0
-        self._others = OtherHolders(self._assignment, run_view, merges, list_nodes, follows_crash=follows_crash)
+        self._others = OtherHolders(self._assignment, run_view, merges, list_nodes)
         self._read_at = self._adopted_at = self._asked_at = self._stepped_at = self._host.clock.now()
         self._turn = asyncio.Lock()  # for reading or writing assignments
         self._named: set[Process] = set()
         self._refused = NO_STEPS
         self._sent: StepSet | None = None  # None unless this node is late
-        self.takes_over = run.manifest.acts_as_one
-        """Whether the nodes take overdue steps from each other."""
         self.depth = 0
         """How many steps the node's loader draws in advance."""
         self._claiming: asyncio.Task[None] | None = None
@@ -90,9 +83,6 @@ class JobClaims:
         clock, is_creator = self._host.clock, self._run.manifest.node == self._host.node
         self._start_task(self._others.watch_connection())
         await self._read()
-        if any(one.node == self._host.node for one in self._others.split(self._assignment)[1]):
-            await clock.sleep(max(self._others.settled_at - clock.now(), 0.0))
-            await self._read()
         # The run began with the parameters of its creator, so only that node knows which steps they contain.
         give_up_at = clock.now() + self._host.timeouts.lease
         while earlier and not is_creator and not self._assignment.nonce and clock.now() < give_up_at:
@@ -104,7 +94,7 @@ class JobClaims:
             known = found.earlier if found.nonce else earlier & StepSet.between(0, job.steps)
             added = StepSet.between(found.job.steps, job.steps) - known
             await self._write(replace(found, job=job, earlier=known, free=found.free | added))
-        self._run_view.job_steps, self._run_view.new_data = found.wanted, job.new_data
+        self._run_view.job_steps = found.wanted
         return found.wanted
 
     # -- steps -----------------------------------------------------------------------------------------------
@@ -115,14 +105,14 @@ class JobClaims:
         ``lost`` steps come again. If the node's training was ever refused, they go to another node.
         """
         self._reserve |= lost
-        if lost and self.takes_over and self._run_view.rollbacks and self._others.find_working_nodes():
+        if lost and self._run_view.rollbacks and self._others.find_working_nodes():
             self._refused |= lost
             await self._give_back(lost)
         self._is_asking = True
         if not self._keep_own() and (claiming := self._claim_if_useful()) is not None:
             await asyncio.wait([claiming])
         step = next(iter(self._keep_own()), None)
-        self._has_run_out = step is None and (self._taken - self.trained <= 1 or not self.takes_over)
+        self._has_run_out = step is None and self._taken - self.trained <= 1
         self._is_asking, self._asked_at = False, self._host.clock.now()
         if step is not None:
             self._reserve -= StepSet.between(step, step + 1)
@@ -136,8 +126,6 @@ class JobClaims:
 
         Other nodes may have taken some while it was late. It gives back those that it has no time or no place for.
         """
-        if not self.takes_over:
-            return upcoming
         self._asked_at = self._host.clock.now()
         if self._sent is not None:
             self._sent = None
@@ -158,13 +146,12 @@ class JobClaims:
         """Count a step that was taken as trained, in so many seconds."""
         self.trained += 1
         self._asked_at = self._stepped_at = self._host.clock.now()
-        since_read = self._stepped_at - self._adopted_at if self.takes_over else seconds  # it also reads during steps
+        since_read = self._stepped_at - self._adopted_at  # it also reads during steps
         self._times_since_read.append(min(seconds, since_read))
         # A quick last step mustn't bring more steps, for which the schedule is over.
-        if not self._has_run_out or (self.takes_over and seconds > self.step_seconds > 0):
+        if not self._has_run_out or seconds > self.step_seconds > 0:
             self._step_times.append(seconds)
-            if self.takes_over:
-                self._step_times = deque(follow_slowdown(self._step_times), maxlen=STEP_TIMES_KEPT)
+            self._step_times = deque(follow_slowdown(self._step_times), maxlen=STEP_TIMES_KEPT)
 
     @property
     def assignment(self) -> Assignment:
@@ -211,7 +198,7 @@ class JobClaims:
     def _describe_own(self, assignment: Assignment) -> Holder:
         steps = next((one.steps for one in assignment.holders if one.process == self._process), NO_STEPS)
         untrained = len(self._reserve) + self._taken - self.trained
-        depth, sent = self.depth if self.takes_over else 0, (self._sent or NO_STEPS) & steps
+        depth, sent = self.depth, (self._sent or NO_STEPS) & steps
         return Holder(
             *self._process, steps, untrained, self.step_seconds, self._since, depth, self._sent is not None, sent
         )
@@ -296,7 +283,7 @@ class JobClaims:
             self._others.split(assignment)[0],
             {self._host.node, *(one.node for one in assignment.holders)},
         )
-        if assignment.free and self._run.manifest.scales_with_nodes:
+        if assignment.free:
             done = {one.node: one for one in self._assignment.holders if one.node not in holding}.values()
             others += (
                 replace(one, steps=NO_STEPS) for one in done if not one.is_resting and self._others.is_active(one)
@@ -399,8 +386,7 @@ class JobClaims:
             claim_seconds=self._claim_seconds or 0.0,
             is_warming_up=claim_sizes.is_warming_up(self._step_times),
             has_run_out=self._has_run_out,
-            can_give_back=self.takes_over,
-            waiting=len(self._others.find_empty_handed() & {*self._run_view.nodes.live_learners()}) * self.takes_over,
+            waiting=len(self._others.find_empty_handed() & {*self._run_view.nodes.live_learners()}),
         )
         own = capacity.own
         if not count or not own.prefetched:
@@ -430,7 +416,7 @@ class JobClaims:
         else:
             self._run_view.report_ignored(key, found.reason)
         # The winner's is usually the newest one. A node that always looked further would lose the next race, too.
-        if not (self.takes_over and has_read and isinstance(found, Assignment)):
+        if not (has_read and isinstance(found, Assignment)):
             await self._read()
         return False
 

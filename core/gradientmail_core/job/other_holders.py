@@ -14,12 +14,11 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import PAUSED_STATES
 from gradientmail_core.protocol.job_records import Assignment, Holder
 from gradientmail_core.protocol.keys import HeartbeatKey
-from gradientmail_core.protocol.records import UNITED_JOB_FORMAT, JobMeasures
+from gradientmail_core.protocol.records import JobMeasures
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 LATE_COMMIT_SECONDS = 15.0
-"""A commit that was on its way when its process died has landed after so long, if at all. Before format 6, a restart
-under the same name has to wait for that, because it takes the steps of the earlier process before its lease ends."""
+"""A commit that was on its way when its process died has landed after so long, if at all."""
 
 Process = tuple[str, str]
 Absence = tuple[Process, HeartbeatKey | None]
@@ -68,15 +67,11 @@ class OtherHolders:
         run_view: RunView,
         merges: Merges,
         list_nodes: Callable[[], Awaitable[None]],
-        *,
-        follows_crash: bool,
     ) -> None:
         self._assignment, self._run_view, self._host = assignment, run_view, run_view.host
         self._merges, self._list_nodes = merges, list_nodes
         self._process: Process = self._host.node, self._host.incarnation
-        self._has_pulse = assignment.format >= UNITED_JOB_FORMAT
         self._connected_at = self._host.clock.now()
-        self.settled_at = self._connected_at + (LATE_COMMIT_SECONDS if follows_crash and not self._has_pulse else 0.0)
         self._first_seen: dict[Process, float] = {}
         self._written_at: dict[Process, float] = {}
         self._replaced_at: dict[Process, float] = {}
@@ -126,7 +121,7 @@ class OtherHolders:
         if heartbeat is not None and heartbeat.incarnation == holder.incarnation:
             return holder.node in nodes.silent
         unseen = nodes.listed_at - self._first_seen.get(holder.process, now)
-        return self._has_pulse and heartbeat is not None and unseen > SILENT_PULSES * self._run_view.pulse_seconds
+        return heartbeat is not None and unseen > SILENT_PULSES * self._run_view.pulse_seconds
 
     def is_stalled(self, holder: Holder) -> bool:
         return holder.process != self._process and (holder.is_late or self.is_silent(holder))
@@ -194,10 +189,9 @@ class OtherHolders:
         return holder.process, heartbeat if heartbeat and heartbeat.incarnation == holder.incarnation else None
 
     def find_newly_gone(self) -> list[Absence]:
-        gone = {self._name_absence(holder): holder.node for holder in self.split(self._assignment)[1]}
+        gone = [self._name_absence(holder) for holder in self.split(self._assignment)[1]]
         self._last_rounds = {absence: rounds for absence, rounds in self._last_rounds.items() if absence in gone}
-        unsettled = self._host.node if self._host.clock.now() < self.settled_at else None  # a read may have missed it
-        return [absence for absence, node in gone.items() if absence not in self._last_rounds and node != unsettled]
+        return [absence for absence in gone if absence not in self._last_rounds]
 
     async def find_last_rounds(self) -> None:
         """Find out which rounds must end before the steps of a node that is gone are known to be unmerged."""

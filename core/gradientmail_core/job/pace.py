@@ -12,8 +12,8 @@ from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.job.other_holders import Merges
 from gradientmail_core.polling import PAID
 
-OLD_MAX_STRIDE: Final = 4
-"""Runs that don't scale their steps, such as those of formats 3 and 4, shorten the momentum only so far."""
+MAX_UNSCALED_STRIDE: Final = 4
+"""Jobs with another outer optimizer than the default don't scale their steps, and shorten the momentum only so far."""
 READS_PER_JOB: Final = 500
 """A resting node reads the assignment at most so often. So it begins to train, and ends, at most 0.2 % too late."""
 
@@ -26,11 +26,6 @@ class JobPace:
         self._reported_spare = 0
 
     @property
-    def acts_as_one(self) -> bool:
-        """Whether the run's format stores what the nodes decide together."""
-        return self._run.manifest.acts_as_one
-
-    @property
     def is_slowing(self) -> bool:
         """Whether the node rests, or will once its loader has no further steps in advance."""
         return self.claims.may_rest and not self.claims.find_capacity().has_place
@@ -41,8 +36,6 @@ class JobPace:
         Even a resting node makes one when the job has passed ``epoch_end``, because scripts expect one in each epoch.
         """
         claims = self.claims
-        if not self._run.manifest.scales_with_nodes:
-            return True
         if claims.is_resting:
             await claims.refresh(self._choose_read_interval(claims.find_capacity()))
         self._report_spare(capacity := claims.find_capacity())
@@ -61,17 +54,16 @@ class JobPace:
     def choose_scaling(self, stride: int) -> Scaling:
         """Return how to scale a step during which all nodes train ``stride`` steps."""
         if not self._run.scales_steps:
-            return Scaling(min(stride, OLD_MAX_STRIDE))
+            return Scaling(min(stride, MAX_UNSCALED_STRIDE))
         capacity = self.claims.find_capacity()
         measures = capacity.measures
         nodes = count_nodes([*capacity.training, *(() if self.claims.is_resting else (capacity.own,))])
         if self.claims.may_rest:  # nodes that wait for a part of the time count for less
             unmerged = max(2 * measures.delay, len(capacity.own.steps) - capacity.own.untrained)
             nodes = min(nodes, count_busy_nodes(capacity.steps, len(capacity.training) + 1, unmerged))
-        trend_nodes = TREND_NODES if self.acts_as_one else 1
         # The trend can raise the rate of few nodes only a little, so there is less to fear from it.
-        trend = capacity.find_trusted_trend(min(nodes / trend_nodes, 1.0))
-        return Scaling(stride, nodes, trend, max(measures.interval, 1.0), trend_nodes)
+        trend = capacity.find_trusted_trend(min(nodes / TREND_NODES, 1.0))
+        return Scaling(stride, nodes, trend, max(measures.interval, 1.0))
 
     def _choose_read_interval(self, capacity: Capacity) -> float:
         speed = sum(1 / one.step_seconds for one in capacity.training if one.step_seconds > 0)

@@ -76,6 +76,7 @@ class Contents:
         owned: Matches keys that only one node writes. Its first group is the name of the node.
         members: The folder of invitations and expulsions.
         unprotected_run: An object that only a run without a secret has.
+        replaceable: The one permanent object that a put may change, together with its copy.
     """
 
     permanent: tuple[str, ...] = ()
@@ -84,6 +85,7 @@ class Contents:
     owned: re.Pattern[str] = _NO_KEY
     members: str = "members/"
     unprotected_run: str = ""
+    replaceable: str = ""
 
 
 class ProtectedMailbox:
@@ -174,7 +176,10 @@ class ProtectedMailbox:
     async def put(self, key: str, body: Body) -> None:
         """See :meth:`Mailbox.put`."""
         keys = await self._load_keys() or await self._create_keys()
-        await self._inner.put(self._sign_own_name(keys, key), await self._seal(keys, key, body))
+        name, sealed = self._sign_own_name(keys, key), await self._seal(keys, key, body)
+        if key == self._contents.replaceable:  # the copy first, so that a crash never leaves it behind
+            await self._inner.put(self._copy_name(keys, key), sealed)
+        await self._inner.put(name, sealed)
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
         """See :meth:`Mailbox.create`. Replaces an altered object, unless it is a permanent one."""

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.keys import JOB
-from gradientmail_core.protocol.records import MAX_LISTED, MAX_RECORD_BYTES, MAX_SECONDS, UNITED_JOB_FORMAT
+from gradientmail_core.protocol.records import MAX_LISTED, MAX_RECORD_BYTES, MAX_SECONDS
 from gradientmail_core.protocol.strict_json import (
     HEX,
     Fields,
@@ -27,6 +27,8 @@ from gradientmail_core.protocol.strict_json import (
 )
 
 DECISIONS: Final = f"{JOB}decisions/"
+ENTRY_FORMAT = 6
+"""The format that gave entries their fields."""
 MAX_ENTRY_BYTES: Final = 16 * MAX_RECORD_BYTES
 """Enough for several metrics for each of ten thousand classes."""
 MAX_CALLS: Final = 4096
@@ -181,7 +183,7 @@ def encode_entry(entry: Entry, run: str) -> bytes:
     if isinstance(entry, Result):
         calls = [{"hook": call.hook, "values": json.dumps(call.values)} for call in entry.calls]
         values |= {"metrics": json.dumps(entry.metrics), "calls": calls}
-    return canonical_json({"format": UNITED_JOB_FORMAT, "run": run, "kind": type(entry).__name__.lower(), **values})
+    return canonical_json({"format": ENTRY_FORMAT, "run": run, "kind": type(entry).__name__.lower(), **values})
 
 
 def parse_entry(body: bytes | str, run: str) -> Entry | Rejected:
@@ -189,7 +191,7 @@ def parse_entry(body: bytes | str, run: str) -> Entry | Rejected:
 
     def parse() -> Entry:
         fields = parse_object(body, MAX_ENTRY_BYTES)
-        if fields.count("format") != UNITED_JOB_FORMAT or fields.text("run") != run:
+        if fields.count("format") != ENTRY_FORMAT or fields.text("run") != run:
             raise InvalidField("it belongs to another run")
         kind, step, node = fields.text("kind"), fields.count("step"), fields.text("node", longest=64)
         if kind == "stop":

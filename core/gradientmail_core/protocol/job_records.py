@@ -13,14 +13,7 @@ from gradientmail_core.limits import MAX_WHOLE, check_limit
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.numbered_records import find_newer_record
-from gradientmail_core.protocol.records import (
-    JOB_FORMAT,
-    MAX_PARTICIPANTS,
-    MAX_RECORD_BYTES,
-    MAX_SECONDS,
-    SCALED_JOB_FORMAT,
-    UNITED_JOB_FORMAT,
-)
+from gradientmail_core.protocol.records import JOB_FORMAT, MAX_PARTICIPANTS, MAX_RECORD_BYTES, MAX_SECONDS, STEPS_FORMAT
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet, parse_steps
 from gradientmail_core.protocol.strict_json import (
     HEX,
@@ -31,9 +24,6 @@ from gradientmail_core.protocol.strict_json import (
     parse_object,
     parse_or_reject,
 )
-
-_FORMATS = JOB_FORMAT, SCALED_JOB_FORMAT, UNITED_JOB_FORMAT
-_FIRST_FORMATS = {"since": SCALED_JOB_FORMAT} | dict.fromkeys(("prefetched", "is_late", "sent"), UNITED_JOB_FORMAT)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +40,6 @@ class Job:
         for name in ("epoch_steps", "samples"):
             object.__setattr__(self, name, int(min(getattr(self, name), MAX_WHOLE)))
 
-    @property
-    def new_data(self) -> StepSet:
-        """The steps that repeat no sample, as far as that is known: the first epoch, or all of a stream."""
-        return StepSet.between(0, self.epoch_steps or (0 if self.samples else self.steps))
-
     def __str__(self) -> str:
         epochs = f" in epochs of {self.epoch_steps:,}" if self.epoch_steps else ""
         return f"{self.steps:,} steps{epochs}" + (f" on {self.samples:,} samples" if self.samples else "")
@@ -65,9 +50,9 @@ class Holder:
     """A process with the ``steps`` that it has claimed and that weren't merged yet.
 
     At its last claim, ``untrained`` of them were left, and one took ``step_seconds``; 0 if it hadn't measured that.
-    It trains ``since`` the assignment with this number; None while it rests. Format 3 lacks that.
+    It trains ``since`` the assignment with this number; None while it rests.
 
-    From format 6 on: its loader keeps ``prefetched`` steps ready. While it ``is_late``, its training stands still, and
+    Its loader keeps ``prefetched`` steps ready. While it ``is_late``, its training stands still, and
     other nodes may take its steps, except those that it has ``sent`` to a merge.
     """
 
@@ -112,9 +97,7 @@ class Assignment:
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
-        names = [name for name in Holder.__slots__ if _FIRST_FORMATS.get(name, JOB_FORMAT) <= self.format]
-        holders = [{name: getattr(one, name) for name in names} for one in self.holders]
-        return canonical_json({name: getattr(self, name) for name in self.__slots__} | {"holders": holders})
+        return canonical_json(self)
 
 
 def assignment_key(number: int) -> str:
@@ -127,8 +110,10 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
 
     def parse() -> Assignment:
         fields = parse_object(body, MAX_RECORD_BYTES)
-        if (number := fields.count("format")) not in _FORMATS or fields.text("run", HEX) != run:
+        if not STEPS_FORMAT <= fields.count("format") <= JOB_FORMAT or fields.text("run", HEX) != run:
             raise InvalidField("it belongs to another run")
+        if "fence" in fields:
+            raise InvalidField("it only stops nodes of earlier versions")
         job = fields.object("job")
         assignment = Assignment(
             run=run,
@@ -136,8 +121,7 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
             job=Job(job.count("steps"), job.count("epoch_steps"), job.count("samples")),
             earlier=parse_steps(fields, "earlier"),
             free=parse_steps(fields, "free"),
-            holders=tuple(_parse_holder(one, number) for one in fields.objects("holders", MAX_PARTICIPANTS)),
-            format=number,
+            holders=tuple(_parse_holder(one) for one in fields.objects("holders", MAX_PARTICIPANTS)),
         )
         if any(steps - assignment.wanted for steps in (assignment.free, *(one.steps for one in assignment.holders))):
             raise InvalidField("it names steps that the job doesn't have")
@@ -146,18 +130,18 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
     return parse_or_reject(parse)
 
 
-def _parse_holder(fields: Fields, format: int) -> Holder:
-    is_united = format >= UNITED_JOB_FORMAT
+def _parse_holder(fields: Fields) -> Holder:
+    """The last assignment before an upgrade may lack some fields."""
     return Holder(
         node=fields.text("node", longest=64),
         incarnation=fields.text("incarnation", HEX),
         steps=parse_steps(fields, "steps"),
         untrained=fields.count("untrained"),
         step_seconds=min(max(fields.number("step_seconds"), 0.0), MAX_SECONDS),
-        since=0 if format == JOB_FORMAT else fields.optional_count("since"),
-        prefetched=fields.count("prefetched") if is_united else 0,
-        is_late=is_united and fields.flag("is_late"),
-        sent=parse_steps(fields, "sent") if is_united else NO_STEPS,
+        since=fields.optional_count("since") if "since" in fields else 0,
+        prefetched=fields.count("prefetched") if "prefetched" in fields else 0,
+        is_late="is_late" in fields and fields.flag("is_late"),
+        sent=parse_steps(fields, "sent") if "sent" in fields else NO_STEPS,
     )
 
 

@@ -1,4 +1,4 @@
-"""The list of the merged models that a job keeps, from format 6 on.
+"""The list of the merged models that a job keeps.
 
 Created once and never changed::
 
@@ -155,5 +155,5 @@ async def find_newer_list(mailbox: Mailbox, manifest: Manifest, count: int) -> t
 
 async def read_kept_list(mailbox: Mailbox, manifest: Manifest) -> KeptList:
     """Return the newest list of a run; an empty one if it keeps no models."""
-    found = (await find_newer_list(mailbox, manifest, 0))[1] if manifest.acts_as_one else None
+    found = (await find_newer_list(mailbox, manifest, 0))[1] if manifest.splits_work else None
     return found or make_empty_list(manifest)

@@ -1,6 +1,6 @@
 """Values on which the nodes of a job agree, such as the order of an epoch. The first proposal counts.
 
-Created once and never changed::
+Created once, and changed only by an upgrade::
 
     job/orders/{name}-{slot}        the digest of the value
 
@@ -19,6 +19,7 @@ from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.strict_json import SHA256
 
+ORDERS = f"{JOB}orders/"
 MAX_ORDER_BYTES = 2**31
 """The indices of about 400 million samples."""
 ORDER_READS, ORDER_RETRY_SECONDS = 8, 0.1
@@ -36,12 +37,12 @@ async def agree_on_bytes(
         raise ConfigurationError("The order of an epoch needs more than 2 GB.", "Use a stream, or shorter epochs.")
     own, slot = await clock.compute(lambda: digest(proposal)), 0
     while True:
-        key = f"{JOB}orders/{name}-{slot}"
+        key = f"{ORDERS}{name}-{slot}"
         agreed = await bounded_get(mailbox, key, len(own))
         if agreed is None:
             if not proposal:
                 return proposal
-            await mailbox.put(f"{JOB}orders/{own}", await clock.compute(lambda: zlib.compress(proposal, compresses)))
+            await mailbox.put(f"{ORDERS}{own}", await clock.compute(lambda: zlib.compress(proposal, compresses)))
             outcome = await create_once(mailbox, clock, key, own.encode())
             agreed = own.encode() if isinstance(outcome, Created) else outcome.body
         if SHA256.match(sha256 := agreed.decode("ascii", "replace")):
@@ -50,7 +51,7 @@ async def agree_on_bytes(
 
 
 async def _read_order(mailbox: Mailbox, clock: Clock, sha256: str) -> bytes:
-    key = f"{JOB}orders/{sha256}"
+    key = f"{ORDERS}{sha256}"
     for attempt in range(ORDER_READS):
         body = await bounded_get(mailbox, key, MAX_ORDER_BYTES) or b""
         try:

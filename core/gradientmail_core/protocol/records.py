@@ -37,15 +37,15 @@ FORMAT = 1
 
 DESCRIBED_FORMAT = 2
 """The format in the manifest of a gossip run, which has a description. Its other records are as in format 1."""
-JOB_FORMAT = 3
-"""The format of a run whose nodes share a job: its snapshots and commits name the job's steps that they contain."""
+STEPS_FORMAT = 3
+"""The format of a snapshot or commit that names the steps of a shared job."""
 LEAN_FORMAT = 4
 """The format in the manifest of a new DiLoCo run: its formats may vary by round, and all parameters are uploaded in the
-background. Its other records have the fields of format 1, or of format 3 if its nodes share a job."""
-SCALED_JOB_FORMAT = 5
-"""The first format of a shared job whose commits have measures. See :attr:`Manifest.scales_with_nodes`."""
-UNITED_JOB_FORMAT = 6
-"""The format in the manifest of a new run whose nodes share a job. See :attr:`Manifest.acts_as_one`."""
+background. Its other records have the fields of format 1."""
+MEASURES_FORMAT = 5
+"""The format of a commit that also has measures."""
+JOB_FORMAT = 7
+"""The format of a shared job's manifest and assignments. :mod:`gradientmail_core.job.upgrade` converts older jobs."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
 MAX_RECORD_BYTES = 2**20
@@ -176,8 +176,16 @@ class Estimates:
 
 
 @dataclass(frozen=True, slots=True)
+class Origin:
+    """The manifest with which an upgraded job began. The first commits name its ``digest``."""
+
+    format: int
+    digest: str
+
+
+@dataclass(frozen=True, slots=True)
 class Manifest:
-    """What a run is. It is written once, when the run is created, and counts as version 0 of every fragment.
+    """What a run is. Only an upgrade replaces it. It counts as version 0 of every fragment.
 
     * ``run``: id of the run, random hex.
     * ``node``, ``nonce``: the node that created it, and random hex that makes this attempt's bytes unique.
@@ -196,6 +204,7 @@ class Manifest:
     * ``base``: for each fragment, the parts in which nodes upload the initial parameters after the manifest. Then
       ``parameters`` only stand for these, and no object has their keys. Empty if they were uploaded before.
     * ``splits_work``: the nodes share a job. Before format 4, the number of the format says so.
+    * ``origin``: only in a job that was upgraded.
     """
 
     run: str
@@ -213,22 +222,15 @@ class Manifest:
     format: int = FORMAT
     base: tuple[tuple[BasePart, ...], ...] = ()
     splits_work: bool = False
-
-    @property
-    def scales_with_nodes(self) -> bool:
-        """Whether the run is a shared job whose rules take the number of nodes into account, as from format 5 on."""
-        return self.splits_work and self.format >= SCALED_JOB_FORMAT
-
-    @property
-    def acts_as_one(self) -> bool:
-        """Whether the run is a shared job whose nodes decide together and stand in for each other (from format 6)."""
-        return self.splits_work and self.format >= UNITED_JOB_FORMAT
+    origin: Origin | None = None
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
         fields = asdict(self) | ({READABLE_SINCE: FORMATS[self.format]} if self.format > 1 else {})
         if self.format < LEAN_FORMAT:
             del fields["base"], fields["splits_work"]
+        if self.origin is None:
+            del fields["origin"]
         return canonical_json(fields)
 
 
@@ -280,8 +282,8 @@ class RoundRecord:
 
     * ``aggregator``: the node that aggregates it.
     * ``estimates``: the fragment's usual timings.
-    * ``measures``: only with a shared job, from format 5 on: what decides the nodes' rates, and how many train.
-    * ``checks``: from format 6 on: what its updates are compared with, and which nodes are suspected of a fault.
+    * ``measures``: only with a shared job: what decides the nodes' rates, and how many train.
+    * ``checks``: only with a shared job: what its updates are compared with, and which nodes are suspected of a fault.
     * ``shares``: how the live nodes divide the global batch; only in rounds of fragment 0 with ``share="speed"``.
     """
 
@@ -351,7 +353,7 @@ class SnapshotRecord:
 
     * ``steps``, ``tokens``: optimizer steps and tokens since the fragment was last aligned.
     * ``job_steps``: only with a shared job: which of its steps these are.
-    * ``rate``: from format 6 on, if known: the learning rate of these steps.
+    * ``rate``: only with a shared job, if known: the learning rate of these steps.
     * ``commits_since_join``: commits of the fragment that the node has aligned with since it joined the run.
     * ``early``: taken before its due step, because the round was about to close without it.
     * ``final``: taken because the node is leaving, and waits for the merge.
@@ -424,16 +426,16 @@ def _encode_with_job_steps(record: RoundRecord | SnapshotRecord) -> bytes:
     fields = {name: getattr(record, name) for name in record.__slots__}
     fields = {name: value for name, value in fields.items() if value is not None or name not in ("checks", "rate")}
     if fields.get("measures") is not None:
-        return canonical_json(fields | {"format": SCALED_JOB_FORMAT})
+        return canonical_json(fields | {"format": MEASURES_FORMAT})
     fields.pop("measures", None)
     if record.job_steps is None:
         del fields["job_steps"]
         return canonical_json(fields)
-    return canonical_json(fields | {"format": JOB_FORMAT})
+    return canonical_json(fields | {"format": STEPS_FORMAT})
 
 
 def _parse_job_steps(fields: Fields) -> StepSet | None:
-    return parse_steps(fields, "job_steps") if fields.count("format") in (JOB_FORMAT, SCALED_JOB_FORMAT) else None
+    return parse_steps(fields, "job_steps") if fields.count("format") in (STEPS_FORMAT, MEASURES_FORMAT) else None
 
 
 def _parse_measures(fields: Fields) -> JobMeasures:
@@ -561,6 +563,10 @@ def _parse_base_part(fields: Fields) -> BasePart:
     return BasePart(pieces, fields.text("sha256", SHA256), codec)
 
 
+def _parse_origin(fields: Fields) -> Origin:
+    return Origin(fields.count("format"), fields.text("digest", SHA256))
+
+
 def parse_manifest(body: bytes) -> Manifest | Rejected:
     """Return the manifest in ``body``. Whether its plan fits its schema is checked by ``manifest_layouts``."""
 
@@ -585,7 +591,8 @@ def parse_manifest(body: bytes) -> Manifest | Rejected:
             attribute=fields.optional_text("attribute"),
             format=number,
             base=tuple(map(_parse_base_parts, fields.items("base", 1000))) if number >= LEAN_FORMAT else (),
-            splits_work=fields.flag("splits_work") if number >= LEAN_FORMAT else number == JOB_FORMAT,
+            splits_work=fields.flag("splits_work") if number >= LEAN_FORMAT else number == STEPS_FORMAT,
+            origin=_parse_origin(fields.object("origin")) if "origin" in fields else None,
         )
         covered = [sorted(piece for part in parts for piece in part.pieces) for parts in manifest.base]
         if covered and covered != [list(range(len(pieces))) for pieces in manifest.plan]:
@@ -631,9 +638,7 @@ def _parse_round(body: bytes, run: str, round: int) -> RoundRecord | Rejected:
             reached_step=fields.count("reached_step"),
             checks=parse_checks(fields),
             job_steps=_parse_job_steps(fields),
-            measures=_parse_measures(fields.object("measures"))
-            if fields.count("format") == SCALED_JOB_FORMAT
-            else None,
+            measures=_parse_measures(fields.object("measures")) if fields.count("format") == MEASURES_FORMAT else None,
         )
         if record.round != round:
             raise InvalidField(f"it is the record of round {record.round}")

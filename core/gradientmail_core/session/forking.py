@@ -14,6 +14,7 @@ from gradientmail_core.errors import ConfigurationError, MailboxError, RunMismat
 from gradientmail_core.events import suggest_url
 from gradientmail_core.inspect.history import PARALLEL_READS
 from gradientmail_core.inspect.kept_lookup import StoredModel, check_choice, find_stored_model
+from gradientmail_core.job.upgrade import convert_orders
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.mailbox.protected import COPIES, PROTECTION
@@ -23,10 +24,10 @@ from gradientmail_core.protocol.create_once import Created, bounded_get, create_
 from gradientmail_core.protocol.description_record import MAX_DESCRIPTION_BYTES, description_key
 from gradientmail_core.protocol.job_records import Assignment, assignment_key
 from gradientmail_core.protocol.kept_records import FORK_NODE
-from gradientmail_core.protocol.keys import JOB, MANIFEST
-from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES
+from gradientmail_core.protocol.keys import MANIFEST
+from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES, ORDERS
 from gradientmail_core.protocol.parallel_transfers import transfer_each
-from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES, Section
+from gradientmail_core.protocol.records import JOB_FORMAT, MAX_MANIFEST_BYTES, Section
 from gradientmail_core.protocol.shard_records import MAX_DIVISION_BYTES, division_key, parse_count
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.download_without_joining import open_all_stages, resolve_mailbox
@@ -132,9 +133,7 @@ class ForkWriter:
         model, host, run = self._model, self._host, self._run
         old = await model.read_assignment()
         left = old.wanted - await model.read_merged_steps()
-        assignment = Assignment(
-            run, host.new_nonce(), old.job, (old.earlier | old.wanted) - left, left, format=old.format
-        )
+        assignment = Assignment(run, host.new_nonce(), old.job, (old.earlier | old.wanted) - left, left)
         capabilities = await probe_capabilities(host)
         manifest = replace(
             model.found.manifest,
@@ -144,14 +143,19 @@ class ForkWriter:
             aggregators=(host.node,) * len(model.versions),
             parameters=await self._copy_parameters(),
             base=(),
+            format=JOB_FORMAT,
+            origin=None,
             create_guarantee=capabilities.create_guarantee,
             list_before_get=capabilities.needs_listing,
         )
         if await self._has_manifest():
             raise _describe_taken(host.mailbox.url)
         await self._copy(description_key(old.run), description_key(run), MAX_DESCRIPTION_BYTES)
-        orders = await list_all(model.host.mailbox, f"{JOB}orders/")
+        orders = await list_all(model.host.mailbox, ORDERS)
         await transfer_each(orders, lambda entry: self._copy(entry.key, entry.key, MAX_ORDER_BYTES))
+        async for key, body in convert_orders(model.host, model.found.manifest, old.job):
+            self._written.append(key)
+            await host.mailbox.put(key, body)
         if (number := await _find_division(model.host.mailbox, left)) is not None:
             await self._copy(division_key(number), division_key(0), MAX_DIVISION_BYTES)
         mailbox = adapt_mailbox(host, capabilities)

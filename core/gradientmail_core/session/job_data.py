@@ -40,7 +40,6 @@ class NodeData:
     ) -> None:
         self._engine, self._host, self._share, self._claims = engine, engine.host, share, claims
         self._waiting, self._wait_for, self._wait_for_news = waiting, wait_for, wait_for_news
-        self.acts_as_one = claims.takes_over
         self._shards = ShardLog(self._host.mailbox, self._host.clock, engine.add_background_task)
 
     def agree(self, name: str, proposal: bytes, *, compresses: bool = True) -> bytes:
@@ -102,8 +101,7 @@ class JobData:
         own_order: bool,
     ) -> None:
         self._on_leader, self._source, self._upcoming, self._next_step = on_leader, source, upcoming, position
-        self.acts_as_one: bool = on_leader(lambda node: node.acts_as_one)
-        self.compares_data = self._seeds_steps = own_order and self.acts_as_one
+        self.compares_data = own_order
         self.has_jumped = self._has_caught_up = False
         self._model_noise = ExitStack()
         self.noise: AbstractContextManager[None] = nullcontext()
@@ -111,7 +109,7 @@ class JobData:
 
     def check(self, described: Job) -> Job:
         """Return the job to take part in. Raises :class:`RunMismatch` if the run has other data."""
-        return self._source.check(described, self) if self.acts_as_one else described
+        return self._source.check(described, self)
 
     def catch_up(self) -> None:
         """Call this before the node claims steps."""
@@ -124,7 +122,7 @@ class JobData:
         self.has_jumped |= step != self._next_step
         self._next_step = step + 1
         read = self._source.read(step, self)
-        if self.has_jumped and self._seeds_steps:
+        if self.has_jumped and self.compares_data:
             self._model_noise.enter_context(OwnRandomState(list_model_generators(), step))
             self.noise = OwnRandomState(list_python_generators(), step)
         return StepBatches(read.count, (self._read_batch(read.batches) for _ in range(read.count)))

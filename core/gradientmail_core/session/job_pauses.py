@@ -46,7 +46,7 @@ class JobPauses:
         """Upload all that was trained. The model must hold the node's own parameters."""
         learner, waiting, node, started_at = self._learner, self._waiting, self._node, time.monotonic()
         is_worth = self._longest > LEAST_PATIENCE or started_at >= self._affordable_at
-        if learner.job is None or not learner.job.counts_once or not is_worth:
+        if learner.job is None or not is_worth:
             return
 
         def must_wait() -> bool:

@@ -121,7 +121,7 @@ class JobTimer:
         """Get the verdict for the summary, if this node has completed the job beside others."""
         share, host = self._share, self._host
         nodes = len({host.node, *self._statistics.other_nodes})
-        if not (self._pace.acts_as_one and share.trained and self.is_over and nodes > 1):
+        if not (share.trained and self.is_over and nodes > 1):
             return
         own, steps = self.summarize(), share.stop_step or share.job.steps
         step_seconds = self._step_seconds.get(host.node)
@@ -139,7 +139,7 @@ class JobTimer:
             return self._final
         share, done = self._share, len(self._share.done)
         finished, seconds = done - self._done_before, time.monotonic() - self._started_at
-        alone_seconds = self.times.estimate_alone(finished) + (share.evaluations.seconds if share.evaluations else 0.0)
+        alone_seconds = self.times.estimate_alone(finished) + share.evaluations.seconds
         others = max(len(self._statistics.other_nodes.keys() - {self._host.node}), 1)
         most_steps = max(share.trained, (finished - share.trained) / others, 1)
         merges = self._statistics.shared_merges / self._fragments

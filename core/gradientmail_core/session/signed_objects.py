@@ -33,6 +33,7 @@ RUN_CONTENTS: Final = Contents(
     owned=re.compile(r"(?:live/heartbeats/|live/deltas/\d{10}/|checkpoints/)([a-z0-9._-]+)"),
     members=MEMBERS,
     unprotected_run=MANIFEST,
+    replaceable=MANIFEST,
 )
 
 

@@ -79,7 +79,6 @@ class ScriptProcess:
         is_paused: Callable[[], bool],
         is_ending: Callable[[], bool],
     ) -> None:
-        assert share.evaluations is not None, "new runs have them"
         self._script, self._engine, self._share, self._evaluations = script, engine, share, share.evaluations
         self._is_paused, self._is_ending, self._clock = is_paused, is_ending, engine.host.clock
         self._plan = EvaluationPlan(Interval(script.every).last_until, keeps_best=True).with_step(share.job.steps)

@@ -33,7 +33,7 @@ class KeptChecker:
 
     async def find_violations(self, sources: Sequence[VersionSource]) -> AsyncIterator[str]:
         """Check the store as it is now."""
-        if not sources or not sources[0].manifest.acts_as_one:
+        if not sources or not sources[0].manifest.splits_work:
             return
         kept, violations = await self._follow_lists(sources[0])
         keys = [entry.key async for entry in sources[0].mailbox.list(BLOBS)]

@@ -534,9 +534,6 @@ typedef struct {
 typedef struct {
     float white, delta, earlier, momentum, kept_size;
 } shares;
-typedef struct {
-    floats product, squares; /* of the parameters with the delta, and with themselves */
-} scale_sums;
 
 /* Results that fill whole cache lines are streamed, so that the processor needn't first read what they replace. */
 INLINE int is_streamed(arrays all, count start, count size) {
@@ -547,15 +544,13 @@ INLINE int is_streamed(arrays all, count start, count size) {
 /* Returns how many values come before the first whole cache line. Once they are done, the others can be streamed. */
 INLINE count measure_head(const float *values) { return CAN_STREAM ? -(uintptr_t)values % (4 * LINE) / 4 : 0; }
 
-INLINE void step_values(arrays all, count start, count size, const float *white, shares of, scale_sums *sums,
-                        int streams) {
+INLINE void step_values(arrays all, count start, count size, const float *white, shares of, int streams) {
     for (count column = 0; column < size; column += LANES) {
         count at = start + column, left = streams ? LANES : size - column;
         floats delta = load(all.delta + at, left), earlier = load(all.earlier + at, left);
         floats old = load(all.parameters + at, left), even = load(white + column, left);
         floats change = multiply_add(even, of.white, multiply_add(earlier, of.earlier, delta * of.delta));
         words may_change = (words)(old > of.kept_size) | (words)(old < -of.kept_size) | (words)(delta != 0.0f);
-        sums->product += old * delta, sums->squares += old * old;
         floats momentum = multiply_add(earlier, of.momentum, even);
         floats stepped = old - (floats)((words)change & may_change);
         if (streams) STREAM(all.new_earlier + at, momentum), STREAM(all.new_parameters + at, stepped);
@@ -563,18 +558,12 @@ INLINE void step_values(arrays all, count start, count size, const float *white,
     }
 }
 
-INLINE void add_sums(scale_sums sums, double *totals) {
-    totals[0] += add_lanes(sums.product), totals[1] += add_lanes(sums.squares);
-}
-
-static void step_vector(arrays all, shares of, count start, count size, double *totals) {
-    scale_sums sums = {0};
+static void step_vector(arrays all, shares of, count start, count size) {
     count head = least(measure_head(all.new_parameters + start), size), lines = (size - head) & -LINE;
     count middle = start + head, tail = middle + lines;
-    step_values(all, start, head, all.delta + start, of, &sums, 0);
-    step_values(all, middle, lines, all.delta + middle, of, &sums, is_streamed(all, middle, lines));
-    step_values(all, tail, size - head - lines, all.delta + tail, of, &sums, 0);
-    add_sums(sums, totals);
+    step_values(all, start, head, all.delta + start, of, 0);
+    step_values(all, middle, lines, all.delta + middle, of, is_streamed(all, middle, lines));
+    step_values(all, tail, size - head - lines, all.delta + tail, of, 0);
 }
 
 /* Products wait for the processor, and steps for memory. So both take turns: while a strip of rows is whitened, the
@@ -582,7 +571,6 @@ static void step_vector(arrays all, shares of, count start, count size, double *
 typedef struct {
     arrays all;
     shares of;
-    scale_sums sums;
     const float *white;
     count start, column, rows, columns;
     count due;           /* values that were whitened since the last turn */
@@ -592,9 +580,7 @@ typedef struct {
 
 /* Steps so many values of the first row that is left. */
 INLINE void step_backlog(backlog *rest, count size, int streams) {
-    scale_sums sums = rest->sums;
-    step_values(rest->all, rest->start + rest->column, size, rest->white + rest->column, rest->of, &sums, streams);
-    rest->sums = sums;
+    step_values(rest->all, rest->start + rest->column, size, rest->white + rest->column, rest->of, streams);
     if ((rest->column += size) == rest->columns)
         rest->rows--, rest->column = 0, rest->start += rest->stride, rest->white += rest->pitch;
 }
@@ -628,12 +614,10 @@ static void catch_up(backlog *rest) {
 }
 
 /* Finishes the backlog, and makes a strip that was just whitened the next one. */
-static void replace_backlog(backlog *rest, double *totals, const float *white, count pitch, count start, count rows,
-                            count columns) {
+static void replace_backlog(backlog *rest, const float *white, count pitch, count start, count rows, count columns) {
     while (rest->rows) catch_up(rest);
-    add_sums(rest->sums, totals);
     int is_one_row = rows && columns == pitch && columns == rest->stride;
-    rest->sums = (scale_sums){0}, rest->white = white, rest->pitch = pitch, rest->start = start;
+    rest->white = white, rest->pitch = pitch, rest->start = start;
     rest->rows = is_one_row ? 1 : rows, rest->columns = is_one_row ? rows * columns : columns;
 }
 
@@ -665,7 +649,7 @@ typedef struct {
 } workspace;
 
 /* A strip has rows of several tiles, each of which is multiplied with its root. */
-static void step_tall(tiling of, const float *roots, workspace *in, backlog *rest, double *totals) {
+static void step_tall(tiling of, const float *roots, workspace *in, backlog *rest) {
     count width = of.width, room = round_up(width, SLICE) * width;
     for (count first = 0; first < of.tiles; first += PANEL / SIDE) {
         count some = least(of.tiles - first, PANEL / SIDE), columns = some * width;
@@ -679,13 +663,13 @@ static void step_tall(tiling of, const float *roots, workspace *in, backlog *res
                 read_block(rest->all.delta + start + tile * width, of.stride, rows, width, in->left);
                 whiten_strip(in->left, in->slices + tile * room, rows, width, width, white + tile * width, pitch, rest);
             }
-            replace_backlog(rest, totals, white, pitch, start, rows, columns);
+            replace_backlog(rest, white, pitch, start, rows, columns);
         }
     }
 }
 
 /* A strip is the product of some rows of a root with columns of its tile, which are copied before any is stepped. */
-static void step_wide(tiling of, const float *roots, workspace *in, backlog *rest, double *totals) {
+static void step_wide(tiling of, const float *roots, workspace *in, backlog *rest) {
     count width = of.width;
     for (count tile = 0; tile < of.tiles; tile++) {
         read_block(roots + tile * width * width, width, width, width, in->left);
@@ -697,25 +681,24 @@ static void step_wide(tiling of, const float *roots, workspace *in, backlog *res
                 count rows = least(width - row, STRIP_ROWS);
                 float *white = in->strips[in->turn ^= 1];
                 whiten_strip(in->left + row * SIDE, in->slices, rows, width, columns, white, pitch, rest);
-                replace_backlog(rest, totals, white, pitch, start + row * of.stride, rows, columns);
+                replace_backlog(rest, white, pitch, start + row * of.stride, rows, columns);
             }
         }
     }
 }
 
-static void step_tiles(arrays all, shares of, tiling band, const float *roots, double *totals) {
+static void step_tiles(arrays all, shares of, tiling band, const float *roots) {
     workspace space;
     space.turn = 0;
     backlog rest = {.all = all, .of = of, .stride = band.stride};
     rest.ahead = band.is_tall ? 2 * STRIP_ROWS * band.stride : PANEL;
-    (band.is_tall ? step_tall : step_wide)(band, roots, &space, &rest, totals);
-    replace_backlog(&rest, totals, NULL, 0, 0, 0, 0);
+    (band.is_tall ? step_tall : step_wide)(band, roots, &space, &rest);
+    replace_backlog(&rest, NULL, 0, 0, 0, 0);
 }
 
-void step_bands(const arrays *all, const tiling *bands, count left, const float *roots, const shares *of,
-                double *totals) {
-    for (; left--; roots += bands->tiles * bands->width * bands->width, bands++, of++, totals += 2)
-        if (bands->width == 1) step_vector(*all, *of, bands->start, bands->length, totals);
-        else step_tiles(*all, *of, *bands, roots, totals);
+void step_bands(const arrays *all, const tiling *bands, count left, const float *roots, const shares *of) {
+    for (; left--; roots += bands->tiles * bands->width * bands->width, bands++, of++)
+        if (bands->width == 1) step_vector(*all, *of, bands->start, bands->length);
+        else step_tiles(*all, *of, *bands, roots);
     FINISH_STREAMS();
 }

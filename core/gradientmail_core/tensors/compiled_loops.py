@@ -34,7 +34,7 @@ _ARGUMENTS: Final = {
     "sum_int2_squares": "**n*",
     "sum_table": "*nn*",
     "measure_bands": "***n*nff**",
-    "step_bands": "**n***",
+    "step_bands": "**n**",
 }
 
 
@@ -229,21 +229,17 @@ def measure_bands(
 
 
 def step_bands(
-    arrays: tuple[Floats, Floats, Floats, Floats, Floats],
-    places: Places,
-    roots: Floats,
-    shares: Floats,
-    totals: NDArray[np.float64],
+    arrays: tuple[Floats, Floats, Floats, Floats, Floats], places: Places, roots: Floats, shares: Floats
 ) -> bool:
-    """Do what :func:`gradientmail_core.algorithms.band_steps.step_bands` does, and add its result to ``totals``."""
+    """Do what :func:`gradientmail_core.algorithms.band_steps.step_bands` does."""
     count, is_writeable = len(places.table), arrays[3].flags.writeable and arrays[4].flags.writeable
     if not (LIBRARY and is_writeable and all(_has_places(array, places) for array in arrays)):
         return False
     has_inputs = _is_in(roots, 4 * places.root_elements) and _is_in(shares, 20 * count)
-    if not (has_inputs and _is_out(totals, 16 * count) and _are_aligned(roots, shares, totals)):
+    if not (has_inputs and _are_aligned(roots, shares)):
         return False
     addresses = (ctypes.c_void_p * 5)(*map(_find, arrays))
-    LIBRARY.step_bands(addresses, _find(places.table), count, _find(roots), _find(shares), _find(totals))
+    LIBRARY.step_bands(addresses, _find(places.table), count, _find(roots), _find(shares))
     return True
 
 

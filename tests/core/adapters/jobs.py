@@ -11,7 +11,7 @@ class Steps:
 
     def __init__(self, steps, orders):
         self.steps, self.orders, self.current = list(steps), orders, 0
-        self.acts_as_one = self.compares_data = self.has_jumped = True
+        self.compares_data = self.has_jumped = True
         self.progress = Progress(NO_STEPS, NO_STEPS, 0, has_company=True)
 
     def upcoming(self):

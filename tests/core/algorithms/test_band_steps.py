@@ -37,27 +37,16 @@ def test_each_band_of_a_group_has_its_own_sums_and_shares(index):
 
     roots, sums = measure_group(group, delta, earlier)
     arrays = StepArrays(delta, earlier, parameters, new_earlier, new_parameters)
-    totals = step_bands(group, arrays, roots, shares, sums_scale=True)
+    step_bands(group, arrays, roots, shares)
 
-    of_bands = zip(group.bands, group.split(roots), shares, sums, totals, strict=True)
-    for band, own_roots, of, own_sums, own_totals in of_bands:
+    of_bands = zip(group.bands, group.split(roots), shares, sums, strict=True)
+    for band, own_roots, of, own_sums in of_bands:
         for slabs in zip(band.view_slabs(delta), band.view_slabs(white), strict=True):
             whiten_slab(band, own_roots, *slabs)
         d, e, p, w = (read(band, each).astype(float) for each in (delta, earlier, parameters, white))
-        assert [*own_sums, *own_totals] == pytest.approx([d @ d, d @ w, e @ d, e @ e, p @ d, p @ p], rel=1e-3)
+        assert [*own_sums] == pytest.approx([d @ d, d @ w, e @ d, e @ e], rel=1e-3)
         expected = p - of.white * w - of.delta * d - of.earlier * e
         np.testing.assert_allclose(read(band, new_parameters), expected, atol=1e-4)
         np.testing.assert_allclose(read(band, new_earlier), 0.8 * e + w, atol=1e-4)
     written = sum(band.elements for band in group.bands)
     assert np.isfinite(new_parameters).sum() == np.isfinite(new_earlier).sum() == written
-
-
-def test_the_step_is_the_same_without_the_sums():
-    (delta, earlier, parameters), results = draw(3, LAYOUT.size), np.zeros((2, 2, LAYOUT.size), np.float32)
-    for group in group_bands(LAYOUT):
-        roots, shares = measure_group(group, delta, earlier)[0], [Shares(1.0, 0.2, 0.5, 0.8)] * len(group.bands)
-        summed, plain = (StepArrays(delta, earlier, parameters, *result) for result in results)
-        step_bands(group, summed, roots, shares, sums_scale=True)
-        assert step_bands(group, plain, roots, shares, sums_scale=False) == []
-    assert results.all()
-    np.testing.assert_array_equal(*results)

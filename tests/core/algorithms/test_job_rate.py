@@ -31,5 +31,5 @@ def test_noise_has_the_predicted_cosine(momentum, steps, rounding):
 
 
 def test_trend_corrects_few_nodes_as_much_as_eight():
-    factors = [Scaling(nodes, nodes, 1 / 12, trend_nodes=8).choose_rate_factor() for nodes in (1, 2, 8)]
+    factors = [Scaling(nodes, nodes, 1 / 12).choose_rate_factor() for nodes in (1, 2, 8)]
     assert factors == [1, 2, 4]

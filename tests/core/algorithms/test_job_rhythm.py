@@ -9,10 +9,8 @@ from gradientmail_core import DiLoCo
 from gradientmail_core.algorithms import job_rhythm
 from gradientmail_core.algorithms.job_rhythm import choose_interval, find_wanted_interval
 from gradientmail_core.diloco.keeping_in_step import Waits, end_wait, start_wait
-from gradientmail_core.engine import run_creation
 from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.protocol.decision_log import read_decisions
-from gradientmail_core.protocol.records import LEAN_FORMAT
 from gradientmail_core.sim.evaluating_script import Script
 from gradientmail_core.sim.forecast import make_job_fleet
 from gradientmail_core.sim.job_timing import _JobRun
@@ -41,11 +39,6 @@ def test_eight_nodes_merge_adapters_at_every_step_and_share_the_first_round():
     timing, records = simulate(replace(JOBS["lora"], steps=128), prefer="speed")
     assert timing.interval < 1.05 and timing.merges >= 15
     assert len({record.node for record in records if record.round // 4 == 1}) == 4
-
-
-def test_job_of_an_older_format_keeps_its_interval(monkeypatch):
-    monkeypatch.setattr(run_creation, "UNITED_JOB_FORMAT", LEAN_FORMAT)
-    assert simulate(replace(JOBS["lora"], nodes=2, steps=60))[0].interval == pytest.approx(5, abs=1)
 
 
 @pytest.mark.parametrize(("every", "interval"), [(1, 1), (20, 5), (1999, 499), (10**6, 500)])

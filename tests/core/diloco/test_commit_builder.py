@@ -24,9 +24,7 @@ from gradientmail_core.diloco.commit_builder import (
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.rejected_updates import check_snapshot
 from gradientmail_core.protocol.committed_payloads import get_section
-from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.records import Estimates, Refusal, RoundRecord, SnapshotRecord, parse_round
-from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import MAX_COUNT, Rejected
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.encoded_fragment import InMemoryFragment
@@ -76,28 +74,6 @@ def test_default_goes_further_if_the_mean_removed_noise() -> None:
 
     assert 1.0 < measure_step(0.0) < measure_step(0.5) < measure_step(1.0)
     assert measure_step(8.0) == pytest.approx(measure_step(1.0)), "two nodes remove at most half of the noise"
-
-
-@pytest.mark.parametrize(
-    ("job", "last", "grows"),
-    [
-        (Job(100, 20, 640), 20, True),
-        (Job(100, 20, 640), 21, False),
-        (Job(100), 90, True),  # a stream
-        (Job(100, 0, 640), 20, False),  # epochs of an unknown length
-        (Job(0), 20, False),
-    ],
-)
-def test_matrices_grow_only_on_samples_that_are_known_to_be_new(job, last, grows):
-    layout = FragmentLayout(0, (Piece("weight", (2, SIZE // 2), 0),))
-    run = replace(make_run(replace(PLAIN, outer=Isotropic())), layouts=(layout, *RUN.layouts[1:]))
-    two = [
-        replace(one, record=replace(one.record, job_steps=StepSet.between(stop - 5, stop)), squares=(one.norm**2,))
-        for one, stop in ((accept("a", -1.0), 15), (accept("b", -1.0), last))
-    ]
-    inputs = run, LATEST, np.full(SIZE, 100.0, np.float32), OuterState((np.full(SIZE, -1.0, np.float32),)), two
-    extra = merge_snapshots(*inputs, new_data=job.new_data).parameters - merge_snapshots(*inputs).parameters
-    assert (extra > 1.0).all() if grows else not extra.any()
 
 
 def test_buffers_become_their_mean() -> None:

@@ -45,13 +45,6 @@ async def test_slow_first_steps_do_not_move_the_schedule_to_its_end(loop, steps,
     assert slow_steps > 1 or cluster.count("a") > (steps - lead / 0.2) / 3
 
 
-async def test_merges_know_which_steps_have_new_samples(loop):
-    node = Cluster(loop, 30).start("a")
-    await node.task
-
-    assert list(node.engine.run_view.new_data) == list(range(30))
-
-
 async def test_steps_of_a_crashed_node_are_freed_after_its_lease(loop):
     cluster = Cluster(loop, 220)
     survivor, crashed = cluster.start("a"), cluster.start("b")

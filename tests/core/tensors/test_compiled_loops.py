@@ -274,10 +274,10 @@ def test_bands_that_end_behind_an_array_are_left_to_numpy(both, short):
     values, roots = normal(places.end - (short == "values")), np.zeros(128 - (short == "roots"), np.float32)
 
     def call():
-        sums, totals = np.zeros(4 - (short == "sums")), np.zeros(2 - (short == "sums"))
+        sums, shares = np.zeros(4 - (short == "sums")), np.zeros(5 - (short == "sums"), np.float32)
         return [
             compiled_loops.measure_bands(values, values, places, ((2.0,), 0.05, 0.0), roots, sums),
-            compiled_loops.step_bands((values,) * 5, places, roots, np.zeros(5, np.float32), totals),
+            compiled_loops.step_bands((values,) * 5, places, roots, shares),
         ]
 
     assert both(call) == [[short is None] * 2, [False] * 2]

@@ -53,8 +53,6 @@ class Progress:
 class JobSteps(Protocol):
     """What a source of batches needs of the job. All processes of a node call the methods in the same order."""
 
-    acts_as_one: bool
-    """Whether the run has format 6 or a later one."""
     has_jumped: bool
     """Whether this node's steps have left the order of one machine."""
     compares_data: bool

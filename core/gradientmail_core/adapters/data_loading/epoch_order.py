@@ -4,7 +4,7 @@ import json
 from array import array
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Final, cast
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -80,30 +80,15 @@ def decode_orders(body: bytes) -> tuple[int, int, list[EpochOrder]]:
     return accumulate, batches, [EpochOrder(*pair) for pair in zip(parts[::2], parts[1::2], strict=True)]
 
 
-def to_json(index: object, *, marks_tuples: bool = True) -> Json:
+def to_json(index: object) -> Json:
     """Return indices as JSON. Datasets tell a list of samples from one sample by the type, so tuples are marked."""
     index = index.tolist() if hasattr(index, "tolist") else index
     if isinstance(index, list | tuple | range):
-        items = [item if type(item) is int else to_json(item, marks_tuples=marks_tuples) for item in index]
-        return {"tuple": items} if marks_tuples and isinstance(index, tuple) else items
+        items = [item if type(item) is int else to_json(item) for item in index]
+        return {"tuple": items} if isinstance(index, tuple) else items
     if isinstance(index, int | float | str):
         return index
     raise ConfigurationError(
         f"The sampler yields a {type(index).__name__}, which can't be sent to the other nodes.",
         "With split_work, use numbers, texts or tuples of them as indices.",
     )
-
-
-def parse_old_orders(stored: Json) -> tuple[int, int, list[EpochOrder]]:
-    """Return what :func:`decode_orders` does, from the JSON of formats 3 to 5. A list in a batch was a tuple."""
-
-    def restore(batch: Json, kind: type[list[object] | tuple[object, ...]] = list) -> object:
-        return kind(restore(item, tuple) for item in batch) if isinstance(batch, list) else batch
-
-    match stored:
-        case [int(accumulate), [_, *_] as orders] if accumulate > 0 and all(
-            type(one) is list and one for one in orders
-        ):
-            parsed = [EpochOrder.of(map(restore, cast("list[Json]", order))) for order in orders]
-            return accumulate, len(parsed[0]), parsed
-    raise ValueError("it has no batches")

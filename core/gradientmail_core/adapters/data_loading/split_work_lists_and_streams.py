@@ -162,7 +162,7 @@ class StreamSource(BatchSource):
 
     def _use_own_stream(self, job: JobSteps) -> None:
         self._is_common = False
-        if self._ranks.rank == 0 and (job.compares_data or not job.acts_as_one):
+        if self._ranks.rank == 0 and job.compares_data:
             logger.warning(
                 "GradientMail: this node's stream differs from that of the first one. They still share the steps, "
                 "but some samples may be trained twice, and others never. To avoid that, give the stream the same "

@@ -21,8 +21,6 @@ from gradientmail_core.adapters.data_loading.epoch_order import (
     EpochOrder,
     decode_orders,
     encode_orders,
-    parse_old_orders,
-    to_json,
 )
 from gradientmail_core.adapters.data_loading.same_samples import check_samples
 from gradientmail_core.adapters.data_loading.sharded_source import ShardedSource
@@ -200,9 +198,6 @@ class LoaderSource(BatchSource):
     def _agree_on_order(self, epoch: int, own: list[EpochOrder], job: JobSteps) -> tuple[int, int, list[EpochOrder]]:
         """Return the first node's batches in a step and in the epoch, and the order of each of its processes."""
         name, needed = f"epoch-{epoch}", self._count_needed(epoch)
-        if not job.acts_as_one:
-            lists = [[to_json(order.get(place), marks_tuples=False) for place in range(needed)] for order in own]
-            return parse_old_orders(job.agree(name, [self._accumulate, lists]))
         # A job that ends within an epoch stores only a part of it, which is too short if the job is continued.
         name += f"-until-{self._steps}" if self._steps < (epoch + 1) * self._epoch_steps else ""
         agreed = job.agree_on_bytes(name, encode_orders(self._accumulate, needed, own))

@@ -82,13 +82,6 @@ def test_indices_keep_their_types_on_another_node():
     assert Steps(range(6), orders).read(open_order([[0]] * 6)) == [[batch] for batch in order]
 
 
-def test_run_of_an_earlier_format_keeps_its_orders_as_json():
-    job = Steps([1, 2], {"epoch-0": "[1,[[[0],[[1,2],3]]]]"})
-    job.acts_as_one = False
-    assert job.read(open_order([[(4, 5)], [6]])) == [[[(1, 2), 3]], [[(4, 5)]]]
-    assert job.orders["epoch-1"] == "[1, [[[[4, 5]], [6]]]]"
-
-
 @pytest.mark.parametrize(
     "words", [[], [1, 1, 2], [1, 1, 2, 0, 0], [1, 1, 2, 1, 1, 6, 7], [1, 1, 1, 1, 4], [2**32 - 1] * 9]
 )
