@@ -8,6 +8,7 @@ from operator import or_
 from gradientmail_core.diloco.job_ledger import JobLedger, add_trained, intersect, read_merged_steps
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.job.lateness import watch_training
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 
@@ -23,8 +24,11 @@ class JobWorker:
         self._prepared = NO_STEPS
 
     def begin(self, wanted: StepSet) -> None:
-        self._learner.begin_job(wanted)
-        self._node.add_background_task(self.pace.claims.watch_training(lambda: self._learner.blocked, self._find_sent))
+        node, learner = self._node, self._learner
+        learner.begin_job(wanted)
+        size = node.host.scale * sum(layout.size for layout in node.layouts)
+        watching = watch_training(self.pace.claims, node.run_view, size, lambda: learner.blocked, self._find_sent)
+        node.add_background_task(watching)
 
     @property
     def is_all_merged(self) -> bool:

@@ -4,13 +4,15 @@ Only the node itself can tell a long step from a wait for the store, and knows w
 a merge. So its event loop watches the training thread, and offers the other steps to the nodes that run out of work.
 """
 
-from collections.abc import Sequence
-from itertools import takewhile
-from statistics import median
+from collections.abc import Callable, Sequence
 from typing import Final
 
+from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.job.capacity import CLEARLY_FASTER
+from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Holder
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
 LEAST_PATIENCE: Final = 10.0
 """A checkpoint, a start of a loader's workers or a busy machine holds up even quick steps for some seconds."""
@@ -22,8 +24,6 @@ COPY_SECONDS: Final = 5e-9
 """For each parameter, what a step takes longer if it publishes and loads all fragments, with a slow disk."""
 MUCH_SLOWER: Final = 5.0
 """A node that is so much slower than the fastest one adds less to a round than it costs to wait for its step."""
-SLOWDOWN_FACTOR, SLOWDOWN_SECONDS = 3.0, 5.0
-"""Several steps in a row that are so much slower than usual, and so long together, are no accident."""
 
 
 def choose_patience(
@@ -41,8 +41,33 @@ def choose_patience(
     return max(LONGEST_STEP * usual + least / 2, floor) + COPY_SECONDS * parameters
 
 
-def follow_slowdown(step_times: Sequence[float]) -> Sequence[float]:
-    """Return the times that still describe a node. Their median alone would take many slow steps to follow."""
-    limit = SLOWDOWN_FACTOR * median(step_times)
-    slow = list(takewhile(lambda seconds: seconds > limit, reversed(step_times)))
-    return slow[::-1] if len(slow) > 1 and sum(slow) - max(slow) >= SLOWDOWN_SECONDS else step_times
+async def watch_training(
+    claims: JobClaims,
+    run_view: RunView,
+    parameters: float,
+    is_blocked: Callable[[], bool],
+    find_sent: Callable[[], StepSet],
+) -> None:
+    """Keep reading the assignment, and say there if this node is late. Waits for the run don't count."""
+    clock, pulse, times = run_view.host.clock, run_view.pulse_seconds, claims.times
+    while not run_view.leaving:
+        await clock.sleep(pulse)
+        if not claims.others.find_working_nodes() and claims.sent is None:
+            continue
+        started_at = clock.now()
+        await claims.refresh(pulse / 2)
+        own, others = claims.describe_own(claims.assignment), claims.others.find_working(claims.assignment)
+        patience = choose_patience(own, others, claims.trained, parameters, run_view.host.timeouts)
+        is_store_down = clock.now() - started_at > patience / 2
+        if is_blocked() or claims.is_asking or is_store_down:
+            times.asked_at = clock.now()
+        if clock.now() - times.asked_at > patience and claims.taken and claims.sent != (sent := find_sent()):
+            await claims.report_late(sent)
+        elif _has_new_speed(own, claims.assignment.holders):
+            await claims.give_back(NO_STEPS)
+
+
+def _has_new_speed(own: Holder, holders: Sequence[Holder]) -> bool:
+    """Whether the others assume a wrong speed, which a node with many prefetched steps won't correct by a claim."""
+    told = [one.step_seconds for one in holders if one.process == own.process and one.prefetched]
+    return any(max(one, own.step_seconds) > CLEARLY_FASTER * min(one, own.step_seconds) for one in told)

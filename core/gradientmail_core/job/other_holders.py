@@ -11,6 +11,7 @@ from typing import Protocol
 from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS
 from gradientmail_core.engine.pulse import SILENT_PULSES
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.events import JobStepsFreed, join_names
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import PAUSED_STATES
 from gradientmail_core.protocol.job_records import Assignment, Holder
 from gradientmail_core.protocol.keys import HeartbeatKey
@@ -72,6 +73,7 @@ class OtherHolders:
         self._merges, self._list_nodes = merges, list_nodes
         self._process: Process = self._host.node, self._host.incarnation
         self._connected_at = self._host.clock.now()
+        self._named: set[Process] = set()
         self._first_seen: dict[Process, float] = {}
         self._written_at: dict[Process, float] = {}
         self._replaced_at: dict[Process, float] = {}
@@ -107,6 +109,34 @@ class OtherHolders:
         """Return the other nodes that would train a free step, even if they hold none."""
         nodes = self._run_view.nodes
         return {*nodes.live_trainers()} - nodes.silent - nodes.late - {self._host.node}
+
+    def find_working(self, assignment: Assignment) -> list[Holder]:
+        """Return the other nodes of the job. If the known steps of one are merged, it has claimed free ones since."""
+        others, holding = (
+            self.split(assignment)[0],
+            {self._host.node, *(one.node for one in assignment.holders)},
+        )
+        if assignment.free:
+            done = {one.node: one for one in self._assignment.holders if one.node not in holding}.values()
+            others += (replace(one, steps=NO_STEPS) for one in done if not one.is_resting and self.is_active(one))
+        return [one for one in others if not self.is_stalled(one)]
+
+    def describe(self) -> str:
+        active, gone = self.split(self._assignment)
+        notes = {one.node: " (its training stands still)" if one.is_late else "" for one in active}
+        notes |= {one.node: " (gone)" for one in gone}
+        notes |= {one.node: " (no sign of life)" for one in active if self.is_silent(one)}
+        return join_names([node + note for node, note in sorted(notes.items())]) if notes else ""
+
+    def report_freed(self, before: Assignment, after: Assignment) -> None:
+        """Name the nodes that have lost steps. One that is stalled loses a few at a time, and is named once."""
+        merged, kept = self._merges.find_merged(), {one.process: one.steps for one in after.holders}
+        self._named &= {one.process for one in before.holders if self.is_stalled(one)}
+        for holder in before.holders:
+            steps = holder.steps - merged
+            if holder.process not in (self._process, *self._named) and steps - kept.get(holder.process, NO_STEPS):
+                self._named.add(holder.process)
+                self._host.emit(JobStepsFreed(holder.node, len(steps)))
 
     def find_empty_handed(self) -> set[str]:
         """Return the working nodes that hold no step."""
