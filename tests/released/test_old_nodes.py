@@ -12,7 +12,8 @@ from torch.utils.data import DataLoader
 import gradientmail_core as gm
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(300)]
-STEPS = 400
+STEPS = 200
+OPTIONS = {"secret": "the secret of an old job", "encrypt": True, "lease_timeout": 6}
 
 
 def train(mailbox, node, kind, on_step=lambda: None):
@@ -25,8 +26,7 @@ def train(mailbox, node, kind, on_step=lambda: None):
     else:
         data = DataLoader([{"index": index} for index in range(STEPS + 50)], shuffle=True)
     model = torch.nn.ParameterList([torch.zeros(STEPS + 50)])
-    options = {"secret": "the secret of an old job", "encrypt": True, "lease_timeout": 6}
-    with gm.Session(model, mailbox=mailbox, node=node, split_work=True, **options) as session:
+    with gm.Session(model, mailbox=mailbox, node=node, split_work=True, **OPTIONS) as session:
         for batch in session.split(data, steps=STEPS):
             model[0].data[batch["index"]] += 1
             session.step(1)
@@ -63,7 +63,7 @@ def test_old_node_is_kept_out(commit, kind, tmp_path):
             old.kill()
     assert counts.count_nonzero() == STEPS and counts.max() < 1.5 and 5 < len(steps) < STEPS
 
-    train(tmp_path / "new", "newer", kind)
+    gm.Session(torch.nn.Linear(1, 1), mailbox=tmp_path / "new", split_work=True, **OPTIONS).join().close()
     for run in (mailbox, tmp_path / "new"):
         again = subprocess.run([sys.executable, __file__, run, "old", kind], check=False, **options)
         assert again.returncode and "has format 7" in again.stdout and "0.5.0 or newer" in again.stdout

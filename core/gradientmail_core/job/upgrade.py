@@ -22,7 +22,7 @@ from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.job_records import Assignment, Job, assignment_key, find_newer_assignment
-from gradientmail_core.protocol.keys import LIVE, MANIFEST, HeartbeatKey, parse_live_key
+from gradientmail_core.protocol.keys import BLOBS, LIVE, MANIFEST, HeartbeatKey, parse_live_key
 from gradientmail_core.protocol.order_records import ORDERS, agree_on_bytes
 from gradientmail_core.protocol.records import JOB_FORMAT, STEPS_FORMAT, Manifest, Origin, digest
 from gradientmail_core.protocol.step_sets import NO_STEPS
@@ -61,11 +61,12 @@ async def _find_running_nodes(host: Host) -> list[str]:
     silence, started_at = MAX_LATE_HEARTBEATS * host.timeouts.heartbeat_interval, host.clock.now()
     first: set[str] | None = None
     while True:
-        listed = {entry: parse_live_key(entry.key) for entry in await list_all(host.mailbox, LIVE)}
+        entries = [*await list_all(host.mailbox, LIVE), *await list_all(host.mailbox, BLOBS)]
+        listed = {entry: parse_live_key(entry.key) for entry in entries}
         beats = sorted((key for key in listed.values() if isinstance(key, HeartbeatKey)), key=lambda key: key.number)
         states = {key.node: key.state for key in beats if key.node != host.node}
         nodes = sorted(node for node, state in states.items() if state not in ("j", "x"))
-        # Snapshots and commits stand in for heartbeats. This node's own heartbeat shows the store's time.
+        # Snapshots and committed payloads stand in for heartbeats. This node's own heartbeat shows the store's time.
         signs = [entry for entry, key in listed.items() if not isinstance(key, HeartbeatKey) or key.node in nodes]
         now, last = (max((entry.modified or 0.0 for entry in some), default=0.0) for some in (listed, signs))
         waited = host.clock.now() - started_at

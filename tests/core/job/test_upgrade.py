@@ -15,7 +15,7 @@ from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.job.upgrade import convert_orders, upgrade_job
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job, find_newer_assignment
-from gradientmail_core.protocol.keys import HeartbeatKey, SnapshotKey
+from gradientmail_core.protocol.keys import HeartbeatKey, SnapshotKey, blob_key
 from gradientmail_core.protocol.order_records import agree_on_bytes
 from gradientmail_core.session.signed_objects import protect_mailbox
 from tests.core.session.migration.test_conversion import read_all
@@ -108,20 +108,23 @@ async def test_member_follows_an_upgrade_but_cannot_make_it(open_job, clock):
     assert (await find_run(guest)).manifest.format == 7
 
 
-@pytest.mark.parametrize("sign", [HeartbeatKey("old", 1, "t", 0, "1" * 16), SnapshotKey(99, "old"), None])
+@pytest.mark.parametrize(
+    "sign",
+    [HeartbeatKey("old", 1, "t", 0, "1" * 16).path, SnapshotKey(99, "old").path, blob_key(99, "old", "1" * 64), None],
+)
 async def test_only_a_silent_old_node_allows_the_upgrade(open_job, clock, sign):
     host = await open_job(Store())
     await host.mailbox.put(HeartbeatKey("old", 0, "t", 0, "1" * 16).path, b"{}")
     before, upgrading = await read_all(host.mailbox), asyncio.ensure_future(upgrade(host))
     await clock.sleep(2 * host.timeouts.heartbeat_interval)
-    await host.mailbox.put((sign or HeartbeatKey("joining", 0, "j", 0, "2" * 16)).path, b"{}")
+    await host.mailbox.put(sign or HeartbeatKey("joining", 0, "j", 0, "2" * 16).path, b"{}")
     if sign is None:
         await upgrading
         assert (await find_run(host)).manifest.format == 7
     else:
         with pytest.raises(RunMismatch, match="still runs on old"):
             await upgrading
-        assert await read_all(host.mailbox) == before | {sign.path: b"{}"}
+        assert await read_all(host.mailbox) == before | {sign: b"{}"}
 
 
 async def test_orders_keep_their_types_and_a_begun_stream_stays_undivided(open_job, clock):
