@@ -11,19 +11,34 @@ import json
 from itertools import product
 from pathlib import Path
 
-from gradientmail_core.sim.settings_search import PlanRequest, search_settings, simulate_default
+from gradientmail_core import DiLoCo
+from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
+from gradientmail_core.sim.settings_search import LEAST_USEFUL_SHARE, Estimate, PlanRequest, simulate, simulate_default
 
 PARAMETERS = (124_000_000, 1_100_000_000, 7_000_000_000)
 MEGABITS = (50, 200, 1000)
 STEPS = 100_000
 """In the middle of so many steps, the interval has stopped growing."""
+DELTA_CODECS = ("INT2", "INT4")
+"""The shortest formats that didn't raise the loss of small trainings."""
+
+
+def _search_interval(request: PlanRequest, interval: int) -> Estimate:
+    """Return the useful settings with the shortest formats. If there are none, the most useful ones."""
+    tried: list[Estimate] = []
+    for delta_codec, quorum_size in product(DELTA_CODECS, (1, request.nodes)):
+        settings = DiLoCo(sync_every=interval, delta_codec=delta_codec, quorum_size=quorum_size)
+        tried.append(simulate(request, settings.format_arguments(), settings))
+        if tried[-1].useful_share >= LEAST_USEFUL_SHARE:
+            break
+    return max(tried, key=lambda estimate: estimate.useful_share)
 
 
 def measure(parameters: int, megabits: int, nodes: int, step_seconds: float) -> dict[str, float]:
     """Simulate a case without settings, and search for the useful fixed settings with the least traffic."""
     request = PlanRequest(parameters, nodes, megabits * 1e6 / 8, step_seconds=step_seconds, steps=STEPS)
     chosen = simulate_default(request)
-    best = next(search_settings(request, chosen))
+    best = _search_interval(request, max(LONGEST_INTERVAL, chosen.interval))
     # Settings that the connection can't keep up with skip merges. That is no saving, because loss comes first.
     skipping = max(best.interval / best.settings.sync_every, 1.0)
     return {

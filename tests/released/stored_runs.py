@@ -8,7 +8,6 @@ from pathlib import Path
 from safetensors import safe_open
 
 from gradientmail_core.cli.main import run_command
-from gradientmail_core.tensors.payload import encode_tensors
 
 RUNS = Path(__file__).parent / "runs"
 TAPE = "c57d8d8"
@@ -42,9 +41,16 @@ def export(mailbox, **options):
 def hash_export(path: Path, *, with_metadata: bool = True) -> str:
     """Return the digest of a file's tensors and metadata, in a fixed order. The safetensors package has none."""
     with safe_open(path, "numpy") as file:
-        arrays = {name: file.get_tensor(name) for name in sorted(file.keys())}
         metadata = file.metadata() if with_metadata else {}
-        return hashlib.sha256(encode_tensors(arrays, dict(sorted(metadata.items())))).hexdigest()
+        data = b""
+        header: dict[str, object] = {"__metadata__": dict(sorted(metadata.items()))} if metadata else {}
+        for name in sorted(file.keys()):
+            array, dtype = file.get_tensor(name), file.get_slice(name).get_dtype()
+            header[name] = {"dtype": dtype, "shape": array.shape, "data_offsets": [len(data), len(data) + array.nbytes]}
+            data += array.tobytes()
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-(8 + len(text)) % 64)
+    return hashlib.sha256(len(text).to_bytes(8, "little") + text + data).hexdigest()
 
 
 def migrate(mailbox, *options):

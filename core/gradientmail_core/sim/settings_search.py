@@ -1,17 +1,16 @@
-"""Simulates what a run without ``split_work`` would choose, and searches for fixed settings that do better.
+"""Simulates what a run without ``split_work`` would choose, or how it does with given settings.
 
 Times and traffic come from the library's own nodes on simulated time.
 """
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
-from itertools import product
 from typing import Literal
 
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, choose_interval
+from gradientmail_core.algorithms.merge_interval import choose_interval
 from gradientmail_core.algorithms.settings_json import change_setting
 from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices
@@ -34,9 +33,6 @@ MAX_SIMULATED_NODES, MAX_SIMULATED_FRAGMENTS = 32, 8
 LEAST_USEFUL_SHARE = 0.95
 LEASE_SECONDS = Timeouts().lease
 
-SHORTER_INTERVALS = (200, 100, 50, 20)
-DELTA_CODECS = ("INT2", "INT4")
-"""The shortest formats that didn't raise the loss of small trainings."""
 INTERVAL_TOLERANCE = 1.25
 
 USUAL_LATENCY = 0.03
@@ -232,29 +228,6 @@ def _continue_from(first_step: int, settings: DiLoCo) -> DiLoCo:
 def simulate_default(request: PlanRequest) -> Estimate:
     """Simulate a run that has no setting but its budget."""
     return simulate(request, CHOSEN, DiLoCo(max_cost=request.max_cost))
-
-
-def search_settings(request: PlanRequest, chosen: Estimate) -> Iterator[Estimate]:
-    """Yield the best fixed settings for each interval, the cheapest first, until the connection can't keep up.
-
-    No interval is longer than studies support, unless that of the ``chosen`` settings had to be.
-    """
-    for interval in (max(LONGEST_INTERVAL, chosen.interval), *SHORTER_INTERVALS):
-        best = _search_interval(request, interval)
-        yield best
-        if best.interval > INTERVAL_TOLERANCE * min(interval, LONGEST_INTERVAL):
-            return
-
-
-def _search_interval(request: PlanRequest, interval: int) -> Estimate:
-    """Return the useful settings with the shortest formats. If there are none, the most useful ones."""
-    tried: list[Estimate] = []
-    for delta_codec, quorum_size in product(DELTA_CODECS, (1, request.nodes)):
-        settings = DiLoCo(sync_every=interval, delta_codec=delta_codec, quorum_size=quorum_size)
-        tried.append(simulate(request, settings.format_arguments(), settings))
-        if tried[-1].useful_share >= LEAST_USEFUL_SHARE or request.mtbf is not None:  # no format prevents crashes
-            break
-    return max(tried, key=lambda estimate: estimate.useful_share)
 
 
 def make_code(request: PlanRequest) -> str:

@@ -22,7 +22,6 @@ from functools import cache
 from typing import TypeAlias
 
 import numpy as np
-from numpy.typing import NDArray
 
 from gradientmail_core import large_arrays
 from gradientmail_core.errors import ConfigurationError
@@ -38,12 +37,6 @@ MAX_HEADER_BYTES = 16 * 2**20
 ALIGNMENT = 64
 PLACEHOLDER_DIGEST = "0" * 64
 SURROGATE = re.compile("[\ud800-\udfff]")
-
-NUMPY_DTYPES = {
-    "float64": "F64", "float32": "F32", "float16": "F16", "int64": "I64", "int32": "I32", "int16": "I16", "int8": "I8",
-    "uint64": "U64", "uint32": "U32", "uint16": "U16", "uint8": "U8", "bool": "BOOL",
-}  # fmt: skip
-"""The safetensors dtype for each numpy dtype that :func:`encode_tensors` accepts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,32 +165,10 @@ def max_payload_bytes(layout: FragmentLayout, codec: Codec) -> int:
     return max_header_bytes(entries) + _data_bytes(entries)
 
 
-def encode_tensors(arrays: Mapping[str, NDArray[np.generic]], metadata: Mapping[str, str]) -> bytearray:
-    """Return a safetensors file with these arrays.
-
-    Raises :class:`ConfigurationError` for dtypes that are not in :data:`NUMPY_DTYPES`.
-    """
-    for name, array in arrays.items():
-        if array.dtype.name not in NUMPY_DTYPES:
-            raise ConfigurationError(f"Tensor {name!r} has dtype {array.dtype.name}.", "Convert it to float32 first.")
-    entries = tuple(_place_entries([(name, NUMPY_DTYPES[a.dtype.name], a.shape) for name, a in arrays.items()], arrays))
-    header = _encode_header(entries, metadata)
-    body = bytearray(len(header) + _data_bytes(entries))
-    body[: len(header)] = header
-    data = np.frombuffer(memoryview(body)[len(header) :], np.uint8)
-    for entry, array in zip(entries, arrays.values(), strict=True):
-        little = np.ascontiguousarray(array, array.dtype.newbyteorder("<"))
-        data[entry.begin : entry.end] = little.reshape(-1).view(np.uint8)
-    return body
-
-
-def _place_entries(
-    named: Sequence[tuple[str, str, tuple[int, ...]]], arrays: Mapping[str, NDArray[np.generic]] | None = None
-) -> Iterator[TensorEntry]:
+def _place_entries(named: Sequence[tuple[str, str, tuple[int, ...]]]) -> Iterator[TensorEntry]:
     begin = 0
     for name, dtype, shape in named:
-        width = ELEMENT_BYTES[dtype] if arrays is None else arrays[name].dtype.itemsize
-        end = begin + width * math.prod(shape)
+        end = begin + ELEMENT_BYTES[dtype] * math.prod(shape)
         yield TensorEntry(name, dtype, shape, begin, end)
         begin = end
 

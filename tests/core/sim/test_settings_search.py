@@ -18,7 +18,6 @@ from gradientmail_core.sim.settings_search import (
     make_code,
     make_fleet,
     make_steady_fleet,
-    search_settings,
     simulate,
     simulate_default,
 )
@@ -84,13 +83,6 @@ def test_payload_sizes_depend_on_the_formats() -> None:
     assert measure_bits(delta_codec="BF16", commit_codec=None) == pytest.approx(16 + 32, rel=0.2)
     assert measure_bits() == pytest.approx(8 + 8, rel=0.2)
     assert measure_bits(bandwidth=5e7) == pytest.approx(2 + 2, rel=0.2)
-
-
-def test_search_ends_at_the_limit_of_the_connection() -> None:
-    request = replace(SMALL, bandwidth=4e5)
-    chosen = simulate_default(request)
-    found = list(search_settings(request, chosen))
-    assert found[0].settings.sync_every >= 500 and found[-1].settings.sync_every > 20
 
 
 def test_crashes_reduce_useful_time() -> None:

@@ -20,7 +20,6 @@ from gradientmail_core.tensors.payload import (
     Malformed,
     Payload,
     encode_payload,
-    encode_tensors,
     max_payload_bytes,
     parse_payload,
     read_metadata,
@@ -219,23 +218,3 @@ def test_payload_parts_are_views():
     out = np.empty(5, np.float32)
     F32.decode(payload.parts, 2 * BLOCK, 2 * BLOCK + 5, out)
     assert np.array_equal(out, values[2 * BLOCK :]) and not payload.parts[0].flags.owndata
-
-
-def test_safetensors_reads_encoded_tensors():
-    arrays = {
-        "w": np.arange(6, dtype=np.float32).reshape(2, 3).T,
-        "step": np.array(7, np.int64),
-        "mask": np.array([True, False]),
-        "big": np.arange(3, dtype=">f8"),
-        "empty": np.zeros((0, 2), np.float16),
-    }
-    body = bytes(encode_tensors(arrays, {"format": "pt"}))
-    loaded = safetensors.numpy.load(body)
-    assert loaded.keys() == arrays.keys()
-    assert all(
-        np.array_equal(loaded[name], array) and loaded[name].shape == array.shape for name, array in arrays.items()
-    )
-    assert read_metadata(body) == {"format": "pt"}
-    assert safetensors.torch.load(body)["step"].item() == 7
-    with pytest.raises(ConfigurationError, match="complex128"):
-        encode_tensors({"z": np.zeros(1, np.complex128)}, {})
