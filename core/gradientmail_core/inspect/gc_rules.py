@@ -341,7 +341,7 @@ def _find_old_heartbeats(contents: MailboxContents, lease_timeout: float) -> Ite
             heartbeats[key.node].append((key, entry))
     for node, items in heartbeats.items():
         items.sort(key=lambda item: item[0].number)
-        is_gone = not contents.nodes[node].is_alive(MAX_JOINING_LEASES * lease_timeout)
+        is_gone = node not in contents.nodes or not contents.nodes[node].is_alive(MAX_JOINING_LEASES * lease_timeout)
         yield from (("heartbeats", entry) for _, entry in (items if is_gone else items[:-HEARTBEATS_KEPT]))
 
 
