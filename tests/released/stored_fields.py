@@ -23,6 +23,7 @@ from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.once import Once
+from gradientmail_core.session.shared_evaluations import RATES
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.kernels import checksum
 from gradientmail_core.tensors.schema import ROLES, FragmentLayout, Piece
@@ -226,6 +227,7 @@ def write_format_6():
 
 
 def write_format_7():
+    yield f"result.calls.hook may be {RATES}"
     with tempfile.TemporaryDirectory() as folder:
         mailbox = unpack("387cbfd", "job-plain", Path(folder)) / "run"
         job_program.train("plain", mailbox, "new", lambda *batch: None, callbacks=())
