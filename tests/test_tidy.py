@@ -18,6 +18,7 @@ LIBRARY = (CORE, *PLUGINS)
 MUTABLE_DATACLASSES = {
     "SimulatedGossipNode": "a simulated process, which starts, fails and restarts",
     "SimulatedNode": "a simulated process, which starts, fails and restarts",
+    "SimulatedProcess": "a simulated process, which starts, fails and restarts",
     "Traffic": "counters of one simulated connection",
     "RoundState": "a node's view of an open round, replaced with each commit",
     "RunView": "a node's view of the run, written only by the engine's thread",

@@ -4,23 +4,14 @@ All nodes minimize the same noisy quadratic function. If a fault made the run di
 from its minimum.
 """
 
-import asyncio
-import random
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import numpy as np
 
 from gradientmail_core.algorithms.gossip import FactoredGossip
-from gradientmail_core.engine.run import Host
-from gradientmail_core.events import Event
-from gradientmail_core.gossip.learner import GossipLearner, OuterStep
+from gradientmail_core.gossip.learner import GossipLearner
 from gradientmail_core.gossip.node import GossipNode
-from gradientmail_core.mailbox.base import Mailbox
-from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.node import WAIT_POLL_SECONDS, SimulatedProcess, ToyModel
-from gradientmail_core.sim.virtual_time import VirtualClock
 from gradientmail_core.tensors.model import FlatArray
 
 
@@ -55,39 +46,15 @@ class NoisyQuadratic(ToyModel):
 class SimulatedGossipNode(SimulatedProcess):
     """A gossip node in a simulation. ``step_seconds`` and ``paused`` may be changed while it runs."""
 
-    name: str
-    mailbox: Mailbox
     settings: FactoredGossip
-    clock: VirtualClock
-    seed: int
-    steps: int
-    step_seconds: float = 0.1
-    tokens: int = 8
-    min_nodes: int = 1
-    timeouts: Timeouts = field(default_factory=Timeouts)
     model: ToyModel = field(default_factory=NoisyQuadratic)
     close_timeout: float = 60.0
-    events: list[tuple[float, Event]] = field(default_factory=list)
-    on_event: Callable[[Event], None] = lambda event: None
-    on_outer_step: Callable[[OuterStep], None] = lambda outer_step: None
-    paused: bool = False
-    stall_seconds: float = 0.0
     engine: GossipNode | None = None
     learner: GossipLearner | None = None
-    task: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
         """Join the run, train ``steps`` steps and leave, like a session."""
-        host = Host(
-            node=self.name,
-            incarnation=self.incarnation,
-            mailbox=RetryingMailbox(self.mailbox, self.clock, random.Random(self.seed + 1), self._emit),
-            clock=self.clock,
-            random=random.Random(self.seed),
-            timeouts=self.timeouts,
-            emit=self._emit,
-        )
-        self.engine = engine = GossipNode(host, self.settings, min_nodes=self.min_nodes)
+        self.engine = engine = GossipNode(self._make_host(), self.settings, min_nodes=self.min_nodes)
         try:
             learner = await self._join(engine)
             await self._train(engine, learner)
@@ -109,7 +76,7 @@ class SimulatedGossipNode(SimulatedProcess):
             joined,
             on_round_start=engine.begin_round,
             on_round_end=engine.exchange_gradients,
-            on_outer_step=self._on_applied,
+            on_outer_step=engine.report_outer_step,
         )
         engine.start(learner, lambda failure: None)
         learner.start_first_round()
@@ -132,12 +99,3 @@ class SimulatedGossipNode(SimulatedProcess):
         await self._wait_until(engine, lambda: not learner.outstanding, self.close_timeout)
         await engine.leave(self.timeouts.lease)
         learner.load_newest()
-
-    def _on_applied(self, outer_step: OuterStep) -> None:
-        assert self.engine is not None
-        self.engine.report_outer_step(outer_step)
-        self.on_outer_step(outer_step)
-
-    def _emit(self, event: Event) -> None:
-        self.events.append((self.clock.now(), event))
-        self.on_event(event)

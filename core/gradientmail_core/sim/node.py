@@ -14,6 +14,7 @@ import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+from gradientmail_core.algorithms.settings_json import AlgorithmSettings
 from gradientmail_core.diloco.aligner import AlignmentPolicy
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
@@ -122,16 +123,30 @@ class TrainedStep:
     scaling: Scaling = UNSCALED
 
 
+@dataclass
 class SimulatedProcess:
     """What the simulated nodes of all algorithms do alike."""
 
     __slots__: ClassVar[tuple[str, ...]]
+    name: str
+    mailbox: Mailbox
+    settings: AlgorithmSettings
     clock: VirtualClock
     seed: int
-    model: ToyModel
-    stall_seconds: float
-    learner: LearnerInterface | None
-    task: asyncio.Task[None] | None
+    steps: int
+    step_seconds: float = 0.1
+    tokens: int = 8
+    min_nodes: int = 1
+    timeouts: Timeouts = field(default_factory=Timeouts)
+    model: ToyModel = field(default_factory=ToyModel)
+    events: list[tuple[float, Event]] = field(default_factory=list)
+    on_event: Callable[[Event], None] = lambda event: None
+    policy: RetryPolicy = field(default_factory=RetryPolicy)
+    paused: bool = False
+    records_events: bool = True
+    stall_seconds: float = 0.0
+    task: asyncio.Task[None] | None = None
+    learner: LearnerInterface | None = None
 
     async def run(self) -> None:
         raise NotImplementedError
@@ -140,6 +155,12 @@ class SimulatedProcess:
     def incarnation(self) -> str:
         """The process's random ID, derived from ``seed``."""
         return f"{random.Random(self.seed).getrandbits(64):016x}"
+
+    @property
+    def failure(self) -> BaseException | None:
+        """The exception that ended the process, if any. A killed process has none."""
+        task = self.task
+        return None if task is None or not task.done() or task.cancelled() else task.exception()
 
     def launch(self) -> Self:
         """Start the node's process and return this node."""
@@ -152,6 +173,22 @@ class SimulatedProcess:
         if self.task is not None:
             self.task.cancel()
             await asyncio.gather(self.task, return_exceptions=True)
+
+    def _make_host(self) -> Host:
+        return Host(
+            node=self.name,
+            incarnation=self.incarnation,
+            mailbox=RetryingMailbox(self.mailbox, self.clock, random.Random(self.seed + 1), self._emit, self.policy),
+            clock=self.clock,
+            random=random.Random(self.seed),
+            timeouts=self.timeouts,
+            emit=self._emit,
+        )
+
+    def _emit(self, event: Event) -> None:
+        if self.records_events:
+            self.events.append((self.clock.now(), event))
+        self.on_event(event)
 
     async def _wait_until(self, engine: NodeBase[Any], done: Callable[[], bool], timeout: float = math.inf) -> None:
         assert self.learner is not None
@@ -180,46 +217,29 @@ class SimulatedNode(SimulatedProcess):
     each step of the job is then a stride, and its loader draws so many ``prefetched`` ones in advance.
     """
 
-    name: str
-    mailbox: Mailbox
     settings: DiLoCo
-    clock: VirtualClock
-    seed: int
-    steps: int
-    step_seconds: float = 0.1
-    tokens: int = 8
     stride: int = 1
     prices: Prices = OWN_STORE
     scale: float = 1.0
     has_free_requests: bool = False
     trains_on_cpu: bool = False
-    min_nodes: int = 1
     role: Role = "both"
     syncer: str | None = None
-    timeouts: Timeouts = field(default_factory=Timeouts)
-    model: ToyModel = field(default_factory=ToyModel)
-    events: list[tuple[float, Event]] = field(default_factory=list)
-    on_event: Callable[[Event], None] = lambda event: None
     on_commit: Callable[[LoadedCommit], None] = lambda commit: None
     on_snapshot: Callable[[Snapshot], None] = lambda snapshot: None
-    policy: RetryPolicy = field(default_factory=RetryPolicy)
-    paused: bool = False
     uploader: PayloadUploader = field(default_factory=PayloadUploader)
     ends_at: float | None = None
     handover: Handover | None = None
     expects_preemption: bool = True
-    records_events: bool = True
     job: Job | None = None
     script: Script | None = None
     evaluating: ScriptProcess | None = None
     prefetched: int = 0
     rest_seconds: float = WAIT_POLL_SECONDS
     on_job_step: Callable[[TrainedStep], None] = lambda step: None
-    stall_seconds: float = 0.0
     started_at: float | None = None
     engine: Node | None = None
     learner: Learner | None = None
-    task: asyncio.Task[None] | None = None
     _writer: HandoverWriter | None = None
     _finished_step_seconds: float = 0.0
     _running_step: tuple[float, float] = (0.0, 0.0)  # its start and its duration
@@ -243,12 +263,6 @@ class SimulatedNode(SimulatedProcess):
         return start + (self.learner.state.local_step if self.learner is not None else 0)
 
     @property
-    def failure(self) -> BaseException | None:
-        """The exception that ended the process, if any. A killed process has none."""
-        task = self.task
-        return None if task is None or not task.done() or task.cancelled() else task.exception()
-
-    @property
     def has_left(self) -> bool:
         """Whether the process ended normally: neither killed nor by an exception."""
         task = self.task
@@ -261,14 +275,8 @@ class SimulatedNode(SimulatedProcess):
 
     async def run(self) -> None:
         """Join the run, train ``steps`` steps and leave, like a session."""
-        host = Host(
-            node=self.name,
-            incarnation=self.incarnation,
-            mailbox=RetryingMailbox(self.mailbox, self.clock, random.Random(self.seed + 1), self._emit, self.policy),
-            clock=self.clock,
-            random=random.Random(self.seed),
-            timeouts=self.timeouts,
-            emit=self._emit,
+        host = replace(
+            self._make_host(),
             uploader=self.uploader,
             prices=self.prices,
             scale=self.scale,
@@ -301,7 +309,7 @@ class SimulatedNode(SimulatedProcess):
             overlap_steps=engine.settings.overlap_steps,
             policy=AlignmentPolicy.from_settings(self.settings, splits_work=self.job is not None),
             publish=self._on_publish,
-            on_aligned=self._on_applied,
+            on_aligned=lambda commit: self.on_commit(commit),
             on_tokens_accounted=self._emit,
             count_live_learners=lambda: engine.live_learners,
             request_restore=engine.request_restore,
@@ -425,14 +433,6 @@ class SimulatedNode(SimulatedProcess):
         assert self.engine is not None
         self.on_snapshot(snapshot)
         self.engine.publish(snapshot)
-
-    def _on_applied(self, commit: LoadedCommit) -> None:
-        self.on_commit(commit)
-
-    def _emit(self, event: Event) -> None:
-        if self.records_events:
-            self.events.append((self.clock.now(), event))
-        self.on_event(event)
 
 
 def _retrieve_exception(task: asyncio.Task[None]) -> None:

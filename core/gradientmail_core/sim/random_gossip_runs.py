@@ -14,7 +14,7 @@ import asyncio
 import hashlib
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Literal, TypeAlias, assert_never
 
 import numpy as np
@@ -25,15 +25,15 @@ from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.events import Event, GossipRoundFinished
 from gradientmail_core.gossip.garbage_collection import find_kept_means
 from gradientmail_core.gossip.roster import ROUNDS_PER_GLOBAL_MEAN, GossipListing
-from gradientmail_core.mailbox.memory import MemoryMailbox
 from gradientmail_core.protocol.gossip_records import GOSSIP, MeanKey, RosterKey, ShareKey, parse_gossip_key, parse_mean
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.records import Manifest, parse_manifest
 from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.sim.cluster import Cluster
 from gradientmail_core.sim.gossip_node import NoisyQuadratic, SimulatedGossipNode
 from gradientmail_core.sim.random_runs import RunResult
-from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
+from gradientmail_core.sim.store import NetworkConditions, SharedStore, SimulatedStore
 from gradientmail_core.sim.virtual_time import Deadlock, VirtualClock, VirtualLoop, run_virtually
 
 LEASE_SECONDS = 6.0
@@ -134,21 +134,16 @@ def trace_scenario(scenario: Scenario, print_line: Callable[[str], None]) -> Run
     return run_virtually(lambda loop: RandomGossipRun(loop, scenario, print_line).run())
 
 
-class RandomGossipRun:
+class RandomGossipRun(Cluster[SimulatedGossipNode]):
     """A running simulation of a scenario. ``print_line`` is called for every event."""
 
     def __init__(
         self, loop: VirtualLoop, scenario: Scenario, print_line: Callable[[str], None] = lambda line: None
     ) -> None:
-        self._loop = loop
+        super().__init__(loop, SharedStore("gossip"))
         self._scenario = scenario
         self._print_line = print_line
         self._random = random.Random(scenario.seed + 1)
-        self._shared = MemoryMailbox("gossip")
-        self._stores: dict[int, SimulatedStore] = {}
-        self._nodes: dict[int, SimulatedGossipNode] = {}
-        self._process_count = 0
-        self._faults_ended = False
         self._violations: list[str] = []
 
     async def run(self) -> RunResult:
@@ -157,8 +152,8 @@ class RandomGossipRun:
         tasks += [asyncio.ensure_future(self._inject_fault(fault)) for fault in self._scenario.faults]
         checks = asyncio.ensure_future(self._check_periodically())
         await asyncio.gather(*tasks)
-        await asyncio.sleep(max(FAULT_SECONDS - self._loop.time(), 0.0))
-        self._end_faults()
+        await asyncio.sleep(max(FAULT_SECONDS - self.loop.time(), 0.0))
+        self._end_faults(self._scenario.network)
         await self._check_recovery()
         await self._shut_down()
         checks.cancel()
@@ -167,41 +162,33 @@ class RandomGossipRun:
             seed=self._scenario.seed,
             violations=tuple(self._violations),
             rounds=self._latest_round(),
-            seconds=self._loop.time(),
+            seconds=self.loop.time(),
             digest=self._parameter_digest(),
         )
 
     def _parameter_digest(self) -> str:
         """A digest of all nodes' parameters."""
         digest = hashlib.sha256()
-        for _, node in sorted(self._nodes.items()):
+        for _, node in sorted(self.nodes.items()):
             assert isinstance(node.model, NoisyQuadratic)
             digest.update(node.model.flatten().tobytes())
         return digest.hexdigest()
 
     def _latest_round(self) -> int:
-        return max((node.learner.state.round for node in self._nodes.values() if node.learner is not None), default=0)
+        return max((node.learner.state.round for node in self.nodes.values() if node.learner is not None), default=0)
 
     def _report_violation(self, violation: str) -> None:
         if violation not in self._violations:
             self._violations.append(violation)
 
-    def _live_nodes(self) -> list[SimulatedGossipNode]:
-        return [node for node in self._nodes.values() if node.task is not None and not node.task.done()]
-
-    async def _join(self, number: int, at: float) -> None:
-        await asyncio.sleep(at)
-        self._launch(number)
-
-    def _launch(self, number: int) -> None:
-        self._process_count += 1
-        seed = self._scenario.seed * 1000 + self._process_count
-        clock = VirtualClock(self._loop, offset=number * 1e5, rate=self._scenario.clock_rates[number])
-        store = SimulatedStore(self._shared, clock, seed, self._scenario.network)
-        store.is_online = number not in self._stores or self._stores[number].is_online
+    def launch(self, number: int) -> None:
+        self.process_count += 1
+        seed = self._scenario.seed * 1000 + self.process_count
+        clock = VirtualClock(self.loop, offset=number * 1e5, rate=self._scenario.clock_rates[number])
+        store = SimulatedStore(self.shared, clock, seed, self._scenario.network)
         if self._faults_ended:
-            store.network = _without_faults(store.network)
-        self._stores[number] = store
+            store.network = store.network.without_faults()
+        self.set_connection(number, store)
         node = SimulatedGossipNode(
             f"node-{number}",
             store,
@@ -214,10 +201,10 @@ class RandomGossipRun:
             model=NoisyQuadratic(elements=8, sigma=0.05),
         )
         node.on_event = lambda event: self._on_event(node, event)
-        self._nodes[number] = node.launch()
+        self.nodes[number] = node.launch()
 
     def _on_event(self, node: SimulatedGossipNode, event: Event) -> None:
-        self._print_line(f"{self._loop.time():8.2f} {node.name} {event}")
+        self._print_line(f"{self.loop.time():8.2f} {node.name} {event}")
         settings = self._scenario.settings
         if (
             isinstance(event, GossipRoundFinished)
@@ -235,45 +222,15 @@ class RandomGossipRun:
             case "freeze":
                 await self._freeze(fault.node, seconds)
             case "partition":
-                await self._disconnect([fault.node] if fault.node in self._stores else [], seconds)
+                await self._outage([fault.node] if fault.node in self.stores else [], seconds)
             case "outage":
-                await self._disconnect(list(self._stores), seconds)
+                await self._outage(list(self.stores), seconds)
             case "hang":
                 await self._hang_trainer(fault.node, seconds)
             case "garbage":
                 await self._write_garbage()
             case _:
                 assert_never(fault.kind)
-
-    async def _kill(self, number: int, down: float | None) -> None:
-        if number in self._nodes:
-            await self._nodes[number].kill()
-            if down is not None:
-                await asyncio.sleep(down)
-                task = self._nodes[number].task
-                if task is None or task.done():
-                    self._launch(number)
-
-    async def _freeze(self, number: int, seconds: float) -> None:
-        if number in self._nodes:
-            clock = self._nodes[number].clock
-            clock.freeze()
-            await asyncio.sleep(seconds)
-            clock.thaw()
-
-    async def _disconnect(self, numbers: list[int], seconds: float) -> None:
-        for number in numbers:
-            self._stores[number].is_online = False
-        await asyncio.sleep(seconds)
-        for number in numbers:
-            self._stores[number].is_online = True
-
-    async def _hang_trainer(self, number: int, seconds: float) -> None:
-        if number in self._nodes:
-            node = self._nodes[number]
-            node.paused = True
-            await asyncio.sleep(seconds)
-            node.paused = False
 
     async def _write_garbage(self) -> None:
         """Write garbage to a key of the current round, a later one or one far ahead."""
@@ -288,25 +245,13 @@ class RandomGossipRun:
                 ShareKey(round, "mix2", 0, "node-0"),
             )
         )
-        await self._shared.create(key.path, b"not a record")
-
-    def _end_faults(self) -> None:
-        """End all faults. If no node is running, restart one."""
-        self._faults_ended = True
-        for store in self._stores.values():
-            store.is_online = True
-            store.network = _without_faults(store.network)
-        for node in self._nodes.values():
-            node.clock.thaw()
-            node.paused = False
-        if not self._live_nodes():
-            self._launch(0)
+        await self.shared.create(key.path, b"not a record")
 
     async def _check_recovery(self) -> None:
         await asyncio.sleep(RECOVERY_SECONDS / 2)
-        rounds = {node.name: _count_rounds(node) for node in self._live_nodes()}
+        rounds = {node.name: _count_rounds(node) for node in self.live_nodes()}
         await asyncio.sleep(RECOVERY_SECONDS / 2)
-        for node in self._live_nodes():
+        for node in self.live_nodes():
             if _count_rounds(node) <= rounds.get(node.name, 0):
                 self._report_violation(f"{node.name} finished no round in {RECOVERY_SECONDS / 2:.0f} s without faults")
             if not self._scenario.settings.is_blocking and node.stall_seconds > 0:
@@ -319,17 +264,16 @@ class RandomGossipRun:
 
     async def _shut_down(self) -> None:
         """Let all nodes finish training and leave."""
-        for node in self._live_nodes():
+        for node in self.live_nodes():
             node.steps = 0
-        tasks = [node.task for node in self._live_nodes() if node.task is not None]
+        tasks = [node.task for node in self.live_nodes() if node.task is not None]
         done, pending = await asyncio.wait(tasks, timeout=DEADLINE_SECONDS)
         for task in pending:
             self._report_violation("a node did not leave")
             task.cancel()
-        for node in self._nodes.values():
-            failed = node.task is not None and node.task in done and not node.task.cancelled()
-            if failed and node.task is not None and node.task.exception() is not None:
-                self._report_violation(f"{node.name} failed: {node.task.exception()!r}")
+        for node in self.nodes.values():
+            if node.task in done and node.failure is not None:
+                self._report_violation(f"{node.name} failed: {node.failure!r}")
 
     async def _check_periodically(self) -> None:
         while True:
@@ -338,20 +282,20 @@ class RandomGossipRun:
 
     async def _check_means(self) -> None:
         """Check that the two latest means of every fragment and the initial parameters can be read."""
-        body = await self._shared.get(MANIFEST)
+        body = await self.shared.get(MANIFEST)
         if body is None:
             return
         manifest = parse_manifest(body)
         assert isinstance(manifest, Manifest), manifest
         keys = [key for entry in await self._list_keys(GOSSIP) if (key := parse_gossip_key(entry)) is not None]
         for key in find_kept_means(GossipListing(tuple(keys)), len(manifest.plan)):
-            record = parse_mean(await self._shared.get(key.path) or b"", manifest.run, key)
+            record = parse_mean(await self.shared.get(key.path) or b"", manifest.run, key)
             if isinstance(record, Rejected):
                 continue
-            if await self._shared.get(record.payload.key) is None:
+            if await self.shared.get(record.payload.key) is None:
                 self._report_violation(f"fragment {key.fragment} misses a payload of its two latest means")
         for section in manifest.parameters:
-            if await self._shared.get(section.key) is None:
+            if await self.shared.get(section.key) is None:
                 self._report_violation("the initial parameters are missing")
 
     async def _check_size(self) -> None:
@@ -366,12 +310,8 @@ class RandomGossipRun:
             self._report_violation(f"there are {len(payloads)} payloads")
 
     async def _list_keys(self, prefix: str) -> list[str]:
-        return [entry.key async for entry in self._shared.list(prefix)]
+        return [entry.key async for entry in self.shared.list(prefix)]
 
 
 def _count_rounds(node: SimulatedGossipNode) -> int:
     return sum(isinstance(event, GossipRoundFinished) for _, event in node.events)
-
-
-def _without_faults(network: NetworkConditions) -> NetworkConditions:
-    return replace(network, request_lost=0.0, response_lost=0.0, write_delayed=0.0, listing_stale=0.0)

@@ -71,7 +71,6 @@ class RandomRun(SimulatedCluster):
         self._invariants.set_store(self.shared)
         self._print_line = print_line
         self._scenario = scenario
-        self._faults_ended = False
 
     async def run(self) -> RunResult:
         """Start nodes and inject faults, wait for the run to recover, stop all nodes and check the result."""
@@ -80,7 +79,7 @@ class RandomRun(SimulatedCluster):
         self._checks = asyncio.ensure_future(self._invariants.check_periodically())
         await asyncio.gather(*tasks)
         await asyncio.sleep(max(FAULT_SECONDS - self.loop.time(), 0.0))
-        self._end_faults()
+        self._end_faults(self._scenario.network)
         await self._finish()
         self._checks.cancel()
         await self._invariants.check_final_state()
@@ -96,10 +95,6 @@ class RandomRun(SimulatedCluster):
         await self._invariants.check_recovery(self, RECOVERY_SECONDS, self._scenario.full_calm)
         self._checks.cancel()
         await self._shut_down()
-
-    async def _join(self, number: int, at: float) -> None:
-        await asyncio.sleep(at)
-        self.launch(number)
 
     def launch(self, number: int) -> None:
         self.nodes[number] = node = self._make_node(number)
@@ -145,18 +140,6 @@ class RandomRun(SimulatedCluster):
     def _on_event(self, node: SimulatedNode, event: Event) -> None:
         self._print_line(f"{self.loop.time():8.2f} {node.name} {event}")
         self._invariants.on_event(event)
-
-    def _end_faults(self) -> None:
-        """End all faults. If no node is running, restart one."""
-        self._faults_ended = True
-        for number, store in self.stores.items():
-            store.is_online, store.on_next_commit = True, None
-            store.network = self._network_of(number)
-        for node in self.nodes.values():
-            node.clock.thaw()
-            node.paused = False
-        if not self.live_nodes():
-            self.launch(0)
 
     async def _shut_down(self) -> None:
         """Let all nodes finish training and leave."""
