@@ -113,6 +113,46 @@ class Mailbox(Protocol):
         ...
 
 
+class MailboxWrapper:
+    """Passes all calls to ``inner``."""
+
+    def __init__(self, inner: Mailbox) -> None:
+        self._inner = inner
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self._inner!r})"
+
+    @property
+    def url(self) -> str:
+        """The inner mailbox's."""
+        return self._inner.url
+
+    async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
+        """See :meth:`Mailbox.get`."""
+        return await self._inner.get(key, limit=limit)
+
+    async def put(self, key: str, body: Body) -> None:
+        """See :meth:`Mailbox.put`."""
+        await self._inner.put(key, body)
+
+    async def create(self, key: str, body: Body) -> CreateOutcome:
+        """See :meth:`Mailbox.create`."""
+        return await self._inner.create(key, body)
+
+    async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:
+        """See :meth:`Mailbox.list`."""
+        async for entry in self._inner.list(prefix, after=after):
+            yield entry
+
+    async def delete(self, key: str) -> None:
+        """See :meth:`Mailbox.delete`."""
+        await self._inner.delete(key)
+
+    async def close(self) -> None:
+        """Close the inner mailbox."""
+        await self._inner.close()
+
+
 @runtime_checkable
 class SupportsFullListing(Protocol):
     """A mailbox that can return a whole listing at once."""

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper
 from gradientmail_core.mailbox.prices import S3
 
 CounterName: TypeAlias = Literal["gets", "puts", "creates", "lists", "deletes", "bytes_up", "bytes_down"]
@@ -39,27 +39,19 @@ class Usage:
         return Usage(*(getattr(self, name) - getattr(earlier, name) for name in Usage.__slots__))
 
 
-class MeteredMailbox:
+class MeteredMailbox(MailboxWrapper):
     """Counts the requests to ``inner`` as they are sent, because stores also charge for failed ones."""
 
     def __init__(self, inner: Mailbox) -> None:
-        self._inner = inner
+        super().__init__(inner)
         self._usage = Usage()
         self.transferred_bytes = 0
         """Bytes of the uploads and downloads that have succeeded."""
-
-    def __repr__(self) -> str:
-        return f"MeteredMailbox({self._inner!r})"
 
     @property
     def usage(self) -> Usage:
         """The usage so far."""
         return self._usage
-
-    @property
-    def url(self) -> str:
-        """The inner mailbox's."""
-        return self._inner.url
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """See :meth:`Mailbox.get`."""
@@ -96,10 +88,6 @@ class MeteredMailbox:
         """See :meth:`Mailbox.delete`."""
         self._count("deletes")
         await self._inner.delete(key)
-
-    async def close(self) -> None:
-        """Close the inner mailbox."""
-        await self._inner.close()
 
     def _count(self, name: CounterName, amount: int = 1) -> None:
         self._usage = replace(self._usage, **{name: getattr(self._usage, name) + amount})

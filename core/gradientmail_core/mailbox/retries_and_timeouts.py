@@ -25,6 +25,7 @@ from gradientmail_core.mailbox.base import (
     Entry,
     Mailbox,
     MailboxThrottled,
+    MailboxWrapper,
     Page,
     SupportsFullListing,
 )
@@ -131,7 +132,7 @@ def _ignore_error(request: "asyncio.Future[T]") -> None:
         request.exception()
 
 
-class RetryingMailbox:
+class RetryingMailbox(MailboxWrapper):
     """Repeats failed requests to ``inner``. ``emit`` receives :class:`StoreStalled` during a long outage."""
 
     def __init__(
@@ -142,21 +143,13 @@ class RetryingMailbox:
         emit: Callable[[StoreStalled], None] = lambda event: None,
         policy: RetryPolicy | None = None,
     ) -> None:
-        self._inner = inner
+        super().__init__(inner)
         self._clock = clock
         self._policy = policy or RetryPolicy()
         self._budget = RetryBudget(clock, random, self._policy, emit)
         self._downloads, self._uploads = (asyncio.Semaphore(PARALLEL_LARGE_TRANSFERS) for _ in range(2))
         self._first_request_at: float | None = None
         self._has_responded = False
-
-    def __repr__(self) -> str:
-        return f"RetryingMailbox({self._inner!r})"
-
-    @property
-    def url(self) -> str:
-        """The inner mailbox's."""
-        return self._inner.url
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """See :meth:`Mailbox.get`."""

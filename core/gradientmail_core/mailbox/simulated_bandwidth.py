@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 from gradientmail_core.clock import Clock
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, Page
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper, Page
 from gradientmail_core.mailbox.request_counter import LIST_PAGE_SIZE
 
 LIST_ENTRY_BYTES = 300  # approximate size in a listing's XML
@@ -32,23 +32,15 @@ class NetworkLink:
         await self._clock.sleep(latency)
 
 
-class ThrottledMailbox:
+class ThrottledMailbox(MailboxWrapper):
     """Delays requests to ``inner``: ``up`` and ``down`` in bytes per second, ``latency`` in seconds per round trip."""
 
     def __init__(
         self, inner: Mailbox, clock: Clock, *, up: float | None = None, down: float | None = None, latency: float = 0.0
     ) -> None:
-        self._inner = inner
+        super().__init__(inner)
         self._up, self._down = NetworkLink(clock, up), NetworkLink(clock, down)
         self._one_way_latency = latency / 2
-
-    def __repr__(self) -> str:
-        return f"ThrottledMailbox({self._inner!r})"
-
-    @property
-    def url(self) -> str:
-        """The inner mailbox's."""
-        return self._inner.url
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """See :meth:`Mailbox.get`."""
@@ -89,10 +81,6 @@ class ThrottledMailbox:
         await self._up.transfer(0, self._one_way_latency)
         await self._inner.delete(key)
         await self._down.transfer(0, self._one_way_latency)
-
-    async def close(self) -> None:
-        """Close the inner mailbox."""
-        await self._inner.close()
 
     async def _transfer_page(self, page: Page) -> None:
         await self._up.transfer(0, self._one_way_latency)

@@ -13,7 +13,7 @@ from typing import Literal, TypeAlias, TypeVar
 
 from gradientmail_core.clock import Clock
 from gradientmail_core.errors import MailboxUnavailable
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper
 
 T = TypeVar("T")
 
@@ -62,11 +62,11 @@ class Faults:
     slow_seconds: float = 5.0
 
 
-class FaultyMailbox:
+class FaultyMailbox(MailboxWrapper):
     """Calls ``inner`` with random ``faults``. While ``partitioned`` is set, every call fails."""
 
     def __init__(self, inner: Mailbox, clock: Clock, random: random.Random, faults: Faults) -> None:
-        self._inner = inner
+        super().__init__(inner)
         self._clock = clock
         self._random = random
         self._faults = faults
@@ -75,11 +75,6 @@ class FaultyMailbox:
 
     def __repr__(self) -> str:
         return f"FaultyMailbox({self._inner!r}, {self._faults!r})"
-
-    @property
-    def url(self) -> str:
-        """The inner mailbox's."""
-        return self._inner.url
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """See :meth:`Mailbox.get`."""

@@ -1,54 +1,12 @@
 """Wrappers for stores that break a promise of :mod:`gradientmail_core.mailbox.base`, one for each promise."""
 
-from collections.abc import AsyncIterator
-
 from gradientmail_core.clock import Clock
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, check_key
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Mailbox, MailboxWrapper, check_key
 
 SETTLE_SECONDS = 2.0
 
 
-class _MailboxWrapper:
-    """Passes all calls to ``inner``."""
-
-    def __init__(self, inner: Mailbox) -> None:
-        self._inner = inner
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({self._inner!r})"
-
-    @property
-    def url(self) -> str:
-        """The inner mailbox's."""
-        return self._inner.url
-
-    async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
-        """See :meth:`Mailbox.get`."""
-        return await self._inner.get(key, limit=limit)
-
-    async def put(self, key: str, body: Body) -> None:
-        """See :meth:`Mailbox.put`."""
-        await self._inner.put(key, body)
-
-    async def create(self, key: str, body: Body) -> CreateOutcome:
-        """See :meth:`Mailbox.create`."""
-        return await self._inner.create(key, body)
-
-    async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:
-        """See :meth:`Mailbox.list`."""
-        async for entry in self._inner.list(prefix, after=after):
-            yield entry
-
-    async def delete(self, key: str) -> None:
-        """See :meth:`Mailbox.delete`."""
-        await self._inner.delete(key)
-
-    async def close(self) -> None:
-        """Close the inner mailbox."""
-        await self._inner.close()
-
-
-class ReadBackMailbox(_MailboxWrapper):
+class ReadBackMailbox(MailboxWrapper):
     """For stores with the guarantee ``racy``, where several simultaneous creates can succeed.
 
     Each successful create waits :data:`SETTLE_SECONDS`, so that all rivals have written, and then reads the object. It
@@ -69,7 +27,7 @@ class ReadBackMailbox(_MailboxWrapper):
         return CreateOutcome.CREATED if stored == bytes(body) else CreateOutcome.TAKEN
 
 
-class SingleWriterMailbox(_MailboxWrapper):
+class SingleWriterMailbox(MailboxWrapper):
     """For stores with the guarantee ``none``. Only one process of the run may use it to create objects.
 
     It checks whether the object exists and then writes it.
@@ -83,7 +41,7 @@ class SingleWriterMailbox(_MailboxWrapper):
         return CreateOutcome.CREATED
 
 
-class ListBeforeReadMailbox(_MailboxWrapper):
+class ListBeforeReadMailbox(MailboxWrapper):
     """For stores that cache that an object is missing: reads only objects that a listing shows."""
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:

@@ -74,10 +74,10 @@ class S3Mailbox(ObjectMailbox):
         )
 
     @classmethod
-    def from_location(cls, location: S3Location, credential_provider: CredentialProvider | None = None) -> "S3Mailbox":
+    def from_location(cls, location: S3Location) -> "S3Mailbox":
         """The mailbox at a location that was parsed from a URL."""
         mailbox = cls.__new__(cls)
-        mailbox._open(location, credential_provider)
+        mailbox._open(location, None)
         return mailbox
 
     def _open(self, location: S3Location, provider: CredentialProvider | None) -> None:

@@ -8,8 +8,8 @@ for which several stores ignore the condition. Large bodies are sent in parallel
 
 import asyncio
 import io
-from collections.abc import AsyncIterator, Awaitable, Coroutine, Iterable, Sequence
-from typing import Protocol, TypeAlias, TypeVar
+from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
+from typing import TypeVar
 
 import aiohttp
 import s3fs
@@ -27,6 +27,7 @@ from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse
 from gradientmail_core.mailbox.objectstore.s3_bucket import find_unfinished_uploads, list_pages, read_bucket_info
 from gradientmail_core.mailbox.objectstore.s3_client import (
     S3Response,
+    SendS3Request,
     Untyped,
     configure_session,
     make_client_config,
@@ -37,7 +38,6 @@ from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
 from gradientmail_core.mailbox.urls import S3Location
 
 T = TypeVar("T")
-Response: TypeAlias = Awaitable[S3Response]
 
 PART_BYTES = 16 << 20
 CONCURRENT_PARTS = 4
@@ -45,19 +45,6 @@ RANGE_BYTES = 32 << 20
 RANGED_READ_MIN_BYTES = 64 << 20
 SMALL_BODY_BYTES = 4 << 20
 RECEIVE_BUFFER_BYTES = 1 << 20
-
-
-class _Client(Protocol):
-    """The methods used here of the client that s3fs keeps. Arguments and results are those of the S3 API."""
-
-    def get_object(self, **query: object) -> Response: ...
-    def put_object(self, **query: object) -> Response: ...
-    def delete_object(self, **query: object) -> Response: ...
-    def create_multipart_upload(self, **query: object) -> Response: ...
-    def upload_part(self, **query: object) -> Response: ...
-    def complete_multipart_upload(self, **query: object) -> Response: ...
-    def abort_multipart_upload(self, **query: object) -> Response: ...
-    def close(self) -> Awaitable[None]: ...
 
 
 class S3fsTransport:
@@ -84,32 +71,29 @@ class S3fsTransport:
         )
 
     async def get(self, path: str, limit: int | None) -> bytes:
-        client = await self._get_client()
-        response = await client.get_object(Bucket=self._bucket, Key=path)
+        response = await self._request("get_object", Bucket=self._bucket, Key=path)
         size: int = response["ContentLength"]
         async with response["Body"] as stream:
             check_size(path, size, limit)
             if size <= RANGED_READ_MIN_BYTES:
                 return await _read_body(stream, size)
-        return await self._get_in_ranges(client, path, size)
+        return await self._get_in_ranges(path, size)
 
     async def put(self, path: str, body: Body) -> None:
-        client, view = await self._get_client(), memoryview(body).cast("B")
+        view = memoryview(body).cast("B")
         if view.nbytes <= 2 * PART_BYTES:
-            await client.put_object(Bucket=self._bucket, Key=path, Body=io.BytesIO(view))
+            await self._request("put_object", Bucket=self._bucket, Key=path, Body=io.BytesIO(view))
         else:
-            await self._put_in_parts(client, path, view)
+            await self._put_in_parts(path, view)
 
     async def create(self, path: str, body: Body) -> None:
-        client = await self._get_client()
-        await client.put_object(Bucket=self._bucket, Key=path, Body=bytes(body), IfNoneMatch="*")
+        await self._request("put_object", Bucket=self._bucket, Key=path, Body=bytes(body), IfNoneMatch="*")
 
     def list(self, prefix: str, after: str) -> AsyncIterator[Sequence[Entry]]:
         return list_pages(self._request, self._bucket, prefix, after)
 
     async def delete(self, path: str) -> None:
-        client = await self._get_client()
-        await client.delete_object(Bucket=self._bucket, Key=path)
+        await self._request("delete_object", Bucket=self._bucket, Key=path)
 
     async def find_unfinished_uploads(self, prefix: str, older_than: float, remove: bool) -> UnfinishedWrites:
         return await find_unfinished_uploads(self._request, self._bucket, prefix, older_than, remove)
@@ -118,7 +102,7 @@ class S3fsTransport:
         return await read_bucket_info(self._request, self._location)
 
     async def close(self) -> None:
-        client = await self._get_client()
+        client = await self._files.set_session()
         await client.close()
 
     def parse_error(self, error: Exception) -> ErrorResponse | None:
@@ -127,21 +111,19 @@ class S3fsTransport:
         return parse_botocore_error(error)
 
     async def _request(self, operation: str, **arguments: object) -> S3Response:
-        response: S3Response = await getattr(await self._get_client(), operation)(**arguments)
+        response: S3Response = await getattr(await self._files.set_session(), operation)(**arguments)
         return response
 
-    async def _get_client(self) -> _Client:
-        client: _Client = await self._files.set_session()
-        return client
-
-    async def _get_in_ranges(self, client: _Client, path: str, size: int) -> bytes:
+    async def _get_in_ranges(self, path: str, size: int) -> bytes:
         """Read over several connections at once, because stores limit the rate of each."""
         slots, view = asyncio.Semaphore(CONCURRENT_PARTS), await large_arrays.make_download_buffer(size)
 
         async def get_range(start: int) -> None:
             stop = min(start + RANGE_BYTES, size)
             async with slots:
-                response = await client.get_object(Bucket=self._bucket, Key=path, Range=f"bytes={start}-{stop - 1}")
+                response = await self._request(
+                    "get_object", Bucket=self._bucket, Key=path, Range=f"bytes={start}-{stop - 1}"
+                )
                 async with response["Body"] as stream:
                     if response["ContentLength"] > stop - start:
                         raise PayloadTooLarge(f"{path}: the store sent more than the requested range.")
@@ -150,23 +132,23 @@ class S3fsTransport:
         await _gather_or_cancel(get_range(start) for start in range(0, size, RANGE_BYTES))
         return as_bytes(view)
 
-    async def _put_in_parts(self, client: _Client, path: str, view: memoryview) -> None:
-        upload = await client.create_multipart_upload(Bucket=self._bucket, Key=path)
+    async def _put_in_parts(self, path: str, view: memoryview) -> None:
+        upload = await self._request("create_multipart_upload", Bucket=self._bucket, Key=path)
         target = {"Bucket": self._bucket, "Key": path, "UploadId": upload["UploadId"]}
         slots, size = asyncio.Semaphore(CONCURRENT_PARTS), choose_part_size(view.nbytes, PART_BYTES)
 
         async def upload_part(number: int, start: int) -> dict[str, object]:
             async with slots:
                 body = io.BytesIO(view[start : start + size])
-                response = await client.upload_part(**target, PartNumber=number, Body=body)
+                response = await self._request("upload_part", **target, PartNumber=number, Body=body)
                 return {"PartNumber": number, "ETag": response["ETag"]}
 
         try:
             starts = enumerate(range(0, view.nbytes, size), 1)
             parts = await _gather_or_cancel(upload_part(number, start) for number, start in starts)
-            await client.complete_multipart_upload(**target, MultipartUpload={"Parts": parts})
+            await self._request("complete_multipart_upload", **target, MultipartUpload={"Parts": parts})
         except BaseException:
-            await asyncio.shield(_abort_upload(client, target))
+            await asyncio.shield(_abort_upload(self._request, target))
             raise
 
 
@@ -224,8 +206,8 @@ async def _gather_or_cancel(work: Iterable[Coroutine[object, None, T]]) -> list[
         raise
 
 
-async def _abort_upload(client: _Client, target: dict[str, str]) -> None:
+async def _abort_upload(send: SendS3Request, target: dict[str, str]) -> None:
     try:
-        await client.abort_multipart_upload(**target)
+        await send("abort_multipart_upload", **target)
     except (BotoCoreError, ClientError, aiohttp.ClientError, OSError):
         return  # ``gradientmail gc`` or a lifecycle rule of the bucket deletes the parts later

@@ -6,7 +6,7 @@ The old manifest is never replaced. So the converted run has a folder of its own
 from collections.abc import AsyncIterator
 from typing import Final
 
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, list_all
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper, list_all
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.protocol.create_once import bounded_get
@@ -32,17 +32,12 @@ async def has_converted_run(mailbox: Mailbox) -> bool:
     return manifest is None or is_tape_manifest(manifest)
 
 
-class ConvertedMailbox:
+class ConvertedMailbox(MailboxWrapper):
     """Looks for a converted run before its first request, which costs one listing, and then stays where it is."""
 
     def __init__(self, outer: Mailbox) -> None:
-        self._outer = outer
+        super().__init__(outer)
         self._chosen: Mailbox | None = None
-
-    @property
-    def url(self) -> str:
-        """The address that users know."""
-        return self._outer.url
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """See :meth:`Mailbox.get`."""
@@ -65,12 +60,8 @@ class ConvertedMailbox:
         """See :meth:`Mailbox.delete`."""
         await (await self._choose()).delete(key)
 
-    async def close(self) -> None:
-        """See :meth:`Mailbox.close`."""
-        await self._outer.close()
-
     async def _choose(self) -> Mailbox:
-        is_converted = self._chosen is None and await has_converted_run(self._outer)
+        is_converted = self._chosen is None and await has_converted_run(self._inner)
         if self._chosen is None:  # another request may have chosen meanwhile
-            self._chosen = NestedMailbox(self._outer, CONVERTED_FOLDER) if is_converted else self._outer
+            self._chosen = NestedMailbox(self._inner, CONVERTED_FOLDER) if is_converted else self._inner
         return self._chosen
