@@ -43,25 +43,7 @@ class Clock(Protocol):
         ...
 
 
-async def run_with_deadline(clock: Clock, seconds: float, work: Awaitable[T]) -> T:
-    """Implement :meth:`Clock.within` with ``clock.sleep``.
-
-    After the deadline this returns at once, even if ``work`` takes time to react to its cancellation.
-    """
-    task = asyncio.ensure_future(work)
-    timer = asyncio.ensure_future(clock.sleep(seconds))
-    try:
-        await asyncio.wait((task, timer), return_when=asyncio.FIRST_COMPLETED)
-        if task.done():
-            return task.result()
-        raise DeadlineExceeded
-    finally:
-        timer.cancel()
-        task.cancel()
-        task.add_done_callback(_consume_exception)
-
-
-def _consume_exception(task: "asyncio.Future[T]") -> None:
+def consume_exception(task: "asyncio.Future[T]") -> None:
     """Retrieve an abandoned task's exception, because asyncio logs exceptions that are never retrieved."""
     if not task.cancelled():
         task.exception()
@@ -83,7 +65,21 @@ class SystemClock:
         await asyncio.sleep(max(seconds, 0.0))
 
     async def within(self, seconds: float, work: Awaitable[T]) -> T:
-        return await run_with_deadline(self, seconds, work)
+        """See :meth:`Clock.within`.
+
+        After the deadline this returns at once, even if ``work`` takes time to react to its cancellation.
+        """
+        task = asyncio.ensure_future(work)
+        timer = asyncio.ensure_future(self.sleep(seconds))
+        try:
+            await asyncio.wait((task, timer), return_when=asyncio.FIRST_COMPLETED)
+            if task.done():
+                return task.result()
+            raise DeadlineExceeded
+        finally:
+            timer.cancel()
+            task.cancel()
+            task.add_done_callback(consume_exception)
 
     async def compute(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._worker, self._time_work, work)

@@ -23,7 +23,7 @@ from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualClock
-from gradientmail_core.tensors.kernels import sum_of_squares
+from gradientmail_core.tensors.kernels import sum_blocks
 from gradientmail_core.tensors.model_formats import ModelArray
 from gradientmail_core.tensors.schema import FragmentLayout
 from tests.core.engine.parts import Place
@@ -56,7 +56,7 @@ def test_threads_survive_and_later_arrays_avoid_the_disk(
     array = large_arrays.copy(np.ones(2**22, np.float32))
     fail_disk()
     with mapped_files.surviving():
-        assert sum_of_squares(array) == 0.0
+        assert sum_blocks(array.size, lambda i, j, lost=array: np.abs(lost[i:j]).sum()) == 0.0
     assert mapped_files.count_faults() and not large_arrays.is_readable(array)
     del array
     assert not large_arrays.is_in_file(large_arrays.empty(2**22))

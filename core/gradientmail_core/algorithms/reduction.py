@@ -205,9 +205,7 @@ def encoded_squares(delta: InMemoryFragment, layout: FragmentLayout) -> PieceTot
 
 def fragment_norm(squares: PieceTotals) -> float:
     """Return the L2 norm of a whole delta, given the result of :func:`piece_squares`."""
-    total = 0.0
-    for square in squares.tolist():
-        total += square
+    total = kernels.sum_in_order(squares.tolist())
     return math.sqrt(total)
 
 
@@ -261,9 +259,7 @@ def cosine_from_sum(measured: MeasuredContributions, coefficients: PieceTable, s
     piece_weights = _sum_pair_products(shares) / (count * (count - 1))
     cosines = np.zeros_like(squares)
     np.divide(squares - single, pairs, out=cosines, where=pairs > _MIN_PAIR_WEIGHT * single)
-    total = 0.0
-    for cosine, weight in zip(np.clip(cosines, -1.0, 1.0).tolist(), piece_weights.tolist(), strict=True):
-        total += cosine * weight
+    total = kernels.sum_in_order((np.clip(cosines, -1.0, 1.0) * piece_weights).tolist())
     return max(-1.0, min(1.0, total))
 
 
@@ -360,9 +356,7 @@ def _normalize_weights(weights: Sequence[float]) -> tuple[float, ...]:
         raise ValueError(f"weights {list(weights)} are not all greater than zero and finite")
     largest = max(weights)
     shares = [weight / largest for weight in weights]
-    total = 0.0
-    for share in shares:
-        total += share
+    total = kernels.sum_in_order(shares)
     return tuple(share / total for share in shares)
 
 
@@ -400,9 +394,7 @@ class CosineAccumulator:
         """Return the mean over all pairs, after all sums are finished."""
         if self._count < 2:
             return None
-        total = 0.0
-        for squares in self._squares:
-            total += squares
+        total = kernels.sum_in_order(self._squares)
         return max(-1.0, min(1.0, (total - self._count) / (self._count * (self._count - 1))))
 
 

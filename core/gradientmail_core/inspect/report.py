@@ -200,13 +200,11 @@ def _describe_merges(history: RunHistory) -> Iterator[MergeReport]:
     for merge, bytes_up, bytes_down in zip(history.merges, totals_up, totals_down, strict=True):
         record = merge.record
         tokens = max(tokens, record.merged_tokens)  # fragments differ by their last rounds
-        known = [(each.loss, each.tokens) for each in record.participants if each.loss is not None and each.tokens]
-        weight = sum(tokens for _, tokens in known)
         yield MergeReport(
             time=merge.written,
             step=count_merged_steps(record),
             tokens=tokens,
-            loss=sum(loss * tokens for loss, tokens in known) / weight if weight else None,
+            loss=record.mean_loss,
             nodes=record.participant_count,
             refused=len(record.refusals),
             bytes_up=bytes_up,

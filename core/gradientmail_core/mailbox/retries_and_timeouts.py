@@ -16,7 +16,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
-from gradientmail_core.clock import Clock, DeadlineExceeded
+from gradientmail_core.clock import Clock, DeadlineExceeded, consume_exception
 from gradientmail_core.errors import MailboxUnavailable
 from gradientmail_core.events import StoreStalled
 from gradientmail_core.mailbox.base import (
@@ -124,12 +124,6 @@ async def await_request(clock: Clock, seconds: float, work: Awaitable[T]) -> T:
         return await clock.within(seconds, work)
     except DeadlineExceeded:
         raise RequestTimeout(f"No response within {seconds:.0f} s.") from None
-
-
-def _ignore_error(request: "asyncio.Future[T]") -> None:
-    """Retrieve an abandoned request's error, so that asyncio doesn't log it."""
-    if not request.cancelled():
-        request.exception()
 
 
 class RetryingMailbox(MailboxWrapper):
@@ -252,7 +246,7 @@ class RetryingMailbox(MailboxWrapper):
             return tuple(entries)
         finally:
             collecting.cancel()
-            collecting.add_done_callback(_ignore_error)
+            collecting.add_done_callback(consume_exception)
 
     async def _collect_entries(self, prefix: str, after: str, into: Page) -> None:
         if isinstance(self._inner, SupportsFullListing):

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Literal, TypeAlias, TypeVar
 
-from gradientmail_core.clock import Clock
+from gradientmail_core.clock import Clock, consume_exception
 from gradientmail_core.errors import MailboxUnavailable
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper
 
@@ -159,9 +159,5 @@ class FaultyMailbox(MailboxWrapper):
 
         task = asyncio.ensure_future(write())
         self._late_writes.add(task)
-        task.add_done_callback(self._forget_late_write)
-
-    def _forget_late_write(self, task: asyncio.Task[None]) -> None:
-        self._late_writes.discard(task)
-        if not task.cancelled():
-            task.exception()
+        task.add_done_callback(self._late_writes.discard)
+        task.add_done_callback(consume_exception)

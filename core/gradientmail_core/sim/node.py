@@ -15,6 +15,7 @@ import numpy as np
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
 from gradientmail_core.algorithms.settings_json import AlgorithmSettings
+from gradientmail_core.clock import consume_exception
 from gradientmail_core.diloco.aligner import AlignmentPolicy
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
@@ -165,7 +166,7 @@ class SimulatedProcess:
     def launch(self) -> Self:
         """Start the node's process and return this node."""
         self.task = asyncio.ensure_future(self.run())
-        self.task.add_done_callback(_retrieve_exception)
+        self.task.add_done_callback(consume_exception)  # checks read it from the task
         return self
 
     async def kill(self) -> None:
@@ -433,12 +434,6 @@ class SimulatedNode(SimulatedProcess):
         assert self.engine is not None
         self.on_snapshot(snapshot)
         self.engine.publish(snapshot)
-
-
-def _retrieve_exception(task: asyncio.Task[None]) -> None:
-    """Keep asyncio from logging that the exception was never retrieved. Checks read it from the task."""
-    if not task.cancelled():
-        task.exception()
 
 
 def wait_until_done(nodes: Sequence[SimulatedNode]) -> "asyncio.Future[list[None]]":

@@ -1,7 +1,7 @@
 """Metrics for OpenTelemetry. The application decides where they are exported to."""
 
 import importlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Protocol, cast
 
 from gradientmail_core.errors import ConfigurationError
@@ -57,33 +57,23 @@ class OpenTelemetry(Sink):
         super().__init__()
         self._attributes = attributes
         meter = _global_meter() if meter is None else meter
-        self._counters: dict[str, Counter] = {}
-        self._gauges: dict[str, Gauge] = {}
-        self._histograms: dict[str, Histogram] = {}
-        for metric in METRICS:
-            self._add(meter, metric)
-
-    def _add(self, meter: Meter, metric: Metric) -> None:
-        description = f"gradientmail.{metric.name}", metric.unit, metric.description
-        match metric.kind:
-            case "counter":
-                self._counters[metric.name] = meter.create_counter(*description)
-            case "gauge":
-                self._gauges[metric.name] = meter.create_gauge(*description)
-            case "histogram":
-                self._histograms[metric.name] = meter.create_histogram(*description)
+        self._recorders = {metric.name: _create_recorder(meter, metric) for metric in METRICS}
 
     def write(self, event: Event) -> None:
         """Record the event's metrics."""
         for measurement in measure_event(event):
-            attributes = {**measurement.labels, **self._attributes}
-            match measurement.metric.kind:
-                case "counter":
-                    self._counters[measurement.name].add(measurement.value, attributes)
-                case "gauge":
-                    self._gauges[measurement.name].set(measurement.value, attributes)
-                case "histogram":
-                    self._histograms[measurement.name].record(measurement.value, attributes)
+            self._recorders[measurement.name](measurement.value, {**measurement.labels, **self._attributes})
+
+
+def _create_recorder(meter: Meter, metric: Metric) -> Callable[[float, Mapping[str, str]], None]:
+    description = f"gradientmail.{metric.name}", metric.unit, metric.description
+    match metric.kind:
+        case "counter":
+            return meter.create_counter(*description).add
+        case "gauge":
+            return meter.create_gauge(*description).set
+        case "histogram":
+            return meter.create_histogram(*description).record
 
 
 def _global_meter() -> Meter:

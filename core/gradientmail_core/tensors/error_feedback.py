@@ -26,11 +26,11 @@ from gradientmail_core import large_arrays
 from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.codec_base import Codec, Uint8Array, view_span
 from gradientmail_core.tensors.codec_buffers import ExactBuffers, encode_span
-from gradientmail_core.tensors.codec_float import widen_bf16
 from gradientmail_core.tensors.codec_integer import BORDER_SHARE, INT2, SAFE_SUMS
 from gradientmail_core.tensors.encoded_fragment import ComputeValues, InMemoryFragment
 from gradientmail_core.tensors.kernels import for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.tensors.model_formats import widen
 
 ResidualDtype: TypeAlias = Literal["F32", "BF16"]
 
@@ -147,8 +147,8 @@ class FeedbackEncoder:
             earlier.dtype == np.uint16
             and compiled_loops.add_bf16(values, earlier[start:stop].view(np.uint16), self.decay)
         ):
-            _read_residual(self.earlier, start, stop, spare)
-            values += spare if self.decay == 1.0 else np.multiply(spare, np.float32(self.decay), out=spare)
+            left = widen(earlier, start, stop, spare)
+            values += left if self.decay == 1.0 else np.multiply(left, np.float32(self.decay), out=spare)
         encode_span(self.codec, start, values, parts)
         self.codec.decode(parts, start, stop, spare)
         kept = self.residual.values
@@ -168,13 +168,3 @@ class FeedbackEncoder:
 def allocate_residual(size: int, dtype: ResidualDtype) -> Residual:
     """Return an uninitialized residual."""
     return Residual(large_arrays.empty(size) if dtype == "F32" else large_arrays.empty_bytes(2 * size).view(np.uint16))
-
-
-def _read_residual(residual: Residual, start: int, stop: int, out: FlatArray) -> None:
-    match residual.values:
-        case None:
-            out.fill(0)
-        case patterns if patterns.dtype == np.uint16:
-            widen_bf16(patterns[start:stop].view(np.uint16), out)
-        case values:
-            np.copyto(out, values[start:stop])

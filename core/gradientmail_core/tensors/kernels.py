@@ -15,7 +15,7 @@ import hashlib
 import itertools
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TypeVar
 
@@ -109,7 +109,7 @@ def stop_threads() -> None:
     _pool.stop()
 
 
-def for_each(count: int, work: Callable[[int], None], inline: int = 1) -> None:
+def for_each(count: int, work: Callable[[int], object], inline: int = 1) -> None:
     """Call ``work(i)`` for every ``i`` in ``range(count)``, on several threads if there are more than ``inline``.
 
     Calls from inside ``work`` run on the calling thread. If ``work`` raises, the first exception is raised here after
@@ -141,7 +141,7 @@ def for_each(count: int, work: Callable[[int], None], inline: int = 1) -> None:
         raise failures[0]
 
 
-def for_blocks(size: int, work: Callable[[int, int], None]) -> None:
+def for_blocks(size: int, work: Callable[[int, int], object]) -> None:
     """Call ``work(start, stop)`` for each block of an array with ``size`` elements, on several threads."""
     for_each(-(-size // BLOCK), lambda index: work(index * BLOCK, min((index + 1) * BLOCK, size)), INLINE_BLOCKS)
 
@@ -159,8 +159,13 @@ def sum_blocks(size: int, work: Callable[[int, int], float]) -> float:
         sums[start // BLOCK] = work(start, stop)
 
     for_blocks(size, sum_block)
+    return sum_in_order(sums)
+
+
+def sum_in_order(values: Iterable[float]) -> float:
+    """Return the same sum with every Python version. The built-in ``sum`` rounds differently since 3.12."""
     total = 0.0
-    for value in sums:
+    for value in values:
         total += value
     return total
 
@@ -180,12 +185,12 @@ def scratch(name: str, count: int, dtype: type[S]) -> NDArray[S]:
 
 def subtract(a: FlatArray, b: FlatArray, out: FlatArray) -> None:
     """Compute ``out = a - b``; ``out`` may be ``a`` or ``b``."""
-    for_blocks(out.size, lambda i, j: _discard(np.subtract(a[i:j], b[i:j], out=out[i:j])))
+    for_blocks(out.size, lambda i, j: np.subtract(a[i:j], b[i:j], out=out[i:j]))
 
 
 def add(a: FlatArray, b: FlatArray, out: FlatArray) -> None:
     """Compute ``out = a + b``; ``out`` may be ``a`` or ``b``."""
-    for_blocks(out.size, lambda i, j: _discard(np.add(a[i:j], b[i:j], out=out[i:j])))
+    for_blocks(out.size, lambda i, j: np.add(a[i:j], b[i:j], out=out[i:j]))
 
 
 def copy(source: FlatArray, out: FlatArray) -> None:
@@ -205,17 +210,6 @@ def is_finite(values: FlatArray) -> bool:
 
     for_blocks(values.size, check)
     return not has_non_finite[0]
-
-
-def sum_of_squares(values: FlatArray) -> float:
-    """Return the sum of squares, computed in fp64."""
-
-    def sum_block(start: int, stop: int) -> float:
-        squares = scratch("squares", stop - start, np.float64)
-        np.copyto(squares, values[start:stop])
-        return float(np.add.reduce(np.multiply(squares, squares, out=squares)))
-
-    return sum_blocks(values.size, sum_block)
 
 
 def checksum(values: FlatArray) -> str:
@@ -248,7 +242,3 @@ def dot(a: NDArray[np.float32], b: NDArray[np.float32]) -> float:
     if whole:
         total += sum(np.matmul(a[:whole].reshape(-1, 1, MAX_DOT), b[:whole].reshape(-1, MAX_DOT, 1)).ravel().tolist())
     return total
-
-
-def _discard(_: object) -> None:
-    """Ignore a result, so that a lambda returns None."""
