@@ -165,7 +165,7 @@ def align(
     ``state`` is only needed for :class:`Adaptive`; update it first with :func:`update_adaptive_state`.
     """
     if rebase and not arrival.merged:
-        _shift(arrival.local, arrival.base, arrival.commit, out)
+        shift(arrival.local, arrival.base, arrival.commit, out)
         return KeptWork.EVERYTHING
     match alignment:
         case Overwrite():
@@ -224,11 +224,6 @@ def guess_commit(
     return parameters
 
 
-def apply_guess(local: FlatArray, snapshot: FlatArray, guess: FlatArray, out: FlatArray) -> None:
-    """Compute ``out = local + (guess - snapshot)``; ``out`` may be ``local``."""
-    _shift(local, snapshot, guess, out)
-
-
 def _overwrite(arrival: ArrivedCommit, out: FlatArray) -> KeptWork:
     for_blocks(out.size, lambda start, stop: np.copyto(out[start:stop], arrival.commit[start:stop]))
     return KeptWork.NOTHING
@@ -237,12 +232,12 @@ def _overwrite(arrival: ArrivedCommit, out: FlatArray) -> KeptWork:
 def _carry(arrival: ArrivedCommit, out: FlatArray) -> KeptWork:
     if not arrival.merged or arrival.anchor is None:
         return _overwrite(arrival, out)
-    _shift(arrival.local, arrival.anchor, arrival.commit, out)
+    shift(arrival.local, arrival.anchor, arrival.commit, out)
     return KeptWork.SINCE_SNAPSHOT
 
 
-def _shift(local: FlatArray, origin: FlatArray, target: FlatArray, out: FlatArray) -> None:
-    """Compute ``out = target + (local - origin)``."""
+def shift(local: FlatArray, origin: FlatArray, target: FlatArray, out: FlatArray) -> None:
+    """Compute ``out = target + (local - origin)``; ``out`` may be ``local``."""
 
     def block(start: int, stop: int) -> None:
         part = out[start:stop]

@@ -23,8 +23,8 @@ from gradientmail_core.algorithms.alignment import (
     LastRound,
     Overwrite,
     align,
-    apply_guess,
     guess_commit,
+    shift,
     update_adaptive_state,
 )
 from gradientmail_core.algorithms.diloco import DiLoCo
@@ -343,7 +343,7 @@ class Aligner:
         stop = start + trained.size
         anchor = widen(self._anchor, start, stop, scratch("alignment anchor", trained.size, np.float32))
         snapshot = widen(self._snapshot, start, stop, scratch("alignment snapshot", trained.size, np.float32))
-        apply_guess(trained, anchor, snapshot, trained)
+        shift(trained, anchor, snapshot, trained)
 
     def _remember_round(self, outcome: MergeOutcome | None) -> None:
         own_delta, self._last_round = self._delta, None

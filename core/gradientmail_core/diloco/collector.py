@@ -6,6 +6,7 @@ from collections.abc import Collection, Coroutine
 from dataclasses import replace
 
 from gradientmail_core.algorithms.merge_memory import Spool
+from gradientmail_core.clock import consume_exception
 from gradientmail_core.diloco.collected_snapshots import (
     AcceptedSnapshot,
     CollectedSnapshots,
@@ -346,13 +347,7 @@ class SnapshotRequests:
         """Cancel all requests and ignore their errors."""
         for task in self._tasks.values():
             task.cancel()
-            task.add_done_callback(_ignore_error)
-
-
-def _ignore_error(task: asyncio.Task[None]) -> None:
-    """Retrieve the error, so that asyncio doesn't log it."""
-    if not task.cancelled():
-        task.exception()
+            task.add_done_callback(consume_exception)
 
 
 def choose_requests(missing: Collection[str], listed: Collection[str]) -> tuple[list[str], bool]:

@@ -63,73 +63,12 @@ async def create_run(
         return await _wait_for_syncer(host, syncer)
     _check_finite(layouts, parameters)
     run_id = f"{host.random.getrandbits(128):032x}"
-    if syncer is not None:
-        capabilities = StoreCapabilities("none", needs_listing=False)
-        return await _create_manifest(
-            host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model, described
-        )
-    claim = Claim(run_id, host.node, host.incarnation, host.new_nonce())
-    number = 0
-    while True:
-        outcome = await create_once(host.mailbox, host.clock, creation_key(number), claim.encode())
-        if isinstance(outcome, Created):
-            capabilities = await _probe_or_release_claim(host, creation_key(number), start_task)
-            return await _create_manifest(
-                host, capabilities, run_id, settings, schema, frozen, layouts, parameters, model, described
-            )
-        holder = parse_claim(outcome.body, None)
-        if isinstance(holder, Claim) and not _is_from_earlier_process(holder, host):
-            host.emit(NodeWaiting(f"waiting for {holder.node} to create the run"))
-            found = await _wait_for_manifest(host, holder.node, holder.incarnation)
-            if found is not None:
-                return found
-        number += 1
-
-
-def _check_finite(layouts: Sequence[FragmentLayout], parameters: Sequence[FlatArray]) -> None:
-    """Raise :class:`ConfigurationError` for initial parameters that would spoil every node that joins."""
-    for layout, values in zip(layouts, parameters, strict=True):
-        for piece in () if is_finite(values) else layout.pieces:
-            if not is_finite(values[piece.offset : piece.offset + piece.elements]):
-                raise ConfigurationError(
-                    f"{piece.name} contains infinity or NaN before the first step, so no run can begin with it.",
-                    "Check that the model's weights were loaded or initialized.",
-                )
-
-
-def _is_from_earlier_process(claim: Claim, host: Host) -> bool:
-    return claim.node == host.node and claim.incarnation != host.incarnation
-
-
-async def _probe_or_release_claim(host: Host, claim_key: str, start_task: StartTask | None) -> StoreCapabilities:
-    """Probe the store; if it can't be used, delete the claim before raising."""
-    try:
-        return await probe_capabilities(host, start_task)
-    except MailboxError:
-        await host.mailbox.delete(claim_key)
-        raise
-
-
-def _choose_format(host: Host, settings: AlgorithmSettings) -> int:
-    """Return the oldest format that has what the run needs, so that older versions can join where possible."""
-    if not isinstance(settings, DiLoCo):
-        return DESCRIBED_FORMAT
-    return JOB_FORMAT if host.splits_work else LEAN_FORMAT
-
-
-async def _create_manifest(
-    host: Host,
-    capabilities: StoreCapabilities,
-    run_id: str,
-    settings: AlgorithmSettings,
-    schema: Schema,
-    frozen: str | None,
-    layouts: Sequence[FragmentLayout],
-    parameters: Sequence[FlatArray],
-    model: JoiningModel | None,
-    described: Sequence[HeldPart],
-) -> FoundRun:
-    """Upload what must exist before the manifest, then create it; return the run, which may be another node's."""
+    capabilities = StoreCapabilities("none", needs_listing=False)
+    if syncer is None:
+        claimed = await _claim_creation(host, run_id)
+        if isinstance(claimed, FoundRun):
+            return claimed
+        capabilities = await _probe_or_release_claim(host, claimed, start_task)
     existing = await find_run(host)
     if existing is not None:
         return existing
@@ -174,6 +113,54 @@ async def _create_manifest(
         await host.mailbox.delete(description_key(run_id))
     await delete_unused_base(host, manifest, found.manifest)
     return found
+
+
+async def _claim_creation(host: Host, run_id: str) -> str | FoundRun:
+    """Return the key of this node's claim to create the run, or the run if another node has created it meanwhile."""
+    claim = Claim(run_id, host.node, host.incarnation, host.new_nonce())
+    number = 0
+    while True:
+        outcome = await create_once(host.mailbox, host.clock, creation_key(number), claim.encode())
+        if isinstance(outcome, Created):
+            return creation_key(number)
+        holder = parse_claim(outcome.body, None)
+        if isinstance(holder, Claim) and not _is_from_earlier_process(holder, host):
+            host.emit(NodeWaiting(f"waiting for {holder.node} to create the run"))
+            found = await _wait_for_manifest(host, holder.node, holder.incarnation)
+            if found is not None:
+                return found
+        number += 1
+
+
+def _check_finite(layouts: Sequence[FragmentLayout], parameters: Sequence[FlatArray]) -> None:
+    """Raise :class:`ConfigurationError` for initial parameters that would spoil every node that joins."""
+    for layout, values in zip(layouts, parameters, strict=True):
+        for piece in () if is_finite(values) else layout.pieces:
+            if not is_finite(values[piece.offset : piece.offset + piece.elements]):
+                raise ConfigurationError(
+                    f"{piece.name} contains infinity or NaN before the first step, so no run can begin with it.",
+                    "Check that the model's weights were loaded or initialized.",
+                )
+
+
+def _is_from_earlier_process(claim: Claim, host: Host) -> bool:
+    return claim.node == host.node and claim.incarnation != host.incarnation
+
+
+async def _probe_or_release_claim(host: Host, claim_key: str, start_task: StartTask | None) -> StoreCapabilities:
+    """Probe the store; if it can't be used, delete the claim before raising."""
+    try:
+        return await probe_capabilities(host, start_task)
+    except MailboxError:
+        await host.mailbox.delete(claim_key)
+        raise
+
+
+def _choose_format(host: Host, settings: AlgorithmSettings) -> int:
+    """Return the oldest format that has what the run needs, so that older versions can join where possible."""
+    if not isinstance(settings, DiLoCo):
+        return DESCRIBED_FORMAT
+    return JOB_FORMAT if host.splits_work else LEAN_FORMAT
 
 
 async def _wait_for_syncer(host: Host, syncer: str) -> FoundRun:

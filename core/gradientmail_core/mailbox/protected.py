@@ -22,7 +22,7 @@ from typing import Final, TypeAlias, TypeGuard
 from gradientmail_core.clock import Clock
 from gradientmail_core.errors import ConfigurationError, MailboxUnavailable, PayloadTooLarge, RunMismatch
 from gradientmail_core.events import ObjectIgnored
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, check_size
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxWrapper, check_size
 from gradientmail_core.mailbox.invitations_and_keys import (
     SIGNATURE_BYTES,
     Invitation,
@@ -88,7 +88,7 @@ class Contents:
     replaceable: str = ""
 
 
-class ProtectedMailbox:
+class ProtectedMailbox(MailboxWrapper):
     """Signs what it writes to ``inner`` and returns only what was signed with the same ``secret``.
 
     ``secret`` may be an invitation instead. Then writes that need the secret raise :class:`RunMismatch`.
@@ -116,7 +116,7 @@ class ProtectedMailbox:
                 f"The secret has only {len(secret)} characters.",
                 f"Use at least {MIN_SECRET_LENGTH}, for example the output of: openssl rand -hex 32",
             )
-        self._inner = inner
+        super().__init__(inner)
         self._secret = secret
         self._literal_secret = literal_secret or secret
         self._invitation = parse_invitation(secret)
@@ -133,14 +133,6 @@ class ProtectedMailbox:
         self._members_read_at = -REFRESH_SECONDS
         self._check_copy_at: dict[str, float] = {}
         self._originals_searched_at = clock.now()
-
-    def __repr__(self) -> str:
-        return f"ProtectedMailbox({self._inner!r})"
-
-    @property
-    def url(self) -> str:
-        """The inner mailbox's."""
-        return self._inner.url
 
     @property
     def has_secret(self) -> bool:
@@ -225,10 +217,6 @@ class ProtectedMailbox:
         name = None if keys is None else self._sign_name(keys, key)
         if name is not None:
             await self._inner.delete(name)
-
-    async def close(self) -> None:
-        """Close the inner mailbox."""
-        await self._inner.close()
 
     # -- names ---------------------------------------------------------------------------------------------
 

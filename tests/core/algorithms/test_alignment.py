@@ -19,8 +19,8 @@ from gradientmail_core.algorithms.alignment import (
     LastRound,
     Overwrite,
     align,
-    apply_guess,
     guess_commit,
+    shift,
     update_adaptive_state,
 )
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
@@ -130,7 +130,7 @@ def test_eager_guess_is_exact_for_single_node() -> None:
     assert base.tobytes() == make_noise(0).tobytes()
 
     local = snapshot.copy()
-    apply_guess(local, snapshot, guess, local)
+    shift(local, snapshot, guess, local)
     np.testing.assert_allclose(local, guess, atol=1e-6)
     corrected = np.empty_like(local)
     align(Eager(), ArrivedCommit(commit, local, base, guess, merged=True), corrected)
