@@ -22,7 +22,6 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.mailbox import Body, CreateOutcome, MemoryMailbox
 from gradientmail_core.protocol import commit_log
 from gradientmail_core.protocol.create_once import AlreadyExists, Created, CreateResult, create_once
-from gradientmail_core.protocol.heartbeats_and_node_timeouts import KnownNodes
 from gradientmail_core.protocol.keys import HeartbeatKey, commit_key, parse_blob_round
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.sim.random_runs import RunResult, run_scenario
@@ -127,12 +126,9 @@ def take_unlisted_nodes_as_left(patch: pytest.MonkeyPatch) -> None:
     def absent_left(self: RunView, keys: Any) -> None:
         keys = list(keys)
         seen = {key.node for key in keys if isinstance(key, HeartbeatKey)} | {self.host.node}
-        gone = {
-            node: replace(presence, heartbeat=replace(presence.heartbeat, state="x"))
-            for node, presence in self.nodes.known.nodes.items()
-            if node not in seen
-        }
-        self.nodes.known = KnownNodes.of({**self.nodes.known.nodes, **gone})
+        known = self.nodes.known
+        gone = {node: replace(key, state="x") for node, key in known.heartbeats.items() if node not in seen}
+        self.nodes.known = replace(known, heartbeats={**known.heartbeats, **gone})
         listed(self, keys)
 
     patch.setattr(RunView, "update_from_listing", absent_left)

@@ -71,16 +71,6 @@ class KnownNodes:
     seen_at: Mapping[str, float] = field(default_factory=dict)
     progressed_at: Mapping[str, float] = field(default_factory=dict)
 
-    @classmethod
-    def of(cls, nodes: Mapping[str, Presence]) -> "KnownNodes":
-        """Create it from one :class:`Presence` for each node."""
-        ordered = dict(sorted(nodes.items()))
-        return cls(
-            {node: presence.heartbeat for node, presence in ordered.items()},
-            {node: presence.seen_at for node, presence in ordered.items()},
-            {node: presence.progressed_at for node, presence in ordered.items()},
-        )
-
     def get(self, node: str) -> Presence | None:
         """Return what is known of a node; None if it was never seen."""
         heartbeat = self.heartbeats.get(node)
