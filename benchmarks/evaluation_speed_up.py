@@ -16,7 +16,7 @@ import time
 from typing import NamedTuple
 
 import torch
-from transformers import Trainer, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from gradientmail_hf import GradientMailCallback
 
@@ -46,6 +46,23 @@ class PaddedModel(torch.nn.Module):
         return {"loss": torch.nn.functional.cross_entropy(self.layers(x), labels)}
 
 
+class MovingAverage(TrainerCallback):
+    """Averages the weights at each step, and swaps the average in for each evaluation and its checkpoint."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._pairs = [(one, one.detach().clone()) for one in model.parameters()]
+
+    def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object) -> None:
+        for weights, average in self._pairs:
+            average.lerp_(weights.data, 0.02)
+        if control.should_evaluate:
+            self.on_save()
+
+    def on_save(self, *_: object, **__: object) -> None:
+        for weights, average in self._pairs:
+            weights.data, average.data = average.data, weights.data
+
+
 def train(options: argparse.Namespace, mailbox: str | None) -> Measurement:
     """Train as one of the machines at ``mailbox``, or without a run."""
     torch.set_num_threads(1)
@@ -59,6 +76,8 @@ def train(options: argparse.Namespace, mailbox: str | None) -> Measurement:
             report_to=[], disable_tqdm=True, use_cpu=True,
         )  # fmt: skip
         trainer = Trainer(model, args, train_dataset=rows[HELD_OUT:], eval_dataset=rows[:HELD_OUT])
+        if options.average:
+            trainer.add_callback(MovingAverage(model))
         if mailbox is not None:
             trainer.add_callback(GradientMailCallback(mailbox, split_work=True, min_nodes=options.machines))
         started_at = time.monotonic()
@@ -73,6 +92,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=1000)
     parser.add_argument("--evaluations", type=int, default=10)
     parser.add_argument("--step-seconds", type=float, default=0.4)
+    parser.add_argument("--average", action="store_true", help="score a moving average, which every machine then does")
     options = parser.parse_args()
     with (
         tempfile.TemporaryDirectory() as mailbox,

@@ -89,9 +89,13 @@ class JobTimer:
         self.times.start(background)
         self._done_before, self._opened_at = len(self._share.done), time.monotonic()
 
+    def read_busy_clock(self) -> float:
+        """Return a time that stands still while training waits for the run."""
+        return time.monotonic() - self._statistics.stall_seconds
+
     def measure_step(self) -> float:
         """Return the seconds since the last call, without those in which training has waited for the run."""
-        before, self._stepped_at = self._stepped_at, time.monotonic() - self._statistics.stall_seconds
+        before, self._stepped_at = self._stepped_at, self.read_busy_clock()
         return max(self._stepped_at - before, 1e-6)
 
     @contextmanager

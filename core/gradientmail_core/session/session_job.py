@@ -61,6 +61,8 @@ class SessionJob:
         self._learner, self.evaluations, self.call = learner, self.share.evaluations, joined.waiting.loop.call
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
         self._rest: tuple[float, float] | None = None
+        self._followed_from: float | None = None
+        self._followed_seconds = 0.0
 
     def open(self, job: Job, earlier: StepSet, position: int, intervals: Sequence[Interval]) -> None:
         if self.share.is_open:
@@ -82,7 +84,10 @@ class SessionJob:
 
     def wait_for_work(self) -> Work:
         """Rest until there is other work, and return that."""
-        return self.rest_until(self.share.next_work, self.share.rest)
+        position, work = self.share.position, self.rest_until(self.share.next_work, self.share.rest)
+        if self._followed_from is None and self.share.position > position:
+            self._followed_from = self.timer.read_busy_clock()
+        return work
 
     def rest_until(self, find_work: Callable[[], Coroutine[object, None, Work]], rest: Callable[[], bool]) -> Work:
         """Call ``rest`` until ``find_work`` has other work, and return that."""
@@ -104,6 +109,8 @@ class SessionJob:
         self.pauses.publish()
 
     def begin_step(self) -> Step:
+        since, self._followed_from = self._followed_from, None
+        self._followed_seconds = 0.0 if since is None else self.timer.read_busy_clock() - since
         step = self.wait_for(self.share.begin_step())
         self.timer.times.time_copies(self.share.prepare_step)
         self.pauses.is_between_steps = False
@@ -129,7 +136,8 @@ class SessionJob:
             self.timer.note_speeds()
             return await self.timer.read_background_clock()
 
-        self.timer.times.add(seconds, self._run(finish()))
+        # Alone, the node wouldn't run hooks for the steps of others.
+        self.timer.times.add(max(seconds - self._followed_seconds, 0.0), self._run(finish()))
         if self.share.should_publish:
             self._waiting.update_model(self._learner.publish_trained)
 
