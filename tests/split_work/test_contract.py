@@ -161,3 +161,13 @@ def test_late_node_trains_a_backbone_that_was_added_to_the_optimizer(alone):
 def test_change_to_the_scored_model_is_kept(alone, together):
     for lines in (alone("stock", prunes=True), *together({"prunes": True})):
         assert [line["pruned"] for line in select(lines, "begin")][15:17] == [1.0, 0.0]
+
+
+@pytest.mark.sweep(first=1)
+@pytest.mark.parametrize("plugin", [plugin for plugin in ALL if plugin != "lightning"])
+def test_variable_allows_the_shortcut(alone, monkeypatch, caplog):
+    monkeypatch.setenv("GRADIENTMAIL_EVALUATE", "Once")
+    stock, _, late = alone("stock"), alone("first", leaves_at=20), alone("late")
+
+    assert list_hooks(late)["result"] == list_hooks(stock)["result"]
+    assert "no effect" not in caplog.text

@@ -152,8 +152,8 @@ class Training:
         if job.shared.position > resumed_at and (unknown := job.find_unknown()):
             trainer.tell(
                 f"this machine joins after step {job.shared.position:,}, as if it resumed there. Earlier steps and "
-                f"evaluations don't run again, so a count, an average or a best model in {join_names(unknown)} lacks "
-                "them. The trainer's own best model and early stopping have all."
+                f"evaluations don't run again, so a count, an average or a best model in {join_names(unknown)} may "
+                "lack them. The trainer's own best model and early stopping have all."
             )
 
     def follow_unfreezing(self) -> None:

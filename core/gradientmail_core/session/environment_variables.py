@@ -200,7 +200,7 @@ def _is_same_secret(used: str | None, environment: Mapping[str, str]) -> bool:
 def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
     """Return whether a session that has ``used`` as its ``setting`` follows the variable."""
     match setting:
-        case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway" | "encrypt":
+        case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway" | "encrypt" | "evaluate":
             return True
         case "grace":  # an argument of the program replaces it
             return used is None
