@@ -225,7 +225,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         if (job := self._job) is None or self._training.node is None:
             return
         job.hooks.release()
-        evaluations, is_due = job.shared.evaluations, hook.endswith("_end") and control.should_evaluate
+        evaluations, is_due = job.shared.evaluations, hook.endswith("end") and control.should_evaluate
         if is_due and evaluations is not None and evaluations.find_unknown():
             evaluations.hold(job.shared.position)
         job.hooks.prepare(hook, is_followed=job.is_following)
@@ -274,6 +274,9 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         """Continue in another run if parameters became trainable."""
         if self._access is not None:
             self._access.parts = kwargs
+            if self._job is not None and self._job.has_short_epoch:
+                self._training.continue_unshared()
+                self._job = None
             if self._job is None:
                 self._training.follow_unfreezing()
             elif self._job.shared.evaluations is not None:

@@ -25,10 +25,11 @@ class OlderLoop:
 
     def _begin_epoch(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> object:
         self._has_stepped = self._is_over = False
+        control = self._stock_begin(args, state, control)
         if self._get_job() is not None:
             endless = {"epoch_dataloader": (), "steps_in_epoch": sys.maxsize, "steps_trained_in_current_epoch": 0}
             set_loop_variables(self._trainer, **endless)
-        return self._stock_begin(args, state, control)
+        return control
 
     def _end_epoch(self, args: TrainingArguments, state: TrainerState, control: TrainerControl) -> object:
         return control if self._is_over else self._stock_end(args, state, control)

@@ -111,6 +111,12 @@ class TrainerJob(JobLoop):
         is_extended = state.num_train_epochs * epoch_steps <= state.global_step < self._job.steps
         return state.global_step > self._before and state.global_step % epoch_steps == 0 and not is_extended
 
+    @property
+    def has_short_epoch(self) -> bool:
+        """Between epochs: whether a hook has ended the last one before the job does."""
+        step, length = self._trainer.state.global_step, self._job.epoch_steps or self._job.steps
+        return self.shared.has_trained and (step % length > 0 or step < self.shared.position)
+
     def take_batches(self) -> list[object] | None:
         """Begin this node's next step, and return its batches; [] if an epoch ends first, None if the job does."""
         self.hooks.release()
@@ -150,6 +156,7 @@ class TrainerJob(JobLoop):
 
     def finish_step(self) -> None:
         self._loss = self._loss + get_loss_sum(self._trainer)
+        self._move_counters(self.shared.position)  # the Trainer has taken the step for a whole epoch
         if self.shared.position == self._before:
             self._take_back_step()
         super().finish_step()
@@ -180,8 +187,10 @@ class TrainerJob(JobLoop):
         self._move_counters(position)
 
     def _move_counters(self, position: int) -> None:
-        state = self._trainer.state
-        state.global_step, state.epoch = position, position / (self._job.epoch_steps or self._job.steps)
+        state, length = self._trainer.state, self._job.epoch_steps or self._job.steps
+        accumulate, (epoch, steps) = self._trainer.args.gradient_accumulation_steps, divmod(position, length)
+        lacking = -len(cast(Sized, self._loader)) % accumulate if self._job.epoch_steps else 0  # in its last step
+        state.global_step, state.epoch = position, epoch + steps * accumulate / (length * accumulate - lacking)
 
 
 def _find_intervals(args: TrainingArguments, state: TrainerState) -> list[Interval]:

@@ -25,6 +25,9 @@ class CheckpointDirectories:
         self._without_directory: list[ModelCheckpoint] = []
         self._claims: dict[str, Claim] = {}
 
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        return type(self), ()  # a copy holds no lock
+
     def find_undecided(self, trainer: "Trainer", *, is_job: bool = False) -> None:
         """Remember the callbacks without a directory. Call this before Lightning chooses one for them.
 

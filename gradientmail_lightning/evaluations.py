@@ -89,6 +89,9 @@ class TrainerEvaluator(TorchEvaluator):
         offered, self._offered = self._offered, max(self._offered, trainer.fit_loop.total_batch_idx)
         if offered == self._offered:  # the counter stands still
             return
+        if not self._loop.shared.has_trained and self.decided_step is None and self._shared.is_alone:
+            self._validate_stock()  # the checkpoint is from the middle of this validation, and from before the run
+            return
 
         def validate() -> Outcome:
             self._begin_result(step)

@@ -32,7 +32,7 @@ class SessionHooks:
 
     def setup(self, trainer: "Trainer", pl_module: "LightningModule", stage: str) -> None:
         """Look at the trainer before it chooses directories and restores a checkpoint."""
-        self._directories.find_undecided(trainer, is_job=self._strategy.split_work)
+        self._directories.find_undecided(trainer, is_job=self._strategy.split_work and stage == "fit")
         if stage == "fit":
             share_sigterm(trainer)
             self._strategy.set_up_training(trainer)

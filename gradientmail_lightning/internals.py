@@ -2,6 +2,7 @@
 
 import math
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -11,7 +12,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from torch.optim import Optimizer
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from gradientmail_core.plugin import TERMINATION, check_internals, do_nothing, replacing
 from gradientmail_core.plugin.torch import is_a
@@ -130,6 +131,17 @@ def list_loaders(trainer: "Trainer") -> list[object]:
     return combined.flattened if combined is not None else []
 
 
+def hide_stand_ins(trainer: "Trainer", kind: type[Any]) -> None:
+    """Let ``train_dataloader`` be the script's own ``loader`` again. Only the loop reads stand-ins of this ``kind``."""
+    if (combined := trainer.fit_loop._combined_loader) is not None:
+        combined._iterables = tree_map_only(kind, lambda one: one.loader, combined.iterables)
+
+
+def check_workers(trainer: "Trainer", loader: object) -> None:
+    """Give Lightning's warning about too few workers, which it leaves out for a stand-in."""
+    sys.modules[type(trainer._data_connector).__module__]._worker_check(trainer, loader, "train_dataloader")
+
+
 def takes_iterator(trainer: "Trainer") -> bool:
     """Return whether ``training_step`` fetches its batches itself."""
     return is_a(_get_fetcher(trainer), "_DataLoaderIterDataFetcher")
@@ -144,7 +156,7 @@ def set_accumulation(trainer: "Trainer", is_first: Callable[[], bool], has_more:
         return stock(index - index % trainer.accumulate_grad_batches, optimizer) if is_first() else None
 
     loop.automatic_optimization.__dict__["_make_zero_grad_fn"] = make_zero_grad
-    loop.__dict__["_should_accumulate"] = has_more
+    loop.__dict__["_should_accumulate"] = lambda: has_more() and not trainer.is_last_batch
 
 
 def reset_accumulation(trainer: "Trainer") -> None:

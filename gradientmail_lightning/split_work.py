@@ -38,11 +38,14 @@ class JobLoader:
     """
 
     def __init__(self, loader: Iterable[object], trainer: "Trainer") -> None:
+        internals.check_workers(trainer, loader)
         self.loader = loader
         self.job_batches: Iterator[object] | None = None
+        if hasattr(loader, "state_dict") and not is_a(loader, "DataLoader"):  # of that, only a copy may be read
+            self.state_dict, self.load_state_dict = loader.state_dict, lambda _: None
         try:
             self.has_epochs, self.length = True, len(cast(Sized, loader))
-        except TypeError:
+        except (TypeError, NotImplementedError):
             self.has_epochs = isinstance(trainer.limit_train_batches, int)
             if not self.has_epochs and (trainer.max_steps < 0 or (trainer.max_epochs or -1) > 0):
                 raise ConfigurationError(
@@ -53,7 +56,7 @@ class JobLoader:
             self.length = int(trainer.limit_train_batches) if self.has_epochs else whole
 
     def __getattr__(self, name: str) -> object:
-        # The run knows which batches are left, so the loader's own position isn't saved.
+        # The run knows which batches are left, so the loader's own position isn't restored.
         if name.startswith("_") or name in ("loader", "state_dict", "load_state_dict"):
             raise AttributeError(name)
         return getattr(self.loader, name)
@@ -101,7 +104,7 @@ class TrainerJob(JobLoop):
             raise ConfigurationError("split_work needs to know when training ends.", "Set max_steps or max_epochs.")
         epoch_steps = self._epoch_steps if self._loader.has_epochs else 0
         self._job = Job(int(steps), epoch_steps, count_dataset(self._loader.loader))
-        self._position = trainer.global_step // self._optimizer_steps
+        self._position = self._resumed = trainer.global_step // self._optimizer_steps
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         self._schedules = (
             TrainerSchedules(self._list_schedulers, self._skip_schedules, self._position)
@@ -109,7 +112,6 @@ class TrainerJob(JobLoop):
             else ScriptSchedules(self._list_schedulers(), [scaler] if scaler else [])
         )
         self.batches_left = self._batches_read = 0
-        self._is_in_step = False
         self.decisions = TrainerDecisions(trainer, self._position, access.tell)
         self._attached, self._until_start, self._until_end = ExitStack(), ExitStack(), ExitStack()
         self.is_following = False
@@ -151,7 +153,8 @@ class TrainerJob(JobLoop):
 
     def catch_up(self) -> None:
         """When all callbacks have begun, give them the job's results so far, and wait for the first step."""
-        self._trainer.should_stop |= not self._training.wait_for_step()
+        if not self._training.wait_for_step():  # a checkpoint of the last step still has the end of its epoch to come
+            self._trainer.should_stop |= self.shared.position != self._resumed or self.shared.stop_step is not None
         self._skip_to_job()
         self.hooks.throw_epoch_switches()
         adapter, is_inside = self._access.adapter, self._position % self._epoch_steps > 0
@@ -179,7 +182,6 @@ class TrainerJob(JobLoop):
         self._release()
 
     def finish_step(self) -> None:
-        self._is_in_step = False
         self._release()
         if isinstance(self._schedules, ScriptSchedules):
             self._schedules.finish_step(is_usual=not self._trainer.is_last_batch)
@@ -210,10 +212,13 @@ class TrainerJob(JobLoop):
         if self.is_following:  # this node may have trained no batch of the epoch
             self.hooks.tolerate(find_own(self._trainer, "on_train_epoch_end"), "on_train_epoch_end")
         stock()
-        if not self._trainer.fit_loop.done:  # a stop mustn't come when the next epoch has begun
-            has_further = self._trainer.current_epoch < internals.count_trained_epochs(self._trainer)
-            if not self._wait_for_step() and has_further:
-                self._trainer.should_stop = True
+        if self._trainer.fit_loop.done:
+            return
+        has_further = self._trainer.current_epoch < internals.count_trained_epochs(self._trainer)
+        if not self._wait_for_step():  # a stop mustn't come when the next epoch has begun
+            self._trainer.should_stop |= has_further
+        elif self.shared.has_trained and self._loop.batch_progress.current.completed < self._batches:
+            self._training.continue_unshared()
 
     def _release(self) -> None:
         self._until_start.close()
@@ -244,10 +249,8 @@ class TrainerJob(JobLoop):
             self._move_batches(self._position, step.count)
             self.is_following, self.hooks.shown = False, self.hooks.missed.begin_step(self._trainer.global_step)
             for self._batches_read, batch in enumerate(step.batches, 1):
-                self.batches_left, self._is_in_step = step.count - self._batches_read, True
+                self.batches_left = step.count - self._batches_read
                 yield batch
-            if self._is_in_step:  # Lightning calls no hook after a batch that is None or that the module skips
-                self.finish_step()
 
     def _begin_step(self) -> int:
         """Move the trainer to the start of the step, and return how many batches that has on one machine."""
@@ -347,7 +350,9 @@ class TrainerJob(JobLoop):
 
 def _find_loader(trainer: "Trainer") -> JobLoader:
     loaders = internals.list_loaders(trainer)
+    hooked = find_own(trainer, "on_train_start", "on_train_epoch_start", "on_train_epoch_end", START)
     obstacles = {
+        "tuning mid-training": any(is_a(one, "LearningRateFinder") or is_a(one, "BatchSizeFinder") for one in hooked),
         "several train loaders": len(loaders) != 1,
         "reload_dataloaders_every_n_epochs": trainer.reload_dataloaders_every_n_epochs > 0,  # type: ignore[attr-defined]  # set later
         "a training_step that takes dataloader_iter": internals.takes_iterator(trainer),

@@ -295,6 +295,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
                 "Unfreeze the first ones before trainer.fit().",
             )
         if self.split_work:
+            internals.hide_stand_ins(trainer, JobLoader)
             self._join_run(trainer)
             return self._warn_about_found_rate()
         if self._joins_late:

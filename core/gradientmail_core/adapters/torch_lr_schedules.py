@@ -1,5 +1,6 @@
 """Keeps PyTorch's learning rate schedulers at the position of a shared job, which jumps and may stand still."""
 
+import copy
 import math
 import warnings
 from collections.abc import Callable, Container, Sequence
@@ -17,7 +18,7 @@ class SavedSchedule:
 
     def __init__(self, scheduler: LRScheduler) -> None:
         self._scheduler = scheduler
-        self._state = dict(scheduler.state_dict())
+        self._state = copy.copy(scheduler.state_dict())
         self._groups = [
             (group, {name: _copy(value) for name, value in group.items() if name != "params"})
             for group in getattr(getattr(scheduler, "optimizer", None), "param_groups", ())
@@ -25,7 +26,7 @@ class SavedSchedule:
 
     def restore(self) -> None:
         """Undo the scheduler's steps since then."""
-        self._scheduler.load_state_dict(dict(self._state))
+        self._scheduler.load_state_dict(copy.copy(self._state))
         for group, settings in self._groups:
             for name, value in settings.items():
                 if isinstance(group[name], Tensor):  # compiled steps refer to it

@@ -4,7 +4,7 @@ import os
 from contextlib import AbstractContextManager, nullcontext
 
 from gradientmail_core.algorithms.global_batch import BatchPart
-from gradientmail_core.errors import RunMismatch
+from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import join_names
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
@@ -20,7 +20,9 @@ from gradientmail_core.session.stages.stage import Stage, describe_next_stage
 from gradientmail_core.session.stopping import sigterm
 from gradientmail_core.tensors.model import Model
 
-_UNFROZEN = "unfrozen"
+_UNFROZEN, _UNSHARED = "unfrozen", "unshared"
+_SHORT_EPOCH = "hook has ended an epoch early, but split_work must know the batches of each step in advance."
+_SHORT_EPOCH_REMEDY = "Shorten the loader instead, or train without split_work. Use another mailbox for that."
 STAGE_CHECK_STEPS = 25
 """A late node's hooks may count from its join, and unfreeze too late. So it asks the run every few steps."""
 SETTLING_STEPS = 4
@@ -148,6 +150,8 @@ class Training:
 
     def _catch_up(self, trainer: TrainerAccess, job: JobLoop, resumed_at: int) -> None:
         self._follow_stages(trainer, job)
+        if job.shared.data.look_up(_UNSHARED):
+            raise ConfigurationError(f"In this run, a {_SHORT_EPOCH}", _SHORT_EPOCH_REMEDY)
         self._resumed_at, self._is_late = None, job.shared.position > 0 and self._has_hooks
         if job.shared.position > resumed_at and (unknown := job.find_unknown()):
             trainer.tell(
@@ -160,6 +164,19 @@ class Training:
         """If parameters became trainable, leave the run, and continue in one that merges them, too."""
         if self._trainer is not None and self.node is not None and (unfrozen := self._trainer.find_newly_trainable()):
             self._change_stage(unfrozen)
+
+    def continue_unshared(self) -> None:
+        """After an epoch that a hook has ended early, give a lone trainer its own loop back. Others raise an error."""
+        assert self._trainer is not None and self.job is not None, "only a job plans epochs"
+        data = self.job.shared.data
+        if data.has_jumped or data.find_progress().has_company:
+            raise ConfigurationError(f"A {_SHORT_EPOCH}", _SHORT_EPOCH_REMEDY)
+        data.agree(_UNSHARED, True)
+        self.conclude()
+        self.job.close()
+        self.job, self._options.split_work, self._options.min_nodes = None, False, 1
+        self._change_stage([])
+        self._trainer.tell(f"a {_SHORT_EPOCH} This machine continues without it. Others, and a restart, can't join.")
 
     def _change_stage(self, unfrozen: list[str]) -> bool:
         """Continue in the next stage. Return False if the job has stopped in this one."""
@@ -180,7 +197,8 @@ class Training:
                 job.shared.close()
             node.close()
         self._stages.advance(trainer.count_steps()[0])
-        trainer.tell(describe_next_stage(unfrozen))
+        if unfrozen:
+            trainer.tell(describe_next_stage(unfrozen))
         node = self._join_stage(trainer, None)
         if job is not None:
             plan, has_trained = job.describe(), job.shared.has_trained

@@ -109,6 +109,9 @@ class EarlierTrainings:
         self._own: _Training | None = None
         self._first: Samples = {}
 
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"_own": None}  # a weak reference can't be pickled
+
     def choose_start(
         self,
         stage: Stage | None,

@@ -9,6 +9,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.engine.diverged_nodes import make_divergence_error
 from gradientmail_core.engine.learner_interface import ABORTED, FINISHED, Leaving
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, LEAVE_MARGIN_SECONDS
@@ -114,6 +115,9 @@ def _save_unreported_training(parts: Parts, joined: Joined) -> Callable[[], None
     """Publish changes that no step has reported. Without any step, return a function that writes them back."""
     if not getattr(parts.model, "has_unreported_changes", bool)():
         return None
+    job = joined.learner.job if isinstance(joined.learner, Learner) else None
+    if job is not None and all(map(job.is_complete, range(len(parts.engine.layouts)))):
+        return backup_parameters(parts.model, parts.engine.layouts)  # a hook has changed the job's result
     if joined.learner.state.local_step:
         if not parts.host.splits_work:
             joined.waiting.update_model(lambda: joined.learner.step(1))
