@@ -16,6 +16,7 @@ FAILED, USAGE_ERROR, INTERRUPTED = 1, 2, 130
 OPTIONS: Final = "Options"
 COMMANDS: Final = {
     "run": "run.command:share_command",
+    "compare": "compare.command:compare_command",
     "init": "init:prepare_training",
     "status": "status:show_status",
     "doctor": "doctor:check_store",
@@ -30,6 +31,8 @@ COMMANDS: Final = {
     "expel": "members:expel_member",
     "simulate": "simulate:simulate",
 }
+BEFORE_COMMAND: Final = {"run": "[URL] [OPTIONS]", "compare": "[OPTIONS]"}
+"""The commands that end in the user's own, with their usage."""
 
 
 def build_app() -> App:
@@ -60,8 +63,8 @@ def run_command(arguments: Sequence[str]) -> int:
     if not arguments or arguments[0] not in COMMANDS:
         for name in COMMANDS:
             _ = app[name]  # imports the command, so that the list of commands can describe it
-    if list(arguments[:1]) == ["run"]:
-        app["run"].usage = "Usage: gradientmail run [URL] [OPTIONS] -- COMMAND"
+    if arguments and (name := arguments[0]) in BEFORE_COMMAND:
+        app[name].usage = f"Usage: gradientmail {name} {BEFORE_COMMAND[name]} -- COMMAND"
         arguments = _pack_command(arguments)
     arguments = rename_flags(" ".join(["gradientmail", *arguments[:1]]), arguments)
     result = app(arguments, exit_on_error=False, print_error=False, result_action="return_value")
@@ -71,7 +74,7 @@ def run_command(arguments: Sequence[str]) -> int:
 def _pack_command(arguments: Sequence[str]) -> Sequence[str]:
     """Make one option of all that follows ``--``, so that the parser never takes a word of it for the URL."""
     if "--" not in arguments:
-        return ["run", *{"-h", "--help"}.intersection(arguments)]  # the command then explains the dashes
+        return [arguments[0], *{"-h", "--help"}.intersection(arguments)]  # the command then explains the dashes
     dashes = arguments.index("--")
     return [*arguments[:dashes], f"--command= {shlex.join(arguments[dashes + 1 :])}"]
 

@@ -20,6 +20,8 @@ from typing import Any, NoReturn
 
 VARIABLE = "_GRADIENTMAIL_RUN"
 """Set for the command only. It names an empty directory, which the first process that joins the run removes."""
+ORDERS = "_GRADIENTMAIL_COMPARE"
+"""Set by ``gradientmail compare``: what this machine does, as JSON."""
 
 TORCH_LOOP = """\
 +import os
@@ -47,30 +49,19 @@ MLX_LOOP = """\
 """
 
 
-class Hooks:
+class ImportHooks:
     """An entry of ``sys.meta_path`` that changes some modules right after the program has imported them."""
 
-    def __init__(self) -> None:
-        self._guards = contextlib.ExitStack()
-        self._may_step = False
-        self._sessions: weakref.WeakSet[Any] = weakref.WeakSet()
+    def __init__(self, changes: dict[str, Callable[[Any], None]]) -> None:
+        self.changes = changes
         self._searching: set[str] = set()
-        self.changes: dict[str, Callable[[Any], None]] = {
-            "transformers.trainer": lambda module: self._share(module.Trainer, "train", "gradientmail_hf"),
-            "lightning.pytorch.trainer.trainer": self._share_lightning,
-            "pytorch_lightning.trainer.trainer": self._share_lightning,
-            "mlx_lm.tuner.trainer": lambda module: self._share(module, "train", "gradientmail_mlx"),
-            "torch.optim.optimizer": self._guard_torch,
-            "mlx.optimizers.optimizers": self._guard_mlx,
-            "datasets.arrow_dataset": lambda module: _seed_numpy_in(module.Dataset, "train_test_split", "shuffle"),
-            "sklearn.model_selection._split": lambda module: _seed_numpy_in(module, "train_test_split"),
-            "torch.utils.data.dataset": _seed_random_split,
-            "gradientmail_core.session.session": lambda module: self._notice_join(module.Session),
-            "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
-            "gradientmail_core.session.distributed_session": lambda module: self._notice_join(
-                module.DistributedSession
-            ),
-        }
+
+    def install(self) -> None:
+        """Change the modules that are imported by now, and the others when they are."""
+        sys.meta_path.insert(0, self)
+        for name, change in self.changes.items():
+            if name in sys.modules:
+                change(sys.modules[name])
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         """Return what the other finders find, with a loader that also makes the change."""
@@ -91,11 +82,40 @@ class Hooks:
             _wrap(spec.loader, "exec_module", load)
         return spec  # type: ignore[no-any-return]
 
+
+class Hooks(ImportHooks):
+    """The changes of ``gradientmail run``."""
+
+    def __init__(self) -> None:
+        self.shares = True
+        """False in the stock run of ``gradientmail compare``."""
+        self._guards = contextlib.ExitStack()
+        self._may_step = False
+        self._sessions: weakref.WeakSet[Any] = weakref.WeakSet()
+        changes: dict[str, Callable[[Any], None]] = {
+            "transformers.trainer": lambda module: self._share(module.Trainer, "train", "gradientmail_hf"),
+            "lightning.pytorch.trainer.trainer": self._share_lightning,
+            "pytorch_lightning.trainer.trainer": self._share_lightning,
+            "mlx_lm.tuner.trainer": lambda module: self._share(module, "train", "gradientmail_mlx"),
+            "torch.optim.optimizer": self._guard_torch,
+            "mlx.optimizers.optimizers": self._guard_mlx,
+            "datasets.arrow_dataset": lambda module: _seed_numpy_in(module.Dataset, "train_test_split", "shuffle"),
+            "sklearn.model_selection._split": lambda module: _seed_numpy_in(module, "train_test_split"),
+            "torch.utils.data.dataset": _seed_random_split,
+            "gradientmail_core.session.session": lambda module: self._notice_join(module.Session),
+            "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
+            "gradientmail_core.session.distributed_session": lambda module: self._notice_join(
+                module.DistributedSession
+            ),
+        }
+        super().__init__(changes)
+
     # -- joining -------------------------------------------------------------------------------------------
 
     def _share(self, owner: object, name: str, integration: str) -> None:
         def train(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-            if any(getattr(session, "is_joined", False) for session in self._sessions):  # the script's own
+            has_own_session = any(getattr(session, "is_joined", False) for session in self._sessions)
+            if has_own_session or not self.shares:
                 return stock(*args, **kwargs)
             try:
                 launched = importlib.import_module(f"{integration}.launched")
@@ -114,14 +134,17 @@ class Hooks:
         def join(stock: Callable[..., object], session: object, *args: object, **kwargs: object) -> object:
             _dismiss_watcher()
             joined = self._allow_steps(stock, session, *args, **kwargs)
-            self._guards.close()
             self._sessions.add(session)
-            self._may_step = True
+            self.end_guards()
             return joined
 
         _wrap(kind, "join", join)
 
     # -- steps outside of the run --------------------------------------------------------------------------
+
+    def end_guards(self) -> None:
+        self._guards.close()
+        self._may_step = True
 
     def _allow_steps(self, stock: Callable[..., object], *args: object, **kwargs: object) -> object:
         before, self._may_step = self._may_step, True
@@ -153,14 +176,13 @@ class Hooks:
 
 
 def install() -> None:
-    """Change the modules that are imported by now, and the others when they are. Only under ``gradientmail run``."""
+    """Install the hooks, but only under ``gradientmail run`` or ``gradientmail compare``."""
     if VARIABLE not in os.environ or any(isinstance(finder, Hooks) for finder in sys.meta_path):
         return
     hooks = Hooks()
-    sys.meta_path.insert(0, hooks)
-    for name, change in hooks.changes.items():
-        if name in sys.modules:
-            change(sys.modules[name])
+    hooks.install()
+    if ORDERS in os.environ:
+        importlib.import_module("gradientmail_observer").install(hooks, os.environ[ORDERS])
 
 
 def _seed_numpy_in(owner: object, *names: str) -> None:
@@ -199,14 +221,18 @@ def _seed_random_split(module: Any) -> None:
 
 
 def _wrap(owner: object, name: str, around: Callable[..., object]) -> None:
-    stock = getattr(owner, name)
+    setattr(owner, name, wrapped(getattr(owner, name), around))
+
+
+def wrapped(stock: Callable[..., object], around: Callable[..., object]) -> Callable[..., object]:
+    """Return a function that looks like ``stock``, and calls ``around`` with it and with its own arguments."""
 
     @functools.wraps(stock)
     def wrapper(*args: object, **kwargs: object) -> object:
         return around(stock, *args, **kwargs)
 
-    vars(wrapper)["without_launcher"] = stock
-    setattr(owner, name, wrapper)
+    vars(wrapper).setdefault("without_launcher", stock)
+    return wrapper
 
 
 def _dismiss_watcher() -> None:

@@ -1,0 +1,120 @@
+"""``gradientmail compare -- COMMAND``: its flags, its progress and its table."""
+
+import os
+import shlex
+import shutil
+import signal
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Annotated, Final
+
+from cyclopts import Parameter
+from rich.table import Table
+
+from gradientmail_core.cli.compare.checks import judge
+from gradientmail_core.cli.compare.fleet import TURNS, Fleet, Show, run_shared, run_stock
+from gradientmail_core.cli.compare.machine import Command
+from gradientmail_core.cli.compare.row import Row
+from gradientmail_core.cli.console import console, write_json
+from gradientmail_core.cli.run.process import find_program
+from gradientmail_core.cli.shared_options import Duration, JsonFile
+from gradientmail_core.errors import ConfigurationError
+
+EXAMPLE: Final = "gradientmail compare -- python train.py --max_steps 60"
+BEFOREHAND: Final = """\
+Each run gets a temporary copy of this folder, and is stopped before Python writes elsewhere, except to caches.
+Uploads to the Hub and to the usual loggers are off. Not redirected: your script's own uploads, and what shell
+commands and native libraries write outside this folder, or into its large files and folders.
+"""
+RESULTS: Final = {
+    "differs": (1, "red", "The shared run differs from the stock run."),
+    "can't judge": (3, "yellow", "No difference was found, but not everything could be judged."),
+    "agrees": (0, "green", "The shared run agrees with the stock run."),
+}
+"""Exit code, color and last line, from the worst verdict to the best."""
+MOST_MEMORY: Final = 0.4
+"""The share that the stock run may use if two machines are to fit, with their copies for merging."""
+LOG_SECONDS: Final = 15.0
+"""Between two lines of progress, without a terminal."""
+
+
+def compare_command(
+    *,
+    take_turns: bool = False,
+    timeout: Duration = 600.0,
+    keep: bool = False,
+    json: JsonFile = None,
+    command: Annotated[str, Parameter(show=False)] = "",
+) -> int:
+    """Check on this computer that a training is shared right.
+
+    Write a short training after `--`. It runs as it is, and then on two nodes, one of which is killed and replaced.
+    The exit code is 0 if both runs agree, 1 if they differ or fail, and 3 if something can't be judged.
+
+    Example: `gradientmail compare -- python train.py --max_steps 60`
+
+    Args:
+        take_turns: Run one node at a time. By default only if two don't fit into memory.
+        timeout: The longest time for the stock run. Its first step must come within half of that.
+        keep: Keep the temporary folder, with each machine's output and files.
+    """
+    if not (words := shlex.split(command)):
+        raise ConfigurationError("There is no command to compare.", f"Write it after two dashes: {EXAMPLE}")
+    if os.name == "nt":
+        raise ConfigurationError("This command needs Linux or macOS.", "On Windows, run it in WSL.")
+    find_program(words[0])
+    console.print(BEFOREHAND)
+    with ExitStack() as stack:
+        for number in (signal.SIGTERM, signal.SIGHUP):  # clean up as after Ctrl-C
+            stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
+        folder = Path(tempfile.mkdtemp(prefix="gm-compare-")).resolve()
+        if keep:
+            console.print(f"The machines' output and files stay in {folder}.")
+        else:
+            stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        given = Command(words, Path.cwd(), os.environ)
+        with _showing("1/2 Running the command as it is.") as show:
+            stock = run_stock(given, folder / "stock", timeout, show)
+        if is_lone_node := bool(stock.find("join")):
+            console.print("The script joins a run by itself, so a node that is alone stands for the stock run.")
+        take_turns = take_turns or any(one.memory > MOST_MEMORY for one in stock.find("end"))
+        how = "They take turns, so merges aren't tried." if take_turns else "One is killed and replaced."
+        with _showing(f"2/2 Sharing it between two nodes. {how}") as show:
+            rows = judge(stock, run_shared(given, folder / "shared", TURNS if take_turns else Fleet(), stock, show))
+    verdict = next(one for one in RESULTS if any(row.verdict == one for row in rows))
+    code, color, sentence = RESULTS[verdict]
+    _print_rows(rows)
+    console.print(f"\n{sentence}", style=color)
+    if json is not None:
+        result = {"verdict": verdict, "took_turns": take_turns, "stock_is_lone_node": is_lone_node}
+        write_json(json, result | {"rows": [asdict(row) for row in rows]})
+    return code
+
+
+@contextmanager
+def _showing(title: str) -> Iterator[Show]:
+    console.print(title)
+    printed_at = time.monotonic()
+
+    def log(text: str) -> None:
+        nonlocal printed_at
+        if time.monotonic() > printed_at + LOG_SECONDS:
+            printed_at = time.monotonic()
+            console.print(f"    {text}")
+
+    with console.status("") as status:
+        yield status.update if console.is_terminal else log
+
+
+def _print_rows(rows: Sequence[Row]) -> None:
+    table = Table("", "stock", "shared", "", box=None, pad_edge=False)
+    for row in rows:
+        table.add_row(row.name, row.stock, row.shared, row.verdict, style=RESULTS[row.verdict][1] if row.reason else "")
+    console.print("", table)
+    for row in rows:
+        if row.reason:
+            console.print(f"\n{row.name}{f', at step {row.step}' if row.step else ''}: {row.reason} {row.remedy}")

@@ -1,0 +1,133 @@
+"""Runs a command on one machine as it is, and shared among several."""
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from signal import Signals
+from statistics import median
+from typing import Final, Literal, TypeAlias
+
+from gradientmail_core.cli.compare.disk import Disk
+from gradientmail_core.cli.compare.machine import Command, Machine
+from gradientmail_core.cli.compare.record import Record
+from gradientmail_core.cli.number_formatting import format_duration
+from gradientmail_core.cli.run.startup.gradientmail_observer.recorder import CALLED, POLL_SECONDS
+from gradientmail_core.errors import GradientMailError
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
+
+Show: TypeAlias = Callable[[str], None]
+
+LEAST_PAUSE: Final = 0.01
+"""The clock of a file system is this coarse, and a file's time must show the step that wrote it."""
+PAUSE, ALL_PAUSES = 0.1, 10.0
+"""Seconds in a shared step, in which a small model can be merged, and the most in a whole training."""
+TIMED_STEPS: Final = 5
+"""The first steps are slower, so the length of the stock run is estimated only after these."""
+SHORTEN: Final = "Shorten the training to about 60 steps, or raise --timeout."
+
+
+@dataclass(frozen=True, slots=True)
+class Fleet:
+    """Machine ``first`` begins, with a ``partner`` or alone. After a ``share`` of its first training, ``late`` starts.
+
+    With a ``signal``, that replaces ``first``, on the same disk if it ``keeps_disk``.
+    """
+
+    has_partner: bool = True
+    signal: Literal["SIGKILL", "SIGTERM"] | None = "SIGKILL"
+    keeps_disk: bool = True
+    share: float = 0.4
+
+
+TURNS: Final = Fleet(has_partner=False, signal="SIGTERM")
+
+
+def run_stock(command: Command, folder: Path, timeout: float, show: Show = lambda _: None) -> Record:
+    """Run the command as it is. Raises :class:`GradientMailError` if it fails, doesn't train, or takes too long."""
+    disk, started = Disk(folder / "disk", command.cwd), time.monotonic()
+    machine = Machine(command, folder / "stock", disk, is_shared=False, pause=LEAST_PAUSE)
+    try:
+        while machine.poll() is None:
+            _follow([machine], show)
+            _check_time(machine, time.monotonic() - started, timeout)
+        _follow([machine], show)
+    finally:
+        record = machine.end()
+    if record.code:
+        raise GradientMailError(f"The command exits with {record.code} before anything is shared:\n\n{record.output}")
+    if not record.find("batch") or not record.find("end"):
+        raise GradientMailError(
+            "The command has ended, and no whole training was seen.",
+            "It needs a trainer of Hugging Face, Lightning or mlx-lm, or a loop over session.split() that calls the "
+            "model and closes the session. If it resumes a finished training, give it a new output folder.",
+        )
+    return record
+
+
+def run_shared(
+    command: Command, folder: Path, fleet: Fleet, stock: Record, show: Show = lambda _: None
+) -> list[Record]:
+    """Share the command until all machines have ended, one has failed, or nothing happens any more."""
+    steps = [one.step for one in stock.find("batch") if one.training == stock.find("batch")[0].training]
+    nodes = (1 + fleet.has_partner, 1 + fleet.has_partner + (not fleet.signal))
+    common = {"is_shared": True, "pause": min(PAUSE, ALL_PAUSES / len({*steps})), "nodes": nodes}
+    patience = LEASE_TIMEOUT + 2 * (time.time() - stock.events[0].time)
+    machines: list[Machine] = []
+
+    def start(name: str, disk: Disk | None = None, **orders: object) -> Machine:
+        disk = disk or Disk(folder / f"disk-{name}", command.cwd)
+        machines.append(Machine(command, folder / name, disk, **common, **orders))
+        stack.callback(machines[-1].end)
+        return machines[-1]
+
+    with ExitStack() as stack:
+        if fleet.has_partner:
+            start("partner")
+        first = start("first", calls_at=steps[int(fleet.share * len(steps))], is_replaced=bool(fleet.signal))
+        late, is_called, started = None, False, time.time()
+        while time.time() < patience + max([started, *(one.events[-1].time for one in machines if one.events)]):
+            codes = {machine: machine.poll() for machine in machines}
+            _follow(machines, show)
+            if not is_called and first.find("call"):
+                is_called = True
+                if fleet.signal:
+                    first.send(Signals[fleet.signal])
+                (folder / CALLED).touch()
+            if is_gone := is_called and bool(fleet.signal) and codes[first] is not None:
+                first.end()
+                del codes[first]
+            if late is None and is_called and (is_gone or not fleet.signal):
+                late = start("late", first.disk if is_gone and fleet.keeps_disk else None, is_late=True)
+            elif any(codes.values()) or None not in codes.values():
+                break
+    return [machine.end() for machine in machines]
+
+
+def _follow(machines: Sequence[Machine], show: Show) -> None:
+    for machine in machines:
+        for event in machine.find("stop"):
+            raise GradientMailError(event.reason)
+    steps = {Path(one.orders.folder).name: one.find("batch")[-1:] for one in machines}
+    show(", ".join(f"{name} at step {last[0].step}" if last else f"{name} is starting" for name, last in steps.items()))
+    time.sleep(POLL_SECONDS)
+
+
+def _check_time(machine: Machine, seconds: float, timeout: float) -> None:
+    batches = machine.find("batch")
+    if not batches and seconds > timeout / 2:
+        raise GradientMailError(
+            f"The command hasn't begun to train after {format_duration(seconds)}.",
+            f"If it is still loading, raise --timeout. Its last output:\n\n{machine.end().output}",
+        )
+    if seconds > timeout:
+        raise GradientMailError(f"The command hasn't ended after {format_duration(timeout)}.", SHORTEN)
+    times = {one.step: one.time for one in reversed(batches) if one.training == batches[-1].training}
+    if len(times) > TIMED_STEPS:
+        pace = median((times[step] - times[before]) / (step - before) for step, before in pairwise(times))
+        if (needed := pace * (batches[-1].planned - batches[-1].step)) > timeout:
+            raise GradientMailError(
+                f"The command's {batches[-1].planned:,.0f} steps would take about {format_duration(needed)}.", SHORTEN
+            )

@@ -1,0 +1,129 @@
+"""One run of the user's command, which stands for a machine."""
+
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from gradientmail_core.cli.compare.disk import Disk
+from gradientmail_core.cli.compare.record import Event, Record
+from gradientmail_core.cli.run.process import STARTUP
+from gradientmail_core.cli.run.startup.gradientmail_hooks import ORDERS
+from gradientmail_core.cli.run.startup.gradientmail_observer.recorder import EVENTS, Orders
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.session.environment_variables import LAUNCHED
+from gradientmail_core.user_text import ENV_PREFIX
+
+VARIABLES: Final = {
+    LAUNCHED: "",
+    ENV_PREFIX + "SPLIT_WORK": "1",
+    ENV_PREFIX + "PREFER": "speed",  # in a short job, the second machine would rest
+    **dict.fromkeys(["TORCHDYNAMO_DISABLE", "MLX_DISABLE_COMPILE"], "1"),  # compiled steps can't be observed
+    **dict.fromkeys(["PYTHONUNBUFFERED", "CLEARML_OFFLINE_MODE"], "1"),
+    **dict.fromkeys(["WANDB_MODE", "SWANLAB_MODE"], "disabled"),
+    "NEPTUNE_MODE": "offline",
+    "COMET_START_ONLINE": "0",
+    "MLFLOW_TRACKING_URI": "",
+}
+DROPPED: Final = frozenset(ENV_PREFIX + name for name in ("NODE", "ROLE", "SYNCER", "MIN_NODES"))
+"""These describe the user's real machines."""
+OUTPUT_LINES: Final = 20
+"""Enough for the end of a traceback, or for the lines that a plain loop has to add."""
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """The user's command in its directory. ``start`` takes the arguments of :class:`subprocess.Popen`."""
+
+    words: Sequence[str]
+    cwd: Path
+    environment: Mapping[str, str]
+    start: Callable[..., Any] = subprocess.Popen
+
+
+class Machine:
+    """Starts ``command`` on ``disk``, with its output and events in ``folder``. The rest are its :class:`Orders`."""
+
+    def __init__(self, command: Command, folder: Path, disk: Disk, **orders: Any) -> None:
+        self.disk, self._folder = disk, folder
+        self.orders = Orders(str(folder), str(disk.root), str(disk.original), **orders)
+        self.events: list[Event] = []
+        self._read_bytes, self._trainings = 0, Counter[int]()
+        self._record: Record | None = None
+        (folder / "tmp").mkdir(parents=True)
+        (folder / EVENTS).touch()
+        inside = re.compile(rf"(^|(?<==)){re.escape(str(disk.original))}(?=/|$)")
+        words = [command.words[0], *(inside.sub(lambda _: str(disk.cwd), word) for word in command.words[1:])]
+        with (folder / "output.txt").open("w") as output:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            variables = self._make_environment(command.environment)
+            try:
+                self._process = command.start(words, cwd=disk.cwd, env=variables, start_new_session=True, **streams)
+            except OSError as error:
+                raise ConfigurationError(f"{words[0]} can't be started: {error.strerror}.") from error
+
+    def poll(self) -> int | None:
+        """Read the new events. Return the exit code once the command and all its trainers have ended."""
+        import fcntl
+
+        code: int | None = self._process.poll()
+        with (self._folder / EVENTS).open("rb") as file:
+            try:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                code = None
+            file.seek(self._read_bytes)
+            for line in file.read().split(b"\n")[:-1]:
+                event = Event(**json.loads(line))
+                self._trainings[event.rank] += event.kind == "begin"
+                event.training = self._trainings[event.rank]
+                self._read_bytes += len(line) + 1
+                self.events.append(event)
+        return code
+
+    def find(self, kind: str) -> list[Event]:
+        return [one for one in self.events if one.kind == kind]
+
+    def send(self, number: int) -> None:
+        """Signal all its processes. Launchers such as torchrun give theirs a group each."""
+        for group in {self._process.pid, *(one.group for one in self.find("process"))}:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, number)
+
+    def end(self) -> Record:
+        """Kill what is left of it, and return what it had done at the first call."""
+        if self._record is None:
+            code = self.poll()
+            self.send(signal.SIGKILL)
+            self._process.kill()
+            self._process.wait()
+            lines = (self._folder / "output.txt").read_text("utf-8", "replace").strip().splitlines()
+            output, files = "\n".join(lines[-OUTPUT_LINES:]), self.disk.read_saved() if code is not None else {}
+            is_replaced = self.orders.is_replaced and bool(self.find("call"))
+            self._record = Record(self._folder.name, self.events, code, output, files, is_replaced)
+        return self._record
+
+    def _make_environment(self, given: Mapping[str, str]) -> dict[str, str]:
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            port = str(server.getsockname()[1])
+        return {
+            "PYTHONHASHSEED": "0",
+            "OMP_NUM_THREADS": str(max((os.cpu_count() or 1) // 2, 1)),
+            **{name: value for name, value in given.items() if name not in DROPPED},
+            **VARIABLES,
+            **dict.fromkeys(["MASTER_PORT", "PET_MASTER_PORT"], port),
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(STARTUP), given.get("PYTHONPATH")])),
+            "PWD": str(self.disk.cwd),
+            "TMPDIR": str(self._folder / "tmp"),
+            ENV_PREFIX + "MAILBOX": str(self._folder.parent / "runs"),
+            ENV_PREFIX + "PREEMPTION_FILE": str(self._folder / "notice"),
+            ORDERS: json.dumps(self.orders._asdict()),
+        }

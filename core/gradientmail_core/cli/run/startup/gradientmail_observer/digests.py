@@ -1,0 +1,51 @@
+"""Checksums of samples and weights, for PyTorch and MLX."""
+
+from __future__ import annotations
+
+import sys
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+IGNORED_LABEL = -100
+
+
+def digest_weights(model: Any) -> list[int]:
+    """Return the CRC-32 of each trainable tensor. PyTorch's files list the same checksums."""
+    if hasattr(model, "trainable_parameters") and isinstance(model, dict):
+        tensors = _flatten(model.trainable_parameters())
+    else:
+        tensors = [one for one in getattr(model, "parameters", tuple)() if one.requires_grad]
+    return [zlib.crc32(_to_bytes(one)) for one in tensors if 0 not in one.shape]
+
+
+def digest_samples(batch: Any) -> list[int]:
+    """Return a checksum for each row of a batch, without the padding, which depends on the other rows."""
+    leaves = _flatten(batch)
+    tensors = [one for one in leaves if getattr(one, "ndim", 0) and not getattr(one, "is_sparse", False)]
+    if not tensors:  # prompts, for example
+        rows = batch if isinstance(batch, list) else leaves
+        return [zlib.crc32(repr(row).encode()) for row in rows]
+    mask: Any = batch.get("attention_mask") if isinstance(batch, Mapping) else None
+    digests = [0] * len(tensors[0])
+    for tensor in tensors:
+        for index, row in enumerate(tensor if len(tensor) == len(digests) else ()):
+            if hasattr(mask, "bool") and hasattr(row, "bool"):
+                row = row[mask[index].bool()] if tensor.shape == mask.shape else row
+                row = row[row != IGNORED_LABEL]
+            digests[index] = zlib.crc32(_to_bytes(row), digests[index])
+    return digests
+
+
+def _flatten(value: Any) -> list[Any]:
+    if isinstance(value, Mapping):
+        value = [value[name] for name in sorted(value, key=str)]
+    return [leaf for one in value for leaf in _flatten(one)] if isinstance(value, (list, tuple)) else [value]
+
+
+def _to_bytes(tensor: Any) -> Any:
+    if not hasattr(tensor, "detach"):
+        return bytes(memoryview(tensor))
+    local = tensor.to_local() if hasattr(tensor, "to_local") else tensor
+    flat = local.detach().reshape(-1)
+    return flat.new_empty(flat.shape, device="cpu").copy_(flat).view(sys.modules["torch"].uint8).numpy()

@@ -1,0 +1,129 @@
+"""Writes down what a process trains, and holds it back so that even a short training is really shared."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple, NoReturn
+
+from .digests import digest_samples, digest_weights
+
+EVENTS = "events.jsonl"
+CALLED, JOINED, STEPPED = "called", "joined", "stepped"
+"""Files that appear in the fleet's folder as the late machine gets on."""
+SLOW_SECONDS = 0.5
+"""The pause in each step until the late machine has one, too. A halt could withhold a merge that it needs."""
+POLL_SECONDS = 0.05
+
+
+class Orders(NamedTuple):
+    """What one machine of a comparison does."""
+
+    folder: str
+    """Its own, inside that of the fleet."""
+    disk: str
+    """Stands for the root directory, and holds the copy of ``original``."""
+    original: str
+    is_shared: bool
+    pause: float
+    """Seconds in each step, which leave the processor to the merges."""
+    nodes: tuple[int, int] = (1, 1)
+    """``min_nodes`` before and after the late machine is called."""
+    calls_at: int = 0
+    """The step at which this machine has the late one started."""
+    is_replaced: bool = False
+    is_late: bool = False
+
+
+class Recorder:
+    """Appends a machine's events to its file. ``model`` is None outside of a training."""
+
+    def __init__(self, orders: Orders, on_begin: Callable[[], None]) -> None:
+        self.orders, self.fleet, self._on_begin = orders, Path(orders.folder).parent, on_begin
+        self.model: Any = None
+        self.find_step: Callable[[], int] = int
+        self._paused_at = 0
+        self._file = os.open(Path(orders.folder, EVENTS), os.O_WRONLY | os.O_APPEND)
+        self.note("process", group=os.getpgrp())
+
+    def note(self, kind: str, **values: object) -> None:
+        rank = next((os.environ[name] for name in ("RANK", "LOCAL_RANK", "MLX_RANK") if name in os.environ), 0)
+        event = {"kind": kind, "rank": max(int(rank), 0), "time": time.time(), **values}
+        os.write(self._file, json.dumps(event).encode() + b"\n")
+
+    def stop(self, reason: str) -> NoReturn:
+        self.note("stop", reason=reason)
+        os._exit(1)  # the script could catch an exception
+
+    def begin(self, model: object, find_step: Callable[[], int]) -> None:
+        """``find_step`` returns the number of the step in progress, as the script sees it."""
+        import fcntl
+
+        fcntl.flock(self._file, fcntl.LOCK_SH)  # shows that this process runs, even if its parent has ended
+        self.model, self.find_step = model, find_step
+        self._on_begin()
+        self.note("begin")
+
+    def note_batch(self, batch: object, planned: float) -> None:
+        step = self.find_step()
+        self._wait_for_late_machine(step)
+        self.note("batch", step=step, samples=digest_samples(batch), planned=planned)
+        if step != self._paused_at:
+            self._paused_at = step
+            is_ahead = (self.fleet / JOINED).exists() and not (self.fleet / STEPPED).exists()
+            time.sleep(SLOW_SECONDS if is_ahead else self.orders.pause)
+
+    def note_loss(self, loss: Any) -> None:
+        for value in _find_numbers({"": loss.get("loss") if isinstance(loss, Mapping) else loss}).values():
+            self.note("loss", step=self.find_step(), loss=value)
+
+    def note_evaluation(self, step: int, metrics: Mapping[str, Any], weights: list[int] | None = None) -> None:
+        weights = weights or digest_weights(self.model)
+        self.note("evaluation", step=step, metrics=_find_numbers(metrics), weights=weights)
+
+    def end(self, step: int, *, is_early: bool = False, best: Mapping[str, Any] | None = None) -> None:
+        """``best`` has the scores that the trainer claims for files or folders, and under "" for the model itself."""
+        scores, cwd = _find_numbers(best or {}), self.orders.disk + self.orders.original
+        scores = {path and os.path.relpath(path, cwd): score for path, score in scores.items()}
+        weights, self.model = digest_weights(self.model), None
+        self.note("end", step=step, is_early=is_early, best=scores, weights=weights, memory=_measure_memory())
+
+    def _wait_for_late_machine(self, step: int) -> None:
+        if self.orders.is_late:
+            (self.fleet / STEPPED).touch()
+        if 0 < self.orders.calls_at <= step and not (self.fleet / CALLED).exists():
+            self.note("call")
+            self._wait_for(CALLED)
+        if (self.fleet / CALLED).exists() and not self.orders.is_replaced and not self.orders.is_late:
+            self._wait_for(JOINED)
+
+    def _wait_for(self, name: str) -> None:
+        while not (self.fleet / name).exists():
+            time.sleep(POLL_SECONDS)
+
+
+def _find_numbers(values: Mapping[str, Any]) -> dict[str, float]:
+    numbers = {}
+    for name, value in values.items():
+        with contextlib.suppress(TypeError, ValueError, RuntimeError):
+            numbers[name] = float(value.item() if hasattr(value, "item") else value)
+    return numbers
+
+
+def _measure_memory() -> float:
+    """Return the largest share that this process has used of the computer's memory, or of its GPU's."""
+    import resource
+
+    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    shares = [resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024) / total]
+    torch, mlx = sys.modules.get("torch"), sys.modules.get("mlx.core")
+    if torch and torch.cuda.is_initialized():
+        shares.append(torch.cuda.max_memory_reserved() / torch.cuda.mem_get_info()[1])
+    if mlx:
+        shares.append(mlx.get_peak_memory() / total)
+    return max(shares)

@@ -1,0 +1,124 @@
+"""Draws scripts and fleets, and compares them in forked processes."""
+
+import functools
+import itertools
+import tempfile
+from dataclasses import dataclass, fields
+from pathlib import Path
+
+from hypothesis import HealthCheck, Phase, given, seed, settings
+from hypothesis import strategies as st
+
+from gradientmail_core.cli.compare.checks import judge
+from gradientmail_core.cli.compare.fleet import Fleet, run_shared, run_stock
+from gradientmail_core.cli.compare.machine import Command
+from tests.forked_python import ForkedPython
+from tests.generated.script import EPOCH_STEPS, Script
+from tests.launcher.commands import START, make_environment
+
+WITH_EVALUATION = ("best", "own_best", "evaluate_first", "own_evaluation", "stop")
+FEATURES = {"hf": ("own_saves", "own_counter", "resume", "limit", "unfreeze", *WITH_EVALUATION), "mlx": ("own_best",)}
+FEATURES["lightning"] = (*FEATURES["hf"], "average", "swa")
+SCHEDULES = {"mlx": ("constant", "linear", "cosine")}
+SCHEDULES["hf"] = (*SCHEDULES["mlx"], "cycle", "plateau")
+SCHEDULES["lightning"] = (*SCHEDULES["hf"], "by_epoch")
+
+
+def fork_command(program, folder, ranks=1):
+    """Return a command that runs the text ``program`` as a new process would, with the frameworks imported already."""
+    prologue = "import os, tempfile; os.setsid(); tempfile.tempdir = None\n" + START
+
+    def start(words, start_new_session, **options):
+        return ForkedPython(["-c", prologue + program], ranks=ranks if ranks > 1 else None, **options)
+
+    return Command(["python"], folder, make_environment(GRADIENTMAIL_THREADS="1"), start)
+
+
+@dataclass(frozen=True)
+class Example:
+    script: Script
+    fleet: Fleet
+
+    def __repr__(self):
+        """Return the expression that makes it, without defaults."""
+
+        def show(part):
+            given = [one.name for one in fields(part) if getattr(part, one.name) != one.default]
+            return f"{type(part).__name__}({', '.join(f'{name}={getattr(part, name)!r}' for name in given)})"
+
+        return f"Example({show(self.script)}, {show(self.fleet)})"
+
+    def compare(self, folder):
+        """Return "agreed", "partly judged", "refused" or "differing", and the rows that don't agree."""
+        (cwd := folder.resolve() / "project").mkdir(parents=True)
+        program = f"from tests.generated.script import Script; {self.script!r}.run()"
+        command = fork_command(program, cwd, self.script.ranks)
+        stock = run_stock(command, cwd.with_name("stock"), timeout=300)
+        shared = run_shared(command, cwd.with_name("shared"), self.fleet, stock)
+        rows = [row for row in judge(stock, shared) if row.reason]
+        if not any(one.find("batch") for one in shared) and any("ConfigurationError" in one.output for one in shared):
+            return "refused", rows
+        if any(row.verdict == "differs" for row in rows):
+            return "differing", rows
+        return "partly judged" if rows else "agreed", rows
+
+    def run(self):
+        with tempfile.TemporaryDirectory() as folder:
+            return self.compare(Path(folder))
+
+
+@st.composite
+def examples(draw):
+    def pick(*choices):
+        """The first is the simplest, and a repeated one is more likely."""
+        return draw(st.sampled_from(choices))
+
+    trainer = pick("hf", "hf", "lightning", "lightning", "lightning", "mlx")
+    is_torch, evaluate = trainer != "mlx", pick(0, EPOCH_STEPS, 5, 7)
+    data, ranks = (pick("list", "list", "ragged", "stream"), pick(1, 1, 1, 1, 1, 2)) if is_torch else ("list", 1)
+    features = {name for name in FEATURES[trainer] if pick(False, False, False, True)}
+    # The stock trainers don't support these combinations.
+    features -= {*WITH_EVALUATION} if not evaluate else set()
+    features -= {"swa"} if data == "stream" or "average" in features else set()
+    features -= {"unfreeze"} if ranks > 1 else set()
+    script = Script(
+        trainer,
+        data,
+        epochs=pick(3, 4),
+        accumulate=pick(1, 2),
+        optimizer=pick("SGD", "AdamW"),
+        schedule=pick(*(name for name in SCHEDULES[trainer] if evaluate or name != "plateau")),
+        evaluate=evaluate,
+        save=pick(0, EPOCH_STEPS, 6),
+        features=tuple(sorted(features)),
+        trainings=pick(1, 1, 1, 2),
+        ranks=ranks,
+    )
+    signal = pick("SIGTERM", None, "SIGKILL")
+    return Example(script, Fleet(pick(False, True), signal, not signal or pick(True, False), pick(0.4, 0.2, 0.5)))
+
+
+def check_seed(number, check):
+    """Call ``check`` with the example of a seed. If that raises an exception, find the simplest example that does."""
+    calls = itertools.count()
+    phases = [Phase.generate, Phase.shrink]
+
+    @seed(number)
+    @settings(max_examples=2, phases=phases, database=None, deadline=None, suppress_health_check=list(HealthCheck))
+    @given(examples())
+    def test(example):
+        if next(calls):  # with any seed, Hypothesis begins with the simplest example
+            check(example)
+
+    test()
+
+
+@functools.cache
+def _run_once(example):
+    """Hypothesis repeats an example, and gives up on a fault that depends on timing."""
+    return example.run()
+
+
+def assert_no_difference(example):
+    outcome, rows = _run_once(example)
+    assert outcome != "differing", f'python -m tests.generated --example "{example}"\n{rows}'

@@ -1,0 +1,43 @@
+"""A user's script, put together from the features that real ones have. It knows nothing of GradientMail."""
+
+import importlib
+from dataclasses import dataclass
+
+STEP_SAMPLES, EPOCH_STEPS = 4, 10
+SAVE_EVERY, SWITCH_STEP = 4, 5
+"""When the script's own callbacks save, and when they change the training; that is before any late machine joins."""
+NEVER_BETTER = 1e3
+"""No score improves by this, so early stopping and a plateau come at the same step in every run."""
+
+
+@dataclass(frozen=True)
+class Script:
+    """``evaluate`` and ``save`` are intervals in steps; ``EPOCH_STEPS`` stands for the trainer's setting for epochs."""
+
+    trainer: str = "hf"
+    data: str = "list"
+    epochs: int = 3
+    accumulate: int = 1
+    optimizer: str = "SGD"
+    schedule: str = "constant"
+    evaluate: int = 0
+    save: int = 0
+    features: tuple[str, ...] = ()
+    trainings: int = 1
+    ranks: int = 1
+
+    @property
+    def steps(self) -> int:
+        return self.epochs * EPOCH_STEPS
+
+    @property
+    def batch_size(self) -> int:
+        return STEP_SAMPLES // self.accumulate
+
+    @property
+    def samples(self) -> int:
+        return (EPOCH_STEPS * STEP_SAMPLES - (self.data == "ragged")) * self.ranks
+
+    def run(self) -> None:
+        for number in range(self.trainings):
+            importlib.import_module(f"tests.generated.{self.trainer}_script").train(self, "out-" + "ab"[number], number)
