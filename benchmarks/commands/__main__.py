@@ -1,6 +1,6 @@
 """Fine-tunes with the commands of other projects, as they are and on two nodes under ``gradientmail run``.
 
-The exit code is 1 unless the nodes save equal weights, train each batch of the stock run once, and are as good.
+The exit code is 1 unless ``gradientmail compare`` finds that both agree, and the nodes are as good.
 """
 
 import argparse
@@ -42,7 +42,7 @@ def main() -> int:
         except RunFailed as error:
             row = {"error": str(error)}
         print(json.dumps({"name": case.name, **row}), flush=True)
-        has_passed &= all(row.get(check) for check in ("each_batch_once", "equal_weights", "as_good"))
+        has_passed &= bool(row.get("as_good")) and not row["disagrees"]
     return 0 if has_passed else 1
 
 

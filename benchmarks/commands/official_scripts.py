@@ -18,21 +18,29 @@ _TRL: Final = (
     f"{_TRAINER} --model_name_or_path $inputs/pythia --use_peft --learning_rate 2e-4 --bf16 false "
     "--gradient_checkpointing false"
 )
-_METRICS: Final = {"^import evaluate": "import observer as evaluate"}
-_SEED: Final = {r"\A": "import observer, transformers\ntransformers.set_seed($seed)\n"}
-_NOTE_BATCH: Final = {r"^( +)optimizer\.step\(\)": r"\1observer.note_batch(batch)\n\g<0>"}
+_METRICS: Final = {"^import evaluate": "import held_out as evaluate"}
+_SEED: Final = {r"\A": "import held_out, transformers\ntransformers.set_seed($seed)\n"}
+_PAUSE: Final = {r"^( +)optimizer\.step\(\)": r"\1held_out.pause()\n\g<0>"}
 _JOIN: Final = {
     r"^( *)for epoch in": (
         r"\1from gradientmail_core import Session\n"
         r"\1session = Session(model, mailbox=os.environ['GRADIENTMAIL_MAILBOX']).attach(optimizer)\n"
         r"\1train_dataloader = session.split(train_dataloader, epochs=1)\n\g<0>"
     ),
-    r"^( *)observer\.finish_loop": r"\1session.close()\n\g<0>",
+    r"^( *)held_out\.finish_loop": r"\1session.close()\n\g<0>",
 }
 
 
-def _script(url: str, arguments: str, edits: dict[str, str], joining: dict[str, str] | None = None) -> Case:
-    return Case(url.rpartition("/")[2], "trl", f"python script.py {arguments}", {}, f"{url}.py", edits, joining or {})
+def _script(
+    url: str,
+    arguments: str,
+    edits: dict[str, str],
+    joining: dict[str, str] | None = None,
+    *,
+    is_augmented: bool = False,
+) -> Case:
+    name = url.rpartition("/")[2]
+    return Case(name, "trl", f"python script.py {arguments}", {}, f"{url}.py", edits, joining or {}, is_augmented)
 
 
 OFFICIAL_SCRIPTS: Final = (
@@ -48,8 +56,8 @@ OFFICIAL_SCRIPTS: Final = (
         {
             **_METRICS,
             **_SEED,
-            **_NOTE_BATCH,
-            r"^    if args.output_dir .*\n.*wait_for": r"    observer.finish_loop(model, eval_dataloader)\n\g<0>",
+            **_PAUSE,
+            r"^    if args.output_dir .*\n.*wait_for": r"    held_out.finish_loop(model, eval_dataloader)\n\g<0>",
         },
         _JOIN,
     ),
@@ -63,6 +71,7 @@ OFFICIAL_SCRIPTS: Final = (
         f"{_TRAINER} --model_name_or_path $inputs/resnet --dataset_name $inputs/digits --learning_rate 1e-4 "
         "--remove_unused_columns false",
         _METRICS,
+        is_augmented=True,
     ),
     _script(
         f"{_TRANSFORMERS}/speech-recognition/run_speech_recognition_seq2seq",
@@ -87,7 +96,7 @@ OFFICIAL_SCRIPTS: Final = (
         "",
         {
             **_SEED,
-            **_NOTE_BATCH,
+            **_PAUSE,
             "^device = .*": "device = 'cpu'",
             "facebook/bart-base": "$inputs/t5",
             r"(?s)^text_column.*(?=# creating model)": (
@@ -97,7 +106,7 @@ OFFICIAL_SCRIPTS: Final = (
                 "dataset['train'], dataset['validation'] = dataset['train'].take(4 * $steps), dataset.pop('test')\n"
             ),
             r"tinit=\d+,\s+tfinal=\d+": "tinit=20, tfinal=40",
-            r"(?s)^# print accuracy.*": "observer.finish_loop(model, eval_dataloader)\nmodel.save_pretrained('out')\n",
+            r"(?s)^# print accuracy.*": "held_out.finish_loop(model, eval_dataloader)\nmodel.save_pretrained('out')\n",
         },
         _JOIN | {r"global_step \+= 1": "global_step = train_dataloader.position"},
     ),

@@ -1,6 +1,5 @@
-"""Runs a case as it is, and on two nodes, and compares what the observer has seen."""
+"""Runs a case through ``gradientmail compare``, and measures its held-out loss as it is and on two nodes."""
 
-import hashlib
 import json
 import os
 import re
@@ -9,14 +8,12 @@ import shutil
 import signal
 import subprocess
 import time
-from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
 import yaml
-from safetensors.numpy import load_file
 
 from benchmarks.commands.case import Case
 from benchmarks.finetune.grid import SHORTER_SHARE
@@ -34,7 +31,7 @@ VARIABLES: Final = {
     "AWS_EC2_METADATA_DISABLED": "true",
     "CUDA_VISIBLE_DEVICES": "",
     "PYTHONDONTWRITEBYTECODE": "",
-    "PYTHONPATH": str(Path(__file__).with_name("observer")),
+    "PYTHONPATH": str(Path(__file__).with_name("held_out")),
 }
 
 
@@ -46,17 +43,9 @@ def compare(case: Case, folder: Path) -> dict[str, object]:
     """Return the row of a case."""
     stock, place = run_stock(case, folder), folder / "runs" / case.name / "shared"
     shutil.rmtree(place, ignore_errors=True)
-    first, second = _run(case, folder, [place / "a", place / "b"], SEEDS[0], 0, place / "mailbox")
-    trained, expected = Counter(first["batches"] + second["batches"]), Counter[object](stock["batches"])
-    row: dict[str, object] = {
-        "steps": stock["steps"],
-        "batches": [len(first["batches"]), len(second["batches"])],
-        "each_batch_once": trained == expected,
-        "extra_and_missing": [(trained - expected).total(), (expected - trained).total()],
-        "equal_weights": digest_weights(place / "a") == digest_weights(place / "b"),
-        "evaluations": [one["evaluations"] for one in (stock, first, second)],
-        "as_good": True,
-    }
+    launcher = ["gradientmail", "run", str(place / "mailbox"), "--min-nodes=2", "--"]
+    first, second = _run(case, folder, [place / "a", place / "b"], SEEDS[0], 0, launcher)
+    row: dict[str, object] = {"steps": stock["steps"], "disagrees": find_disagreements(case, folder), "as_good": True}
     for name, sign in (("loss", 1), ("accuracy", -1)):
         if stock[name] is not None:
             worst = max(sign * first[name], sign * second[name])
@@ -87,26 +76,41 @@ def find_margin(loss: float, steps: int, measure: Callable[[int, int], float]) -
 def run_stock(case: Case, folder: Path, seed: int = SEEDS[0], steps: int = 0) -> Observed:
     """Run the command without the launcher, unless that was done before. With 0 ``steps``, it makes all."""
     place = folder / "runs" / case.name / f"stock-{seed}-{steps}"
-    return _read(place) if (place / "done").exists() else _run(case, folder, [place], seed, steps, None)[0]
+    return _read(place) if (place / "done").exists() else _run(case, folder, [place], seed, steps, [])[0]
 
 
-def digest_weights(place: Path) -> str:
-    """Return a digest of the last weights that a node has saved, without counters such as BatchNorm's."""
-    last = max((place / "out").rglob("*.safetensors"), key=os.path.getmtime)
-    arrays = [array for _, array in sorted(load_file(last).items()) if array.dtype.kind == "f"]
-    return hashlib.sha256(b"".join(array.tobytes() for array in arrays)).hexdigest()
+def find_disagreements(case: Case, folder: Path) -> list[str]:
+    """Return the rows of ``gradientmail compare`` that differ, or that can't be judged although they should be."""
+    result = folder / "runs" / case.name / "compared" / "rows.json"
+    launcher = ["gradientmail", "compare", f"--json={result}", f"--timeout={TIMEOUT_SECONDS}", "--"]
+    _execute(case, folder, [result.parent], SEEDS[0], 0, launcher)
+    if not result.exists():
+        raise RunFailed(f"The comparison has failed. See {result.with_name('log')}.")
+    excused = [("samples", "can't judge")] * case.is_augmented
+    rows = [row for row in json.loads(result.read_bytes())["rows"] if (row["name"], row["verdict"]) not in excused]
+    return [f"{row['name']}: {row['reason']}" for row in rows if row["reason"]]
 
 
-def _run(case: Case, folder: Path, places: Sequence[Path], seed: int, steps: int, url: Path | None) -> list[Observed]:
+def _run(case: Case, folder: Path, places: list[Path], seed: int, steps: int, launcher: list[str]) -> list[Observed]:
+    codes = _execute(case, folder, places, seed, steps, launcher)
+    if set(codes) != {0} or not all((place / "held_out.json").exists() for place in places):
+        raise RunFailed(f"The exit codes are {codes}. See {' and '.join(str(place / 'log') for place in places)}.")
+    for place in places:
+        (place / "done").touch()
+    return [_read(place) for place in places]
+
+
+def _execute(
+    case: Case, folder: Path, places: list[Path], seed: int, steps: int, launcher: list[str]
+) -> list[int | None]:
     def fill(text: str) -> str:
         values = {"inputs": folder / "inputs", "seed": seed, "steps": steps or STEPS}
         return re.sub(r"\$(inputs|seed|steps)", lambda name: str(values[name[1]]), text)
 
-    command = ["gradientmail", "run", str(url), "--min-nodes=2", "--"] if url else []
-    command += map(fill, shlex.split(case.command))
+    command = [*launcher, *map(fill, shlex.split(case.command))]
     variables = {name: value for name, value in os.environ.items() if not name.startswith("GRADIENTMAIL_")} | VARIABLES
     variables["PATH"] = f"{folder / 'environments' / case.environment / 'bin'}{os.pathsep}{os.defpath}"
-    variables |= {"OBSERVER_PAUSE": str(PAUSE_SECONDS if url else 0), "OBSERVER_STEPS": str(steps)}
+    variables |= {"HELD_OUT_PAUSE": str(PAUSE_SECONDS if "run" in launcher else 0), "HELD_OUT_STEPS": str(steps)}
     nodes, deadline = [], time.monotonic() + TIMEOUT_SECONDS
     try:
         for place in places:
@@ -115,7 +119,7 @@ def _run(case: Case, folder: Path, places: Sequence[Path], seed: int, steps: int
             (place / "config.yaml").write_text(fill(yaml.safe_dump(case.config)), "utf-8")
             if case.url:
                 (place / "script.py").write_text(
-                    fill(case.read_script(folder / "scripts", is_shared=bool(url))), "utf-8"
+                    fill(case.read_script(folder / "scripts", is_shared=bool(launcher))), "utf-8"
                 )
             own = variables | dict.fromkeys(["HF_HOME", "MODELSCOPE_CACHE"], str(place / "cache"))
             with (place / "log").open("w") as log:
@@ -124,14 +128,13 @@ def _run(case: Case, folder: Path, places: Sequence[Path], seed: int, steps: int
             time.sleep(0.5)
     finally:
         for node in nodes:
+            with suppress(subprocess.TimeoutExpired):
+                node.terminate()  # a comparison then ends its own processes
+                node.wait(5)
             with suppress(ProcessLookupError):
                 os.killpg(node.pid, signal.SIGKILL)
-    if set(codes) != {0} or not all((place / "observed.json").exists() for place in places):
-        raise RunFailed(f"The exit codes are {codes}. See {' and '.join(str(place / 'log') for place in places)}.")
-    for place in places:
-        (place / "done").touch()
-    return [_read(place) for place in places]
+    return codes
 
 
 def _read(place: Path) -> Observed:
-    return dict(json.loads((place / "observed.json").read_bytes()))
+    return dict(json.loads((place / "held_out.json").read_bytes()))

@@ -1,4 +1,4 @@
-"""Lets ``observer`` watch each ``Trainer`` of this process, without importing transformers before the program does."""
+"""Lets ``held_out`` watch each ``Trainer`` of this process, without importing transformers before the program does."""
 
 import importlib
 import sys
@@ -15,7 +15,7 @@ class Finder:
 
         def load(module: Any) -> None:
             stock(module)
-            importlib.import_module("observer").watch(module.Trainer)
+            importlib.import_module("held_out").watch(module.Trainer)
 
         spec.loader.exec_module = load
         return spec

@@ -1,10 +1,10 @@
-"""Runs inside a measured command, and writes its batches and its held-out loss to ``observed.json``.
+"""Runs inside a measured command, and writes its held-out loss to ``held_out.json``.
 
 It also stands in for the package ``evaluate``, which downloads its metrics.
 """
 
 import functools
-import hashlib
+import itertools
 import json
 import os
 import time
@@ -13,15 +13,13 @@ from typing import Any
 
 import torch
 
-_batches: list[str] = []
+_batches = itertools.count()
 
 
-def note_batch(batch: Any) -> None:
-    """Note its tokens and labels. In a shared run, then leave the processor to the merges, as a GPU would."""
-    exact = [one.tolist() for _, one in sorted(batch.items()) if torch.is_tensor(one) and not one.is_floating_point()]
-    assert exact, "nothing identifies this batch"
-    _batches.append(hashlib.sha256(repr(exact).encode()).hexdigest()[:16])
-    time.sleep(float(os.environ["OBSERVER_PAUSE"]))
+def pause() -> None:
+    """Count a batch. In a shared run, then leave the processor to the merges, as a GPU would."""
+    next(_batches)
+    time.sleep(float(os.environ["HELD_OUT_PAUSE"]))
 
 
 def watch(kind: Any) -> None:
@@ -32,16 +30,15 @@ def watch(kind: Any) -> None:
         step = trainer.training_step
 
         @functools.wraps(step)
-        def note_and_step(model: object, batch: object, *args: object, **kwargs: object) -> object:
-            note_batch(batch)
+        def pause_and_step(model: object, batch: object, *args: object, **kwargs: object) -> object:
+            pause()
             return step(model, batch, *args, **kwargs)
 
-        trainer.training_step = note_and_step
-        trainer.args.max_steps = int(os.environ["OBSERVER_STEPS"]) or trainer.args.max_steps
+        trainer.training_step = pause_and_step
+        trainer.args.max_steps = int(os.environ["HELD_OUT_STEPS"]) or trainer.args.max_steps
         result = stock(trainer, *args, **kwargs)
-        evaluations = [entry["step"] for entry in trainer.state.log_history if "eval_loss" in entry]
         metrics = trainer.evaluate()
-        _write(trainer.state.global_step, metrics["eval_loss"], metrics.get("eval_accuracy"), evaluations)
+        _write(trainer.state.global_step, metrics["eval_loss"], metrics.get("eval_accuracy"))
         return result
 
     kind.train = train
@@ -56,12 +53,12 @@ def finish_loop(model: Any, held_out: Any) -> None:
             losses.append(output.loss.item())
             if batch["labels"].ndim == 1:
                 accuracy.add_batch(output.logits.argmax(-1), batch["labels"])
-    _write(len(_batches), sum(losses) / len(losses), accuracy.compute()["accuracy"], [])
+    _write(next(_batches), sum(losses) / len(losses), accuracy.compute()["accuracy"])
 
 
-def _write(steps: int, loss: float, accuracy: float | None, evaluations: list[int]) -> None:
-    seen = {"steps": steps, "loss": loss, "accuracy": accuracy, "evaluations": evaluations, "batches": _batches}
-    Path("observed.json").write_text(json.dumps(seen), "utf-8")
+def _write(steps: int, loss: float, accuracy: float | None) -> None:
+    seen = {"steps": steps, "loss": loss, "accuracy": accuracy}
+    Path("held_out.json").write_text(json.dumps(seen), "utf-8")
 
 
 class Accuracy:
