@@ -73,7 +73,7 @@ def examples(draw):
         """The first is the simplest, and a repeated one is more likely."""
         return draw(st.sampled_from(choices))
 
-    trainer = pick("hf", "hf", "lightning", "lightning", "lightning", "mlx")
+    trainer = pick("hf", "hf", "hf", "lightning", "lightning", "mlx")
     is_torch, evaluate = trainer != "mlx", pick(0, EPOCH_STEPS, 5, 7)
     data, ranks = (pick("list", "list", "ragged", "stream"), pick(1, 1, 1, 1, 1, 2)) if is_torch else ("list", 1)
     features = {name for name in FEATURES[trainer] if pick(False, False, False, True)}

@@ -53,8 +53,11 @@ def _check_exits(shared: Sequence[Record]) -> Row:
 def _check_trainings(stock: Record, shared: Sequence[Record]) -> Row:
     expected, *ended = ([end.training for end in one.find("end")] for one in (stock, *_find_survivors(shared)))
     row = Row("trainings", str(len(expected)), _join(map(len, ended)))
-    if any(one != expected for one in ended):
-        return row.reject("A machine has finished other trainings.", "Compare each training by itself.")
+    for one, numbers in zip(_find_survivors(shared), ended, strict=True):
+        if numbers != expected:
+            return row.reject(
+                f"Machine '{one.name}' has finished other trainings.", f"Its last output:\n\n{one.output}"
+            )
     return row
 
 

@@ -130,8 +130,8 @@ class Probes:
         def around_hooks(stock: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
             nonlocal has_own
             result = stock(optimizer, *args, **kwargs)
-            if recorder.model is not None:
-                stepped = {id(one) for group in optimizer.param_groups for one in group["params"]}
+            stepped = {id(one) for group in optimizer.param_groups for one in group["params"] if one.grad is not None}
+            if recorder.model is not None and stepped:
                 is_own = not stepped.isdisjoint(map(id, getattr(recorder.model, "parameters", tuple)()))
                 has_own |= is_own  # otherwise it may step master weights
                 rates = used if has_own and not is_own else _read_rates(optimizer)
