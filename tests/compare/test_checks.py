@@ -1,0 +1,71 @@
+"""Each fault in the records gets its row, verdict and first step."""
+
+from dataclasses import replace
+
+import pytest
+
+from gradientmail_core.cli.compare.checks import judge
+from gradientmail_core.cli.compare.record import Event, Record, SavedFile
+
+DIFFERS, UNJUDGED = "differs", "can't judge"
+
+
+def make_record(name, steps, **more):
+    """A machine of a job with 8 steps, which evaluates and saves after every second one. A model is its step."""
+    events, files = [], {"final.pt": SavedFile(9, frozenset([8]))}
+    for step in steps:
+        values = {"samples": [step], "rates": [1 / step], "loss": 5 - step // 5 * 4, "metrics": {"loss": 1 / step}}
+        for kind in ["batch", "loss", "update"] + ["evaluation"] * (step % 2 == 0):
+            events.append(Event(kind=kind, rank=0, training=1, time=step, step=step, weights=[step], **values))
+        files |= {f"step-{step}.pt": SavedFile(step)} if step % 2 == 0 else {}
+    events.append(Event(kind="end", rank=0, training=1, step=8, is_early=False, best={"final.pt": 1 / 8}, weights=[8]))
+    return Record(name, events, files=files, **more)
+
+
+def find_faults(late):
+    """Steps 4 and 5 of the first machine are lost with it."""
+    shared = [make_record("partner", [1, 3, 5]), make_record("first", [2, 4, 5], code=-9, is_replaced=True), late]
+    rows = judge(make_record("stock", range(1, 9)), shared)
+    return {row.name: (row.verdict, row.step) for row in rows if row.reason}
+
+
+@pytest.fixture
+def late():
+    return make_record("late", [4, 6, 7, 8])
+
+
+def test_lost_steps_may_be_repeated(late):
+    assert find_faults(late) == {}
+
+
+@pytest.mark.parametrize(
+    ("kind", "step", "change", "row", "expected"),
+    [
+        ("batch", 6, {"samples": [1]}, "samples", (DIFFERS, 6)),
+        ("batch", 4, {"samples": [1]}, "samples", (DIFFERS, 1)),
+        ("batch", 6, {"samples": [6, 2]}, "samples", (DIFFERS, 6)),
+        ("batch", 6, {"samples": [99]}, "samples", (UNJUDGED, 6)),
+        ("update", 7, {"rates": [1 / 8]}, "learning rate", (DIFFERS, 7)),
+        ("evaluation", 6, {"kind": "other"}, "evaluations", (DIFFERS, 6)),
+        ("evaluation", 8, {"weights": [7]}, "best and saved weights", (DIFFERS, None)),
+        ("loss", 8, {"loss": 9}, "training loss, last quarter", (DIFFERS, None)),
+        ("loss", 8, {"loss": float("nan")}, "training loss, last quarter", (DIFFERS, None)),
+        ("end", 8, {"weights": [7]}, "final weights", (DIFFERS, 8)),
+        ("end", 8, {"step": 7}, "optimizer steps", (DIFFERS, 7)),
+        ("end", 8, {"kind": "other"}, "trainings", (DIFFERS, None)),
+    ],
+)
+def test_wrong_event_is_found(late, kind, step, change, row, expected):
+    vars(next(one for one in late.find(kind) if one.step == step)).update(change)
+    assert find_faults(late) == {row: expected}
+
+
+def test_missing_and_overwritten_files_are_found(late):
+    assert find_faults(replace(late, files=late.files | {"step-2.pt": SavedFile(4)})) == {"saved files": (DIFFERS, 2)}
+    del late.files["step-6.pt"]
+    assert find_faults(late) == {"saved files": (DIFFERS, 6)}
+
+
+@pytest.mark.parametrize("code", [1, None])
+def test_machine_that_fails_or_hangs_is_found(late, code):
+    assert find_faults(replace(late, code=code)) == {"exit codes": (DIFFERS, 8)}

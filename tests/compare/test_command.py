@@ -1,0 +1,114 @@
+"""``gradientmail compare`` harms nothing, ends early with a reason, and finds a real fault."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from gradientmail_core.cli.compare.disk import COPIED_BYTES
+from gradientmail_core.cli.compare.fleet import run_stock
+from gradientmail_core.cli.main import run_command
+from gradientmail_core.errors import GradientMailError
+from tests.generated.examples import fork_command
+from tests.launcher.commands import PIPES, finish, make_environment
+
+LARGE = "x" * (COPIED_BYTES + 1)
+LOOP = """
+import torch, gradientmail_core
+torch.manual_seed(0)
+model, data = torch.nn.Linear(4, 1), list(torch.randn(40, 2, 4))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+with gradientmail_core.Session(model, mailbox="../real-run").attach(optimizer) as session:
+    for batch in session.split(data, epochs=1):
+        model(batch).square().mean().backward()
+        optimizer.step(), optimizer.zero_grad()
+"""
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    """The user's folder. Nothing in it or beside it may change."""
+    (folder := tmp_path / "home" / "project").mkdir(parents=True)
+    monkeypatch.chdir(folder)
+    files = {folder / "small": "x", folder / "large": LARGE, folder / "weights": LARGE, folder.parent / "data": "x"}
+    for path, text in files.items():
+        path.write_text(text)
+    yield folder
+    assert {path: path.read_text() for path in folder.parent.rglob("*") if path != folder} == files
+
+
+def start(program, *options, **variables):
+    words = ["-m", "gradientmail_core.cli.main", "compare", *options, "--", "python", "-c", program]
+    return subprocess.Popen([sys.executable, *words], env=make_environment(**variables), text=True, **PIPES)
+
+
+@pytest.mark.parametrize(
+    ("program", "message"),
+    [
+        ("1 / 0", "(?s)exits with 1.*ZeroDivisionError"),
+        ("open('../data').read(); open('large', 'a').write('y'); os.remove('small')", "no whole training"),
+        ("open(sys.argv[1], 'w'); open('../data', 'w'); os.system('echo y > small')", "no whole training"),
+        ("open('{project}/small', 'w')", "stopped before it changed .*small"),
+        ("os.replace('small', '{project}/large')", "stopped before it changed .*large"),
+        ("shutil.rmtree('{project}')", "stopped before it changed .*project"),
+    ],
+)
+def test_command_without_a_training_gets_a_reason(project, program, message):
+    program = "import os, shutil, sys; " + program.format(project=project)
+    with pytest.raises(GradientMailError, match=message):
+        run_command(["compare", "--", sys.executable, "-c", program, f"{project}/small"])
+
+
+def test_command_that_never_begins_is_ended():
+    with pytest.raises(GradientMailError, match="hasn't begun to train"):
+        run_command(["compare", "--timeout", "0.2s", "--", "sleep", "999"])
+
+
+def test_long_training_is_ended_after_its_first_steps(project, tmp_path):
+    with pytest.raises(GradientMailError, match="40,000,000 steps would take"):
+        run_stock(fork_command(LOOP.replace("epochs=1", "epochs=10**6"), project), tmp_path / "stock", 200)
+
+
+def test_libraries_write_only_to_the_copy_and_upload_nothing(project, tmp_path):
+    program = f"""{LOOP}
+import huggingface_hub, safetensors.torch, transformers
+huggingface_hub.constants.HF_HUB_OFFLINE = True
+torch.save(model.state_dict(), "large")
+safetensors.torch.save_file(model.state_dict(), "weights")
+trainer = transformers.Trainer(model, transformers.TrainingArguments("{project}/out", push_to_hub=True))
+trainer.save_model()
+huggingface_hub.HfApi().upload_folder(repo_id="a/b", folder_path=".")  # the tests are offline, so it would raise
+"""
+    record = run_stock(fork_command(program, project), tmp_path / "stock", 200)
+    files = {Path(path).name: file.tensors for path, file in record.files.items()}
+    assert files["large"] == files["model.safetensors"] == {*record.find("end")[0].weights}
+
+
+def test_ctrl_c_leaves_no_process_and_no_folder(tmp_path):
+    (temporary := tmp_path / "tmp").mkdir()
+    os.mkfifo(pipe := tmp_path / "pipe")
+    child = f"import time; file = open('{pipe}'); time.sleep(999)"
+    program = f"import subprocess; subprocess.run(['python', '-c', {child!r}], start_new_session=True)"
+    process = start(program, TMPDIR=str(temporary))
+    with pipe.open("wb", buffering=0) as file, pytest.raises(BrokenPipeError):
+        process.send_signal(signal.SIGINT)
+        finish(process, code=130)
+        file.write(LARGE.encode() * 2)  # waits as long as the child lives
+    assert not list(temporary.iterdir())
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("batch", "code", "verdict"),
+    [("batch", 0, "agrees"), ("next(own)", 1, "differs"), ("torch.tensor([random.random()] * 4)", 3, "can't judge")],
+)
+def test_verdict_is_in_the_exit_code_the_table_and_the_file(tmp_path, batch, code, verdict):
+    program = LOOP.replace("(batch)", f"({batch})").replace("with ", "import random; own = iter(data)\nwith ")
+    (output,) = finish(start(program, "--take-turns", f"--json={tmp_path}/rows.json"), code=code)
+    result = json.loads((tmp_path / "rows.json").read_text())
+    assert result["verdict"] == verdict == next(row["verdict"] for row in result["rows"] if row["name"] == "samples")
+    assert any(line.startswith("samples ") and verdict in line for line in output.splitlines())

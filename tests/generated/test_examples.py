@@ -1,0 +1,43 @@
+"""Generated scripts come out as their stock runs do. ``python -m tests.generated`` tries new ones."""
+
+import pytest
+
+from tests.generated.examples import Example, Fleet, Script, assert_no_difference, check_seed
+
+
+@pytest.mark.parametrize(
+    "example",
+    [
+        Example(Script(schedule="linear", evaluate=10, features=("best",)), Fleet(has_partner=False, signal=None)),
+        Example(Script("lightning", accumulate=2, evaluate=10, features=("own_best",)), Fleet(signal="SIGTERM")),
+        pytest.param(Example(Script("mlx", schedule="cosine", evaluate=10), Fleet()), marks=pytest.mark.soak),
+    ],
+    ids=lambda example: example.script.trainer,
+)
+def test_script_agrees_in_all_rows(example, tmp_path):
+    assert example.compare(tmp_path) == ("agreed", [])
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)  # Hypothesis shrinks for up to five minutes
+@pytest.mark.parametrize("seed", range(40))
+def test_generated_script_shows_no_difference(seed):
+    check_seed(seed, assert_no_difference)
+
+
+def test_seed_gives_one_example_that_can_be_repeated():
+    drawn = []
+    for seed in (1, 1, 2):
+        check_seed(seed, drawn.append)
+    first, again, other = drawn
+    assert first == again == eval(repr(first)) != other
+
+
+def test_fault_shrinks_to_its_cause():
+    def check(example):
+        if example.script.evaluate:
+            raise ValueError(example)
+
+    with pytest.raises(ValueError) as caught:
+        check_seed(0, check)
+    assert caught.value.args[0].script == Script(evaluate=10)
