@@ -60,6 +60,11 @@ def test_wrong_event_is_found(late, kind, step, change, row, expected):
     assert find_faults(late) == {row: expected}
 
 
+def test_counter_that_runs_ahead_is_found():
+    rows = judge(make_record("stock", range(1, 9)), [make_record("late", [2, 4, 6, 8, 8, 8, 8, 8])])
+    assert [row.verdict for row in rows if row.name == "learning rate"] == [DIFFERS]
+
+
 def test_missing_and_overwritten_files_are_found(late):
     assert find_faults(replace(late, files=late.files | {"step-2.pt": SavedFile(4)})) == {"saved files": (DIFFERS, 2)}
     del late.files["step-6.pt"]

@@ -16,6 +16,8 @@ TOLERANCE: Final = 1e-5
 """Relative. Rates and scores may have passed through fp32."""
 CLEAR_GAIN, LEAST_GAIN = 6.0, 0.25
 """If the stock loss falls by six standard errors, the shared one must fall a quarter as far. Less is no lag."""
+RATE_FACTOR: Final = 1.25
+"""A shared counter may be off by a few steps, which changes the sum of a short schedule by less than this."""
 LEAST_AVERAGED: Final = 0.9
 """An average that lacks the steps of one other machine gets about half of its updates."""
 
@@ -45,7 +47,8 @@ def _check_exits(shared: Sequence[Record]) -> Row:
     for one in failed:
         step = max((batch.step for batch in one.find("batch")), default=0)
         what = f"exits with {one.code}" if one.code else "hangs"
-        remedy = "If two copies don't fit on this computer, pass --take-turns. Its last output:"
+        is_crowded = one.code == -9 or re.search("out of memory|already in use", one.output)
+        remedy = "If two nodes don't fit on this computer, pass --take-turns. " * bool(is_crowded) + "Its last output:"
         return row.reject(f"Machine '{one.name}' {what}.", f"{remedy}\n\n{one.output}", step)
     return row
 
@@ -123,8 +126,9 @@ def _check_rates(stock: Record, shared: Sequence[Record]) -> Row | None:
         expected[one.step].append(one.rates)
     if not expected or not updates:
         return None
-    peaks = (max(max(one.rates) for one in each) for each in (stock.find("update"), updates))
-    row = Row("learning rate", f"up to {next(peaks):.3g}", f"up to {next(peaks):.3g}")
+    runs = [stock], shared, _find_survivors(shared)
+    total, seen, kept = (sum(max(one.rates) for one in find_all(run, "update")) for run in runs)
+    row = Row("learning rate", f"mean {total / len(stock.find('update')):.3g}", f"mean {seen / len(updates):.3g}")
     # A schedule doesn't go back for the steps that are taken over from a lost machine at the very end.
     ended = min((one.time for one in updates if one.step == max(expected)), default=math.inf)
     for one in updates:
@@ -134,6 +138,8 @@ def _check_rates(stock: Record, shared: Sequence[Record]) -> Row | None:
                 return row.doubt("ReduceLROnPlateau goes by the scores.", "Turn it off for the comparison.", one.step)
             found, right = (_join(f"{rate:.6g}" for rate in rates) for rates in (one.rates, expected[one.step][0]))
             return row.reject(f"The rate is {found}, instead of {right}.", OWN_COUNTER, one.step)
+    if not kept / RATE_FACTOR <= total <= seen * RATE_FACTOR and not _is_stopped(stock, shared):
+        return row.reject(f"The rates of all steps add up to {seen:.3g}, instead of {total:.3g}.", REPORT)
     return row
 
 

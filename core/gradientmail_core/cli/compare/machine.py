@@ -54,7 +54,7 @@ class Machine:
 
     def __init__(self, command: Command, folder: Path, disk: Disk, **orders: Any) -> None:
         self.disk, self._folder = disk, folder
-        self.orders = Orders(str(folder), str(disk.root), str(disk.original), **orders)
+        self.orders = Orders(str(folder), str(disk.root), str(disk.original), os.getpid(), **orders)
         self.events: list[Event] = []
         self._read_bytes, self._trainings = 0, Counter[int]()
         self._record: Record | None = None

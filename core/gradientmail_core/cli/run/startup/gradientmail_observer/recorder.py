@@ -29,6 +29,8 @@ class Orders(NamedTuple):
     disk: str
     """Stands for the root directory, and holds the copy of ``original``."""
     original: str
+    parent: int
+    """The process of the comparison."""
     is_shared: bool
     pause: float
     """Seconds in each step, which leave the processor to the merges."""
@@ -104,6 +106,7 @@ class Recorder:
 
     def _wait_for(self, name: str) -> None:
         while not (self.fleet / name).exists():
+            os.kill(self.orders.parent, 0)  # raises if that was killed, and would never end this wait
             time.sleep(POLL_SECONDS)
 
 
