@@ -87,6 +87,7 @@ nav:
           - tutorials/mlx_text.md
   - Trainers:
       - run.md
+      - compare.md
       - huggingface.md
       - lightning.md
       - mlx.md
