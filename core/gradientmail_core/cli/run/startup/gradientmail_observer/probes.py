@@ -216,7 +216,7 @@ class Probes:
         @around(module.Session, "split")
         def split(stock: Any, session: Any, *args: Any, **kwargs: Any) -> Any:
             self._loop = loop = stock(session, *args, **kwargs)
-            recorder.begin(getattr(session.model, "module", session.model), lambda: loop.position)
+            recorder.begin(loop._module or session.model, lambda: loop.position)
 
             def score(function: Any) -> Any:
                 result = function()
