@@ -65,6 +65,9 @@ class Probes:
     def _watch_lightning(self, module: Any) -> None:
         recorder = self._recorder
         scored: list[int] = []
+        swa = sys.modules[module.__name__.replace("trainer.trainer", "callbacks")].StochasticWeightAveraging
+        self._count_calls(swa, "update_parameters", "average")
+        swa.update_parameters = staticmethod(swa.update_parameters)
 
         @around(module.Trainer, "_run")  # unlike fit, this is also called in spawned processes
         def fit(stock: Any, trainer: Any, model: Any, *args: Any, **kwargs: Any) -> Any:
