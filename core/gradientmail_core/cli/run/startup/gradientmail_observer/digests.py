@@ -12,7 +12,7 @@ IGNORED_LABEL = -100
 
 def digest_weights(model: Any) -> list[int]:
     """Return the CRC-32 of each trainable tensor. PyTorch's files list the same checksums."""
-    if hasattr(model, "trainable_parameters") and isinstance(model, dict):
+    if isinstance(model, dict) and hasattr(model, "trainable_parameters"):
         tensors = _flatten(model.trainable_parameters())
     else:
         tensors = [one for one in getattr(model, "parameters", tuple)() if one.requires_grad]
