@@ -57,7 +57,7 @@ def test_commands_exist(page: str) -> None:
     for line in lines:
         if line.startswith("gradientmail "):
             words = shlex.split(line, comments=True)[1:]
-            app.parse_args(_pack_command(words) if words[0] == "run" else words, exit_on_error=False, print_error=False)
+            app.parse_args(_pack_command(words) if "--" in words else words, exit_on_error=False, print_error=False)
         if line.startswith("python examples/"):
             assert (ROOT / line.split()[1]).exists()
         if line.startswith("make "):

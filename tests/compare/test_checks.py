@@ -15,8 +15,10 @@ def make_record(name, steps, **more):
     events, files = [], {"final.pt": SavedFile(9, frozenset([8]))}
     for step in steps:
         values = {"samples": [step], "rates": [1 / step], "loss": 5 - step // 5 * 4, "metrics": {"loss": 1 / step}}
-        for kind in ["batch", "loss", "update"] + ["evaluation"] * (step % 2 == 0):
-            events.append(Event(kind=kind, rank=0, training=1, time=step, step=step, weights=[step], **values))
+        kinds = ["batch", "loss", "update"] + ["evaluation"] * (step % 2 == 0)
+        events += [
+            Event(kind=kind, rank=0, training=1, time=step, step=step, weights=[step], **values) for kind in kinds
+        ]
         files |= {f"step-{step}.pt": SavedFile(step)} if step % 2 == 0 else {}
     events.append(Event(kind="end", rank=0, training=1, step=8, is_early=False, best={"final.pt": 1 / 8}, weights=[8]))
     return Record(name, events, files=files, **more)
