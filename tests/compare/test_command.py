@@ -112,3 +112,9 @@ def test_verdict_is_in_the_exit_code_the_table_and_the_file(tmp_path, batch, cod
     result = json.loads((tmp_path / "rows.json").read_text())
     assert result["verdict"] == verdict == next(row["verdict"] for row in result["rows"] if row["name"] == "samples")
     assert any(line.startswith("samples ") and verdict in line for line in output.splitlines())
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("trainer", ["hf", "lightning", "mlx"])
+def test_trainer_is_observed_when_the_command_imports_it(trainer):
+    finish(start(f"from tests.generated.script import Script; Script({trainer!r}, epochs=6, evaluate=10).run()"))

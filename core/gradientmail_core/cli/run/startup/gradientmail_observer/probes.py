@@ -22,8 +22,8 @@ class Probes:
         """What ``session.split`` has returned, while a plain loop trains."""
         self.changes: dict[str, Callable[[Any], None]] = {
             "transformers.trainer": self._watch_trainer,
-            "lightning.pytorch.trainer.trainer": self._watch_lightning,
-            "pytorch_lightning.trainer.trainer": self._watch_lightning,
+            "lightning.pytorch": self._watch_lightning,
+            "pytorch_lightning": self._watch_lightning,
             "torch": self._watch_torch,
             "mlx.nn": self._watch_mlx_gradients,
             "mlx.optimizers.optimizers": self._watch_mlx_optimizers,
@@ -65,7 +65,7 @@ class Probes:
     def _watch_lightning(self, module: Any) -> None:
         recorder = self._recorder
         scored: list[int] = []
-        swa = sys.modules[module.__name__.replace("trainer.trainer", "callbacks")].StochasticWeightAveraging
+        swa = module.callbacks.StochasticWeightAveraging
         self._count_calls(swa, "update_parameters", "average")
         swa.update_parameters = staticmethod(swa.update_parameters)
 
@@ -81,7 +81,7 @@ class Probes:
             recorder.end(trainer.global_step, is_early=bool(trainer.should_stop), best=best)
             return result
 
-        @around(module.call, "_call_strategy_hook")
+        @around(module.trainer.call, "_call_strategy_hook")
         def step(stock: Any, trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
             if recorder.model is not None and name == "validation_step" and not scored:
                 scored.extend(digest_weights(recorder.model))  # only now has a callback swapped its average in
@@ -94,7 +94,7 @@ class Probes:
             recorder.note_loss(output)
             return output
 
-        @around(module._EvaluationLoop, "run")
+        @around(module.loops._EvaluationLoop, "run")
         def validate(stock: Any, loop: Any) -> Any:
             scored.clear()
             results = stock(loop)
@@ -131,15 +131,19 @@ class Probes:
             return stock(optimizer, *args, **kwargs)
 
         def around_hooks(stock: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            try:
+                return stock(optimizer, *args, **kwargs)
+            finally:  # after SIGTERM, a hook exits when the step is made
+                note(optimizer)
+
+        def note(optimizer: Any) -> None:
             nonlocal has_own
-            result = stock(optimizer, *args, **kwargs)
             stepped = {id(one) for group in optimizer.param_groups for one in group["params"] if one.grad is not None}
             if recorder.model is not None and stepped:
                 is_own = not stepped.isdisjoint(map(id, getattr(recorder.model, "parameters", tuple)()))
                 has_own |= is_own  # otherwise it may step master weights
                 rates = used if has_own and not is_own else _read_rates(optimizer)
                 recorder.note("update", step=recorder.find_step(), rates=rates)
-            return result
 
         kind.profile_hook_step = staticmethod(
             lambda step: wrapped(add_hooks(wrapped(step, within_hooks)), around_hooks)
