@@ -604,7 +604,8 @@ class JobSummary:
     ``alone_seconds`` for the finished steps, as estimated from its own, without the time that merging took from them.
     It would probably have reached the same loss in ``equivalent_steps``. The run ``is_worth_it`` if it was clearly
     faster than those. ``lost_nodes`` stopped responding meanwhile. If there is a ``verdict``, that text and
-    ``is_worth_it`` are the same on all nodes, and compare the job with its fastest machine.
+    ``is_worth_it`` are the same on all nodes, and compare the job with its fastest machine. For a finished job,
+    ``check`` says whether all evaluations were made, and whether the nodes that have ended have the same weights.
     """
 
     steps: int
@@ -617,6 +618,7 @@ class JobSummary:
     is_worth_it: bool = True
     lost_nodes: tuple[str, ...] = ()
     verdict: str = ""
+    check: str = ""
 
     def __str__(self) -> str:
         share = min(self.own_steps / max(self.finished_steps, 1), 1.0)
@@ -644,7 +646,7 @@ class JobSummary:
                 )
         if self.missing_steps:
             text += f". The job isn't finished: {self.missing_steps:,} of its {self.steps:,} steps aren't merged yet"
-        return f"{text}. {self.verdict}" if self.verdict else text
+        return ". ".join(filter(None, (text, self.check, self.verdict)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ import torch
 import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.algorithms import default_codec
+from gradientmail_core.job.ending import Ending
 from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
@@ -228,6 +229,8 @@ def write_format_6():
 
 def write_format_7():
     yield f"result.calls.hook may be {RATES}"
+    ending = Ending("node", 4, "", "", 0, 0)
+    yield from (f"key {ending.key}", *(f"ending.{name}" for name in ending.__slots__))
     with tempfile.TemporaryDirectory() as folder:
         mailbox = unpack("387cbfd", "job-plain", Path(folder)) / "run"
         job_program.train("plain", mailbox, "new", lambda *batch: None, callbacks=())

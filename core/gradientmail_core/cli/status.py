@@ -137,7 +137,7 @@ def _no_run_error(connection: Connection) -> RunNotFound:
 def format_status(status: RunStatus) -> Iterator[str]:
     """The status as lines of text."""
     yield status.summary
-    yield from status.warnings
+    yield from filter(None, (status.check, *status.warnings))
     yield ""
     yield f"Run {status.run[:8]} at {status.url}"
     settings = [f"{name}={status.settings[name]}" for name in SHOWN_SETTINGS if status.settings.get(name)]

@@ -18,6 +18,7 @@ from gradientmail_core.inspect.run_reader import (
     count_bytes_by_kind,
     read_run,
 )
+from gradientmail_core.job.ending import describe_endings, read_endings
 from gradientmail_core.mailbox.prices import Prices, find_prices
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
@@ -99,6 +100,7 @@ class RunStatus:
         outcome: The job's evaluations, kept models and early stop.
         faulty: The nodes whose updates the job has refused as faulty.
         warnings: What to know about these.
+        check: For a finished job, whether all evaluations were made, and whether its nodes have the same weights.
     """
 
     run: str
@@ -118,6 +120,7 @@ class RunStatus:
     outcome: JobOutcome = NO_OUTCOME
     faulty: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    check: str = ""
 
     @property
     def summary(self) -> str:
@@ -152,6 +155,9 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
         return None
     nodes, prices = tuple(_node_statuses(run, lease_timeout)), find_prices(run.url)
     faulty = find_faulty_nodes(record for chain in run.chains for record in chain.records[:1])
+    job = await count_job_steps(host, run.definition.manifest, (next(iter(c.records), None) for c in run.chains))
+    outcome = await OutcomeReader(host.mailbox, run.definition.manifest).read()
+    end = (outcome.stop.step if outcome.stop else job[1]) if job and outcome.is_finished(*job) else None
     return RunStatus(
         run=run.definition.manifest.run,
         url=run.url,
@@ -165,9 +171,10 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
         stored=count_bytes_by_kind(run),
         store=prices.store,
         dollars=_estimate_dollars(run, prices),
-        job=await count_job_steps(host, run.definition.manifest, (next(iter(c.records), None) for c in run.chains)),
+        job=job,
         data_unit=name_data_unit(record for chain in run.chains for record in chain.records),
-        outcome=await OutcomeReader(host.mailbox, run.definition.manifest).read(),
+        outcome=outcome,
+        check=describe_endings(await read_endings(host.mailbox, end)) if end is not None else "",
         faulty=faulty.names,
         warnings=faulty.warnings,
     )

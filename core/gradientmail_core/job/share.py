@@ -99,6 +99,8 @@ class JobShare:
         """Whether the learner publishes after the step that has ended, although no merge is due."""
         self.evaluations = worker.evaluations
         self._earlier = 0
+        self.evaluated_before = -1
+        """Evaluations up to this step belong to an earlier stage, or to the checkpoint with which the job began."""
         self._trainers_turn = 0
         """A node that is alone leaves the evaluation after this step to its trainer, which is about to get there."""
         self.upcoming: tuple[int, ...] = ()
@@ -217,7 +219,8 @@ class JobShare:
     def follow_evaluations(self, plan: EvaluationPlan, decided_step: int | None = None) -> None:
         """Make evaluations by this ``plan``, and hand out their results after ``decided_step``, or all of this run."""
         self.evaluations.plan = plan
-        self.evaluations.decided_step = (self._earlier or -1) if decided_step is None else decided_step
+        self.evaluated_before = (self._earlier or -1) if decided_step is None else decided_step
+        self.evaluations.decided_step = self.evaluated_before
 
     async def offer_evaluation(self, step: int) -> bool:
         """The trainer wants to evaluate after ``step``. Return whether it does; otherwise the job will."""

@@ -192,6 +192,7 @@ class Training:
         with trainer.waiting():
             if job is not None:
                 _check_same_stage(job.shared, unfrozen)
+                node.run_on_leader(lambda session: setattr(session._get_job(), "has_next_stage", True))
                 node.run_on_leader(lambda session: session.close())
                 done = job.shared.find_done_steps()
                 job.shared.close()

@@ -51,6 +51,10 @@ class ScoredModel:
         if final is not None:
             self._waiting.update_model(lambda: write_parameters(self._parts, final))
 
+    def read_final(self) -> Iterator[tuple[FragmentLayout, FlatArray]]:
+        """Yield the fragments with which the node ends, one at a time."""
+        return zip(self._parts.engine.layouts, self.final or map(self._read, self._parts.engine.layouts), strict=True)
+
     def _spare_changes(self, write_back: Callable[[], None]) -> Callable[[], None]:
         """Return a ``write_back`` that leaves a tensor alone if a hook has changed it since now, as pruning does."""
         layouts = self._parts.engine.layouts

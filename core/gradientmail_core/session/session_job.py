@@ -60,6 +60,8 @@ class SessionJob:
         self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
         self._learner, self.evaluations, self.call = learner, self.share.evaluations, joined.waiting.loop.call
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
+        self.has_next_stage = False
+        """Whether the node leaves only to continue the job with more parameters."""
         self._rest: tuple[float, float] | None = None
         self._followed_from: float | None = None
         self._followed_seconds = 0.0

@@ -15,6 +15,7 @@ from gradientmail_core.engine.learner_interface import ABORTED, FINISHED, Leavin
 from gradientmail_core.engine.node_base import LEASE_RELEASE_SECONDS, LEAVE_MARGIN_SECONDS
 from gradientmail_core.errors import GradientMailError, SessionFailed
 from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting, join_names
+from gradientmail_core.session.job_check import check_job
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.metrics import summarize
 from gradientmail_core.session.resuming import Resuming
@@ -217,7 +218,7 @@ class Exit:
 
     def _leave(self, leaving: Leaving) -> None:
         assert self._state.joined is not None, "the run was joined"
-        self._leaving = leaving
+        self._leaving, check = leaving, ""
         try:
             if leaving.is_hurried:
                 hurry(self._parts, self._state.joined, self._resuming, leaving, self._close_timeout)
@@ -226,10 +227,11 @@ class Exit:
                 self._new_model.finish()
                 if self._state.job is not None:
                     self._state.joined.waiting.loop.run(self._state.job.timer.agree_on_verdict())
+                    check = check_job(self._parts, self._state.job, self._state.joined.waiting)
         except BaseException as error:
             self._session.abort(f"{type(error).__name__} while closing")
             raise
-        self._shut_down()
+        self._shut_down(check)
 
     def estimate_notice(self) -> float:
         """Return how many seconds the session needs to end its step, to publish everything and to hand over."""
@@ -266,7 +268,7 @@ class Exit:
         self._session.abort(error.cause)
         raise error
 
-    def _shut_down(self) -> None:
+    def _shut_down(self, check: str = "") -> None:
         self._state.has_ended = True
         self._session._end_own_order()
         if self._state.joined is not None:
@@ -274,7 +276,7 @@ class Exit:
             job = self._state.job if self._state.job is not None and self._state.job.share.is_open else None
             if job is not None:
                 job.step_rates.end_step(is_last=True)  # a step may have begun
-                self._parts.host.emit(job.timer.summarize())
+                self._parts.host.emit(replace(job.timer.summarize(), check=check))
             is_complete = job is not None and job.timer.is_over
             self._parts.host.emit(summarize(self._parts, self._state.joined.learner, is_job_complete=is_complete))
         TERMINATION.release_signal(self)
