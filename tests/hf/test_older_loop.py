@@ -13,6 +13,7 @@ VERSIONS = {
     "5.2.0": "tokenizers==0.22.2 huggingface_hub==1.17.0 datasets==4.0.0 trl==0.24.0 peft==0.18.1 httpx httpcore",
 }
 TESTS = ["tests/hf/test_split_work.py", "tests/split_work/test_plugins.py", "tests/split_work/test_decisions.py"]
+TESTS += ["tests/split_work/test_contract.py"]
 SELECTION = "hf and not grpo"  # these versions of TRL fail those tests without a run, too
 
 

@@ -44,10 +44,10 @@ SCHEDULES = {
 
 @pytest.mark.parametrize("interval", SCHEDULES)
 def test_steps_that_turn_up_after_the_end_are_trained(ns, interval, tmp_path, monkeypatch):
-    take, calls = JobShare.take, iter(range(100))
+    take = JobShare.take
 
     async def miss_sixth_step(share):
-        return next(calls) != 5 and await take(share)
+        return share.trained != 4 and await take(share)  # until the fifth has ended
 
     monkeypatch.setattr(JobShare, "take", miss_sixth_step)
     (stock, expected), (module, seen) = (make_recorder(ns, SCHEDULES[interval], interval) for _ in range(2))
