@@ -18,6 +18,11 @@ def test_script_agrees_in_all_rows(example, tmp_path):
     assert example.compare(tmp_path) == ("agreed", [])
 
 
+def test_unfreezing_within_an_epoch_keeps_its_order(tmp_path):
+    example = Example(Script("lightning", features=("unfreeze",)), Fleet(has_partner=False, signal=None))
+    assert example.compare(tmp_path) == ("agreed", [])
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(900)  # Hypothesis shrinks for up to five minutes
 @pytest.mark.parametrize("seed", range(40))

@@ -173,6 +173,7 @@ class Training:
             raise ConfigurationError(f"A {_SHORT_EPOCH}", _SHORT_EPOCH_REMEDY)
         data.agree(_UNSHARED, True)
         self.conclude()
+        self.job.shared.announce_next_stage()
         self.job.close()
         self.job, self._options.split_work, self._options.min_nodes = None, False, 1
         self._change_stage([])
@@ -192,7 +193,7 @@ class Training:
         with trainer.waiting():
             if job is not None:
                 _check_same_stage(job.shared, unfrozen)
-                node.run_on_leader(lambda session: setattr(session._get_job(), "has_next_stage", True))
+                job.shared.announce_next_stage()
                 node.run_on_leader(lambda session: session.close())
                 done = job.shared.find_done_steps()
                 job.shared.close()
@@ -203,6 +204,7 @@ class Training:
         node = self._join_stage(trainer, None)
         if job is not None:
             plan, has_trained = job.describe(), job.shared.has_trained
+            plan.source.continue_after(job.shared.source)
             job.shared = self._share(node, plan, done)
             job.shared.follow(plan.position, has_trained=has_trained, is_founder=False)
             self._share_evaluations(trainer, job)

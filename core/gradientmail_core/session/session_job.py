@@ -61,7 +61,7 @@ class SessionJob:
         self._learner, self.evaluations, self.call = learner, self.share.evaluations, joined.waiting.loop.call
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
         self.has_next_stage = False
-        """Whether the node leaves only to continue the job with more parameters."""
+        """Whether the node leaves only to continue in the next stage."""
         self._rest: tuple[float, float] | None = None
         self._followed_from: float | None = None
         self._followed_seconds = 0.0

@@ -57,7 +57,7 @@ class SharedJob:
         self.job = job = self.data.check(job)
         self.step_rates = StepRates(adapter)
         on_leader(lambda leader: setattr(self, "step_rates", leader.step_rates))  # rank 0 shares its session's
-        self._on_leader = on_leader
+        self._on_leader, self.source = on_leader, source
         self._upcoming: Sequence[int] = ()
         self._work: Work | None = None
         self.evaluations: SharedEvaluations | None = None
@@ -116,6 +116,10 @@ class SharedJob:
         self._work = None
         self.data.finish_step()
         self._ask(SessionJob.finish_step)
+
+    def announce_next_stage(self) -> None:
+        """Note that the node will leave only to continue its training in another stage."""
+        self._on_leader(lambda leader: setattr(leader, "has_next_stage", True))
 
     def find_done_steps(self) -> StepSet:
         """Return the steps that the merged model contains."""

@@ -93,6 +93,9 @@ class BatchSource:
         """Return the job to take part in. Raises :class:`RunMismatch` if the run has other data."""
         return described
 
+    def continue_after(self, earlier: "BatchSource") -> None:
+        """Keep the order that the source of the job's ``earlier`` stage has for its last epochs."""
+
     def catch_up(self, job: JobSteps) -> None:
         """Get ready to read the steps that are claimed next."""
 

@@ -40,6 +40,8 @@ from gradientmail_core.errors import ConfigurationError, GradientMailError, RunM
 from gradientmail_core.protocol.job_records import Job
 
 T = TypeVar("T")
+_Orders = tuple[int, int, list[EpochOrder]]
+"""A node's batches in a step and in the epoch, and the order of each of its processes."""
 
 logger = logging.getLogger("gradientmail")
 
@@ -122,7 +124,8 @@ class LoaderSource(BatchSource):
         self._iterator: Iterator[object] = iter(())
         self._drawn: deque[int] = deque()
         """The step of each batch that the loader has asked for and not yet delivered."""
-        self._orders: dict[int, tuple[int, int, list[EpochOrder]]] = {}
+        self._orders: dict[int, _Orders] = {}
+        self._earlier_orders: dict[int, _Orders] = {}
         self._has_warned = False
 
     def check(self, described: Job, job: JobSteps) -> Job:
@@ -130,6 +133,10 @@ class LoaderSource(BatchSource):
             run = partial(call_in_worker, self._stock) if self._stock.num_workers else None
             check_samples(cast("Sequence[object]", dataset), job, self._ranks, run)
         return self._agree_on_length(described, job) if _packs(self._stock) and described.steps else described
+
+    def continue_after(self, earlier: BatchSource) -> None:
+        if isinstance(earlier, LoaderSource):
+            self._earlier_orders = dict(earlier._orders or earlier._earlier_orders)
 
     def read(self, step: int, job: JobSteps) -> StepBatches:
         count = len(find_batches(step, self._batches, self._accumulate))
@@ -179,7 +186,9 @@ class LoaderSource(BatchSource):
 
     def _list_indices(self, epoch: int, job: JobSteps) -> Iterator[object]:
         for step in itertools.takewhile(lambda step: step // self._epoch_steps == epoch, job.upcoming()):
-            own = None if epoch in self._orders else self._ranks.gather(self._draw_order(epoch))
+            own = self._earlier_orders.pop(epoch, None)
+            if own is None and epoch not in self._orders:
+                own = self._accumulate, self._count_needed(epoch), self._ranks.gather(self._draw_order(epoch))
             try:
                 if own is not None:
                     self._orders = dict(list(self._orders.items())[1 - _ORDERS_KEPT :])
@@ -195,12 +204,12 @@ class LoaderSource(BatchSource):
             self._drawn += [step] * len(batches)
             yield from batches
 
-    def _agree_on_order(self, epoch: int, own: list[EpochOrder], job: JobSteps) -> tuple[int, int, list[EpochOrder]]:
-        """Return the first node's batches in a step and in the epoch, and the order of each of its processes."""
-        name, needed = f"epoch-{epoch}", self._count_needed(epoch)
+    def _agree_on_order(self, epoch: int, own: _Orders, job: JobSteps) -> _Orders:
+        """Return the orders of the first node."""
+        name = f"epoch-{epoch}"
         # A job that ends within an epoch stores only a part of it, which is too short if the job is continued.
         name += f"-until-{self._steps}" if self._steps < (epoch + 1) * self._epoch_steps else ""
-        agreed = job.agree_on_bytes(name, encode_orders(self._accumulate, needed, own))
+        agreed = job.agree_on_bytes(name, encode_orders(*own))
         return decode_orders(self._ranks.gather(agreed)[0])
 
     def _count_needed(self, epoch: int) -> int:
