@@ -101,12 +101,15 @@ class ProgressReporter(Callback):
         self._step = trainer.global_step
         print_message(Started(self._step))
 
+    def on_after_backward(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        """Count a step that this node has trained itself."""
+        self._own_steps += 1
+
     def on_train_batch_end(
         self, trainer: Trainer, pl_module: LightningModule, outputs: object, batch: object, batch_idx: int
     ) -> None:
         """Report the job's step, which also counts the steps of the other nodes."""
         before, self._step = self._step, trainer.global_step
-        self._own_steps += 1
         print_message(self._make_step_message(trainer.callback_metrics))
         every = self._copy_every
         if every and before // every < self._step // every and self._step < trainer.max_steps:
