@@ -207,12 +207,13 @@ class GossipNode(NodeBase[GossipLearner]):
 
     async def _exchange_gradients(self, end: RoundEnd) -> None:
         assert self._learner is not None
-        started, partners = self._host.clock.now(), tuple[str, ...]()
+        started, gradients, partners = self._host.clock.now(), end.gradients, tuple[str, ...]()
         with contextlib.suppress(DeadlineExceeded):
             await self._host.clock.within(self._settings.timeout, self._opened.wait())
         if self._rounds and self._rounds[-1][0].number == end.round:
-            partners = await self._rounds[-1][0].exchange_gradients(end)
-        self._learner.deliver(MixedGradients(end.round, end.gradients, partners, self._host.clock.now() - started))
+            result = await self._rounds[-1][0].exchange_gradients(end)
+            gradients, partners = result.gradients, result.partners
+        self._learner.deliver(MixedGradients(end.round, gradients, partners, self._host.clock.now() - started))
 
     def report_outer_step(self, step: OuterStep) -> None:
         """Emit an event for an outer step. Called on the training thread."""

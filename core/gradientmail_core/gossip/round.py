@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Callable, Coroutine
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -64,6 +64,14 @@ TAKEOVER_FRACTION = 0.5
 FIRST_POLL_FRACTION = 0.8  # of the time after which a mean is expected
 COLLECT_GRADIENTS_FRACTION = 0.5  # of the time-out of Mix2: the other half is for the mean's way back
 MAX_PARALLEL_UPLOADS = 2
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ExchangeResult:
+    """The gradients after Mix2, and the other nodes whose gradients are in them."""
+
+    gradients: tuple[FlatArray, ...]
+    partners: tuple[str, ...]
 
 
 class GossipRound:
@@ -386,8 +394,8 @@ class GossipRound:
 
     # -- Mix2 ----------------------------------------------------------------------------------------------
 
-    async def exchange_gradients(self, end: RoundEnd) -> tuple[str, ...]:
-        """Average the gradients in place with other nodes, and return those. If none answers, nothing changes.
+    async def exchange_gradients(self, end: RoundEnd) -> ExchangeResult:
+        """Average the gradients with other nodes. If none answers, they stay as they are.
 
         This takes no longer than the settings' time-out, and ends early when the others have finished another round. So
         a node whose partner died doesn't fall behind so far that it must join the others again.
@@ -411,7 +419,7 @@ class GossipRound:
             for outcome in outcomes:
                 if isinstance(outcome, Exception):
                     raise outcome
-        return tuple(sorted(partners))
+        return ExchangeResult(end.gradients, tuple(sorted(partners)))
 
     async def _wait_until_behind(self) -> None:
         """Wait until the other nodes have finished the next round too."""
