@@ -43,8 +43,9 @@ def test_wrong_fields_are_rejected(value):
 
 
 def test_first_result_and_first_stop_count():
-    first, later = Result(2, {"loss": 1}, model=7), Result(4, {})
-    entries = [claim(2), claim(4), claim(3), Result(3, {}), later, first, Result(2, {"loss": 0})]
+    first, later = Result(2, {"loss": 1}, model=7), Result(4, {"loss": 2})
+    entries = [claim(2), claim(4), claim(3), Result(3, {"loss": 3}), later, first, Result(2, {"loss": 0})]
+    entries += [claim(5), Result(5, {})]  # called off
     decisions = reduce(Decisions.add, entries, Decisions())
     stopped = reduce(Decisions.add, [Stop(2, "a"), Stop(1, "b"), claim(6)], decisions)
 

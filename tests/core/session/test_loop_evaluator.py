@@ -7,8 +7,13 @@ from gradientmail_core.session.evaluator import copy_metrics
 
 
 @pytest.fixture
-def steps(tmp_path):
-    with Session(torch.nn.Linear(2, 2), mailbox=tmp_path, split_work=True, secret="a secret of this test") as session:
+def model():
+    return torch.nn.Linear(2, 2)
+
+
+@pytest.fixture
+def steps(model, tmp_path):
+    with Session(model, mailbox=tmp_path, split_work=True, secret="a secret of this test") as session:
         yield session.split(range(6))
 
 
@@ -51,8 +56,8 @@ def test_best_model_follows_a_loop_that_is_left_in_its_last_step(steps):
     assert steps.load_best() == 6
 
 
-def test_plateau_without_shared_evaluations_gets_a_warning(steps, caplog):
-    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD([torch.zeros(1)]))
+def test_plateau_without_shared_evaluations_gets_a_warning(model, steps, caplog):
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(torch.optim.SGD(model.parameters()))
     for _ in steps:
         scheduler.step(1.0)
 

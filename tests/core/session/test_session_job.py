@@ -9,7 +9,7 @@ from gradientmail_core import Session
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import JobSummary, WorkRepeated
-from gradientmail_core.session import job_timer, load_latest, shared_job
+from gradientmail_core.session import job_timer, load_latest, session_job
 from gradientmail_core.sim.node import ToyModel
 
 
@@ -75,7 +75,7 @@ def test_commands_count_the_steps_of_all_nodes(tmp_path, capsys):
 
 
 def test_survivor_of_a_crash_says_what_it_waits_for(tmp_path, monkeypatch, capsys):
-    monkeypatch.setattr(shared_job, "next_report", lambda waited: waited + 0.5)
+    monkeypatch.setattr(session_job, "next_report", lambda waited: waited + 0.5)
     options, events, model = {"mailbox": tmp_path, "split_work": True, "lease_timeout": 3}, [], ToyModel()
     crashing = f"""
 import os, gradientmail_core as gm
