@@ -6,6 +6,8 @@ from tests.split_work.hooked import Hooked, train
 from tests.split_work.test_decisions import TOGETHER, TRAINERS, count_evaluations, soak
 from tests.split_work.test_plugins import AVAILABLE, read_lines, run_nodes, select
 
+pytestmark = pytest.mark.slow
+
 ALL = [plugin for plugin in AVAILABLE if plugin != "plain"]
 
 
