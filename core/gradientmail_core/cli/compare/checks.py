@@ -27,7 +27,7 @@ STOPPED: Final = ("Early stopping has ended a run, which depends on its scores."
 
 
 def judge(stock: Record, shared: Sequence[Record]) -> list[Row]:
-    """Return the rows of the comparison. What neither run has, such as evaluations, gets none."""
+    """Return the rows of the comparison. A row is left out if neither run has anything for it."""
     rows: list[Row | None] = [exits := _check_exits(shared)]
     if exits.verdict == "agrees":
         rows.append(trainings := _check_trainings(stock, shared))
