@@ -98,7 +98,13 @@ class TrainerEvaluator(TorchEvaluator):
     def plan_saves(self, best: list[Result]) -> Mapping[int, Callable[[], None]]:
         if self._trainer.args.save_strategy == "no":
             return {}
-        score = self._trainer.state.best_metric  # a model from before this run may be better
+        state = self._trainer.state
+        if (
+            str(state.best_model_checkpoint).endswith(f"-{self._saved_step}")
+            and self._saved_step != state.best_global_step
+        ):
+            state.best_model_checkpoint = None  # an earlier stage's; the trainer hasn't saved the better model
+        score = state.best_metric  # a model from before this run may be better
         steps = [one.step for one in best for monitor in self._monitors if one.numbers.get(monitor.name) == score]
         return {step: partial(self._save_best, step) for step in steps[:1] if step != self._saved_step}
 

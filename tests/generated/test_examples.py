@@ -18,9 +18,23 @@ def test_script_agrees_in_all_rows(example, tmp_path):
     assert example.compare(tmp_path) == ("agreed", [])
 
 
-def test_unfreezing_within_an_epoch_keeps_its_order(tmp_path):
-    example = Example(Script("lightning", features=("unfreeze",)), Fleet(has_partner=False, signal=None))
-    assert example.compare(tmp_path) == ("agreed", [])
+FOUND = {
+    "unfreezing keeps the epoch's order": Example(Script("lightning", features=("unfreeze",)), Fleet(False, None)),
+    "hooks see the step of SIGTERM": Example(
+        Script(evaluate=8, save=4, features=("own_saves",)), Fleet(False, "SIGTERM", share=0.5)
+    ),
+}
+FOUND_SLOWLY = {
+    "replacement makes all evaluations": Example(Script("mlx", evaluate=5), Fleet(False, share=0.2)),
+    "best checkpoint after unfreezing": Example(
+        Script(evaluate=5, save=6, features=("stop", "unfreeze")), Fleet(False, share=0.5)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", [*FOUND, *(pytest.param(name, marks=pytest.mark.soak) for name in FOUND_SLOWLY)])
+def test_fault_that_the_generator_found_stays_mended(name, tmp_path):
+    assert (FOUND | FOUND_SLOWLY)[name].compare(tmp_path) == ("agreed", [])
 
 
 @pytest.mark.soak

@@ -57,14 +57,19 @@ class TrainerSchedules:
                 saved.restore()
         elif position > self._position:
             with warnings.catch_warnings(action="ignore"):  # PyTorch expects an optimizer step before each of these
-                self._skip(self._position, position)
+                self._skip(self._position, position - 1)
+                self._save(position - 1)
+                self._skip(position - 1, position)
         self._position = position
 
     def begin_step(self, position: int) -> None:
         """Prepare the step after which the job is at ``position``."""
         self.move_to(position - 1)
-        self._saved = self._position, [SavedSchedule(scheduler) for scheduler in self._find()]
+        self._save(self._position)
         self._position += 1
+
+    def _save(self, position: int) -> None:
+        self._saved = position, [SavedSchedule(scheduler) for scheduler in self._find()]
 
 
 class ScriptSchedules:

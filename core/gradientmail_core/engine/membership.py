@@ -45,6 +45,7 @@ class Membership:
         self.lost_at = -math.inf
         """When this node last noticed that another one has crashed."""
         self.listed_heartbeats: list[HeartbeatKey] = []
+        self._first_listed: Collection[HeartbeatKey] = ()
         self.silent = self.late = frozenset[str]()
         """The nodes of a shared job whose pulse has stopped, and those whose training stands still."""
         self.silenced_at = -math.inf
@@ -57,6 +58,8 @@ class Membership:
 
     def add_listing(self, heartbeats: list[HeartbeatKey], publishers: Iterable[str]) -> None:
         """Update from a listing of all ``heartbeats``; ``publishers`` are nodes whose new snapshots it showed."""
+        if self.listed_at == -math.inf:
+            self._first_listed = tuple(heartbeats)
         self.listed_at = self._host.clock.now()
         self.listed_heartbeats = heartbeats
         # An invited node that says it aggregates would stop the run: everybody would wait for it.
@@ -182,6 +185,10 @@ class Membership:
         """Return True while a node may be loading payloads, and while the last listing is too old to tell."""
         now, timeouts = self._host.clock.now(), self._host.timeouts
         return now - self.listed_at > timeouts.lease / 2 or is_any_joining(self.known, now, timeouts)
+
+    def has_shown_life(self, node: str) -> bool:
+        """Return whether ``node`` has sent a heartbeat since this one started."""
+        return node in self.known.heartbeats and self.known.heartbeats[node] not in self._first_listed
 
     def may_be_alive(self, node: str, unseen_since: float) -> bool:
         """Return False if ``node`` left or its lease expired. A node never seen counts from ``unseen_since``."""

@@ -61,6 +61,13 @@ class JobClaims:
         self._start_task(self.others.watch_connection())
         return await self._log.open(job, earlier, lambda found: bool(self.others.split(found)[0]))
 
+    async def wait_for_sign_of_life(self) -> None:
+        """Return once it is known whether the job is still trained. After a crash, unmerged steps don't count."""
+        count = self._log.count
+        while self._log.count == count and await self.others.may_all_have_crashed():
+            await self._host.clock.sleep(PAID.floor)
+            await self._log.read()
+
     def _follow(self, assignment: Assignment) -> None:
         self.times.note_assignment()
         self.others.adopt(assignment)
@@ -282,7 +289,8 @@ class JobClaims:
         is_idle = self._host.clock.now() - self.times.stepped_at > SECOND_OPINION_PULSES * self._run_view.pulse_seconds
         if self._refused and ((is_idle and self._has_run_out) or not self.others.find_working_nodes()):
             self._refused = NO_STEPS
-        return assignment.free - self._refused, self.others.find_overdue(assignment) - self._refused
+        free, overdue = assignment.free - self._refused, self.others.find_overdue(assignment) - self._refused
+        return (free | overdue, NO_STEPS) if overdue and self.others.have_crashed_before() else (free, overdue)
 
     def _choose_claim_size(self, capacity: Capacity) -> int:
         if capacity.own.is_resting:

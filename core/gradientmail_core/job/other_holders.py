@@ -142,6 +142,18 @@ class OtherHolders:
         """Return the working nodes that hold no step."""
         return self.find_working_nodes() - {one.node for one in self._assignment.holders}
 
+    async def may_all_have_crashed(self) -> bool:
+        """Return whether nodes seem to train, although none of them has shown a sign of life to this one."""
+        holders = [one for one in self.find_working(self._assignment) if one.step_seconds]
+        if holders:
+            await self._list_nodes()
+        return bool(holders) and not any(self._run_view.nodes.has_shown_life(one.node) for one in holders)
+
+    def have_crashed_before(self) -> bool:
+        """Return whether the stalled nodes were silent since this one started. Their steps then keep their turn."""
+        stalled = filter(self.is_stalled, self._assignment.holders)
+        return all(self.is_silent(one) and not self._run_view.nodes.has_shown_life(one.node) for one in stalled)
+
     # -- nodes that are stalled ------------------------------------------------------------------------------
 
     def is_silent(self, holder: Holder) -> bool:

@@ -113,7 +113,9 @@ class JobShare:
 
         The trainer's counter is at ``position`` already. It will stop at the ends of ``intervals`` and epochs.
         """
-        self._worker.begin(wanted := await self._claims.open(job, earlier))
+        wanted = await self._claims.open(job, earlier)
+        await self._claims.wait_for_sign_of_life()
+        self._worker.begin(wanted)
         self._earlier = job.steps - len(wanted)
         await self.evaluations.open(job.steps)
         self.job, self._intervals = job, (*intervals, Interval(job.epoch_steps))

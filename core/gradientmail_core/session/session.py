@@ -376,7 +376,7 @@ class Session:
             self._exit.fail_poisoned()
         self._resuming.save_if_due(waiting, learner.state.local_step)
         joined.patterns.check_rank()
-        if TERMINATION.is_requested:
+        if TERMINATION.is_requested and not (job and job.share.follows):  # a trainer's hooks see the step first
             self.close()
         return changed
 

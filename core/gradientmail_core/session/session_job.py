@@ -21,6 +21,7 @@ from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
 from gradientmail_core.session.scored_model import ScoredModel
 from gradientmail_core.session.step_rates import StepRates
+from gradientmail_core.session.stopping.sigterm import TERMINATION
 from gradientmail_core.session.training_thread import next_report
 from gradientmail_core.session.wiring import Parts
 
@@ -36,7 +37,7 @@ class RunOnLoop(Protocol):
 class SessionJob:
     """Takes the calls of a session's training thread to its ``share``, and waits while that has no work.
 
-    ``wait_for_news`` waits a moment for commits. The session began to join at ``started_at``.
+    ``wait_for_news`` waits a moment for commits, or leaves after SIGTERM. The session began to join at ``started_at``.
     """
 
     def __init__(
@@ -86,6 +87,8 @@ class SessionJob:
 
     def wait_for_work(self) -> Work:
         """Rest until there is other work, and return that."""
+        if TERMINATION.is_requested:
+            self._wait_for_news()
         position, work = self.share.position, self.rest_until(self.share.next_work, self.share.rest)
         if self._followed_from is None and self.share.position > position:
             self._followed_from = self.timer.read_busy_clock()

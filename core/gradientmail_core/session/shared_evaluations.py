@@ -16,6 +16,7 @@ from gradientmail_core.protocol.decision_log import Call, Result, encode_entry, 
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.session.evaluator import Evaluator, Outcome
 from gradientmail_core.session.session_job import OnLeader, SessionJob
+from gradientmail_core.session.stopping.sigterm import TERMINATION
 from gradientmail_core.tensors.model import FlatArray
 
 RATES: Final = "rates"
@@ -80,6 +81,8 @@ class SharedEvaluations:
         if self._held is not None and self._held.result.step == step:
             return True
         self.release()
+        if self._ask(lambda _: TERMINATION.is_requested):  # another machine has the time
+            return False
         self._paused_at = time.monotonic()
         if not self._ask(lambda job: _hold_own(job, step)):
             if not self.find_unknown():

@@ -42,6 +42,18 @@ def test_each_position_gets_the_settings_of_one_machine(name, is_script):
     assert scheduler.last_epoch == 20
 
 
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_counter_that_stands_still_after_steps_of_others_keeps_their_rate(name):
+    stock, (optimizer, scheduler) = make(name), make(name)
+    expected = [step(*stock) for _ in range(8)]
+    schedules = TrainerSchedules(lambda: [scheduler], lambda *ends: [scheduler.step() for _ in range(*ends)], 0)
+    schedules.begin_step(1)
+    step(optimizer, scheduler)
+    schedules.move_to(8)
+    schedules.begin_step(8)
+    assert step(optimizer, scheduler) == expected[7]
+
+
 def test_scheduler_of_epochs_is_left_alone():
     optimizer, scheduler = make("cosine")
     schedules = ScriptSchedules([scheduler])

@@ -166,3 +166,28 @@ async def test_store_that_takes_no_writes_silences_nobody(loop):
     await wait_until_done(nodes)
 
     assert cluster.steps == list(range(30))
+
+
+@pytest.mark.parametrize("name", ["a", "b"], ids=["same name", "new name"])
+async def test_replacement_of_the_only_node_resumes_at_the_merged_step(loop, name):
+    cluster = Cluster(loop, 600, FAST)
+    first = cluster.start("a", 0.1)
+    await train_until(cluster, 300)
+    await first.kill()
+    cluster.trained.clear()
+    await wait_until_done([cluster.start(name, 0.1)])
+
+    lost = cluster.steps[0]
+    assert lost < 299 and cluster.steps == list(range(lost, 600))
+    assert [one.position for _, one in cluster.trained] == list(range(lost + 1, 601))
+    assert name == "a" or [one.step for _, one in cluster.trained] == cluster.steps
+
+
+async def test_late_node_waits_at_most_a_pulse_for_a_living_one(loop):
+    cluster = Cluster(loop, 600, FAST)
+    nodes = [cluster.start("a")]
+    await train_until(cluster, 100)
+    nodes.append(cluster.start("b"))
+    await asyncio.sleep(6)
+    assert cluster.count("b")
+    await asyncio.gather(*(node.kill() for node in nodes))
