@@ -60,6 +60,12 @@ class TrainerJob(JobLoop):
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
+        args = self._trainer.args
+        if not self._job.epoch_steps and "epoch" in (args.eval_strategy, args.save_strategy):
+            self._access.tell(
+                "the train dataset has no length, so the whole job is one epoch, even if the data runs out and begins "
+                "again. To evaluate and save before its end, set eval_strategy and save_strategy to 'steps'."
+            )
         super().begin()
         self._skip_to_job()
 

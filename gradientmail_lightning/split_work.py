@@ -26,6 +26,7 @@ from gradientmail_lightning.decisions import TrainerDecisions
 from gradientmail_lightning.evaluations import TrainerEvaluator
 from gradientmail_lightning.late_join import step_scheduler
 from gradientmail_lightning.script_hooks import START, ScriptHooks, find_own, find_unknown
+from gradientmail_lightning.weight_averages import fill_empty_averages, switch_to_swa_schedule
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -141,6 +142,13 @@ class TrainerJob(JobLoop):
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
         self._loader.job_batches = self._read_batches()
+        by_epoch = [one for one in self._trainer.lr_scheduler_configs if one.interval == "epoch"]
+        if not self._job.epoch_steps and (by_epoch or self._validation_batches == self._batches):
+            self._access.tell(
+                "the train loader has no length, so the whole job is one epoch, even if the data runs out and begins "
+                "again. Validations and schedulers that go by epochs come only at its end. To have them sooner, give "
+                "the batches of an epoch as limit_train_batches."
+            )
         if self._is_automatic:
             # The last step of an epoch may have fewer batches, and a node may train it anywhere in its own epoch.
             internals.set_accumulation(self._trainer, lambda: self._batches_read == 1, lambda: self.batches_left > 0)
@@ -278,6 +286,9 @@ class TrainerJob(JobLoop):
             internals.forget_restart(self._trainer)
             self._move_to(self.shared.position)
             self._move_epochs(self._position // self._epoch_steps)
+            fill_empty_averages(self._trainer)
+        if self._position % self._epoch_steps:  # Lightning doesn't start an epoch that it resumes
+            switch_to_swa_schedule(self._trainer, self._position, self._position // self._epoch_steps)
 
     def _move_to(self, position: int) -> None:
         self._schedules.move_to(position)
@@ -305,6 +316,7 @@ class TrainerJob(JobLoop):
         for position in range(start, stop):
             epoch, step = divmod(position, self._epoch_steps)
             batches = min((step + 1) * self._accumulate, self._batches)
+            switch_to_swa_schedule(self._trainer, position, epoch)
             for config in self._trainer.lr_scheduler_configs:
                 is_step = config.interval == "step"
                 count = batches if is_step else epoch + 1

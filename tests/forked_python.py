@@ -13,6 +13,7 @@ import runpy
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import forkserver
@@ -26,6 +27,8 @@ from gradientmail_core.adapters import instances
 # Other systems have no safe way to fork a process with these libraries, so there each program imports them itself.
 START_METHOD = "forkserver" if sys.platform == "linux" else "spawn"
 PRELOADED = ["tests.preloaded"]
+_POLLING = threading.RLock()
+"""Starting a process polls all others. If two threads read one exit code, the second gets 255."""
 
 
 class ForkedPython:
@@ -57,7 +60,8 @@ class ForkedPython:
                 forkserver.ensure_running()
         environment = dict(os.environ if env is None else env)
         self._process = context.Process(target=_run, args=(list(command), ranks, str(cwd or "."), environment, streams))
-        self._process.start()
+        with _POLLING:
+            self._process.start()
         atexit.register(self.kill)  # otherwise multiprocessing waits for the program at exit
         for stream in streams:
             stream.close()
@@ -66,7 +70,8 @@ class ForkedPython:
     @property
     def returncode(self) -> int | None:
         """None while the program runs, and ``-N`` if signal N has ended it."""
-        return self._process.exitcode  # type: ignore[no-any-return]  # the context is chosen at run time
+        with _POLLING:
+            return self._process.exitcode  # type: ignore[no-any-return]  # the context is chosen at run time
 
     def poll(self) -> int | None:
         """Return ``returncode``."""

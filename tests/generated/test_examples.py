@@ -25,6 +25,9 @@ FOUND = {
     ),
 }
 FOUND_SLOWLY = {
+    "late machine gets the rate of SWA": Example(
+        Script("lightning", schedule="linear", features=("swa",)), Fleet(False, "SIGTERM", share=0.8)
+    ),
     "replacement makes all evaluations": Example(Script("mlx", evaluate=5), Fleet(False, share=0.2)),
     "best checkpoint after unfreezing": Example(
         Script(evaluate=5, save=6, features=("stop", "unfreeze")), Fleet(False, share=0.5)

@@ -73,6 +73,32 @@ def test_interrupted_job_continues(ns, has_checkpoint, tmp_path):
     assert before + after == expected
 
 
+def test_restart_amid_swa_has_its_learning_rates(ns, tmp_path):
+    def fit(strategy, module):
+        ns.fit(module, strategy, max_epochs=4, callbacks=[ns.pl.callbacks.StochasticWeightAveraging(0.01, 2)])
+
+    (first, before), (second, after), (stock, expected) = (
+        make_recorder(ns, SCHEDULES["step"], fails_at=at) for at in (19, None, None)
+    )
+    with pytest.raises(SystemExit):
+        fit(share(ns, tmp_path), first)
+    fit(share(ns, tmp_path), second)
+    fit("auto", stock)
+    assert before + after == expected
+
+
+def test_average_without_an_update_has_the_weights_of_the_join(ns, tmp_path):
+    class Early(ns.pl.callbacks.WeightAveraging):
+        def should_update(self, step_idx=None, epoch_idx=None):
+            return step_idx == 3
+
+    (first, _), (second, _) = (make_recorder(ns, fails_at=at) for at in (7, None))
+    with pytest.raises(SystemExit):
+        ns.fit(first, share(ns, tmp_path), callbacks=[Early()])
+    ns.fit(second, share(ns, tmp_path), callbacks=[Early()])
+    torch.testing.assert_close(second.net.weight, first.net.weight)
+
+
 def test_manual_optimization_counts_both_optimizers(ns, tmp_path):
     modules = []
     for strategy in ("auto", share(ns, tmp_path)):

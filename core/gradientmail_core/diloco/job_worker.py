@@ -34,6 +34,10 @@ class JobWorker:
     def is_all_merged(self) -> bool:
         return not self._learner.outstanding and not self._learner.has_unpublished_steps
 
+    @property
+    def awaits_merge(self) -> bool:
+        return bool(self._learner.outstanding)
+
     def find_missing(self) -> StepSet:
         return self._ledger.wanted - self._ledger.merged
 

@@ -6,7 +6,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple, Protocol
 
 from gradientmail_core.algorithms.job_rate import Scaling
-from gradientmail_core.job.evaluation_plan import EvaluationPlan
+from gradientmail_core.job.evaluation_plan import MAX_BACKLOG, EvaluationPlan
 from gradientmail_core.job.evaluations import JobEvaluations
 from gradientmail_core.job.pace import JobPace
 from gradientmail_core.job.position import Interval, choose_position
@@ -50,6 +50,10 @@ class Worker(Protocol):
     @property
     def is_all_merged(self) -> bool:
         """Whether the model contains no training beyond its merges."""
+
+    @property
+    def awaits_merge(self) -> bool:
+        """Whether the node has published something that isn't merged yet."""
 
     def begin(self, wanted: StepSet) -> None:
         """Follow these steps into the merged model from now on."""
@@ -139,7 +143,7 @@ class JobShare:
             return Work.REST
         epoch, was_held_back = self.job.epoch_steps, self.is_held_back
         epoch_end = (self.position // epoch + 1) * epoch if epoch else math.inf
-        self.is_held_back = not await self._pace.may_train(len(self.upcoming), epoch_end)
+        self.is_held_back = not await self._pace.may_train(len(self.upcoming), epoch_end) or self._outruns_merges()
         if was_held_back:
             self._estimate = self._estimate_position()
         if self.is_held_back:
@@ -265,6 +269,14 @@ class JobShare:
     async def end_rest(self) -> None:
         """Take no snapshots until the next step or rest, so that the model can hold other parameters."""
         self._worker.resume()
+
+    def _outruns_merges(self) -> bool:
+        """Return whether further steps would cost an evaluation only because a merge is late, as after a crash."""
+        due = self.evaluations.find_unclaimed(self.position + self.stride)
+        if len(due) < MAX_BACKLOG or not self._worker.awaits_merge or self.evaluations.merges_rarely:
+            return False
+        usual, own_steps = self._claims.find_capacity().measures, (due[MAX_BACKLOG - 1] - due[0]) / self.stride
+        return max(usual.delay, (MAX_BACKLOG - 1) * usual.interval) <= own_steps
 
     def _needs_merge(self) -> bool:
         """Return whether the model is to be kept or evaluated now. A lone node merges too rarely for that."""

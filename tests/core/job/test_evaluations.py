@@ -76,6 +76,16 @@ async def test_rare_merges_show_no_false_plateau(loop):
     assert 1 <= count_events(nodes, EvaluationSkipped) <= 2
 
 
+async def test_crash_of_the_aggregator_costs_no_evaluation(loop):
+    cluster = Cluster(loop, 160, DiLoCo(overlap_steps=None, prefer="speed"))
+    nodes = {name: cluster.start(name, 0.2, script=Script(10, 0.1, 160), min_nodes=2) for name in "ab"}
+    while len(cluster.trained) < 45:
+        await asyncio.sleep(0.1)
+    await nodes.pop(nodes["a"].engine.run_view.aggregators[0]).kill()
+
+    assert [result.step for result in await finish(list(nodes.values()))] == list(range(10, 161, 10))
+
+
 async def test_stop_ends_the_job_soon_and_a_late_node_trains_nothing(loop):
     cluster, script = Cluster(loop, 1000), Script(20, 2.0, 20, patience=2)
     results = await finish([cluster.start(name, script=script) for name in "abc"])
