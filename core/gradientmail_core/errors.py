@@ -50,7 +50,7 @@ class MailboxUnavailable(MailboxError):
 
 
 class MailboxDenied(MailboxError):
-    """A permanent rejection, such as a missing bucket or permission: retrying doesn't help."""
+    """A refusal that somebody has to mend, such as a missing bucket, an expired key or a full quota."""
 
 
 class MailboxUnsupported(MailboxError):

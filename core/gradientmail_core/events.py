@@ -882,12 +882,20 @@ class StoreStalled:
 
     With ``split_work``, it waits once the node has trained the steps that it has claimed. With ``overlap_steps``, or
     ``mix2`` in a gossip run, it waits for the merge that is due. Otherwise it continues.
+
+    There is a ``remedy`` if the store refuses the requests, as after a key has expired.
     """
 
     seconds: float
     reason: str
+    remedy: str = ""
 
     def __str__(self) -> str:
+        if self.remedy:
+            return (
+                f"the mailbox refuses requests. {self.reason} {self.remedy} This node keeps its work, reads its "
+                "credentials again and retries. New keys in environment variables need a restart"
+            )
         return f"no answer from the mailbox for {self.seconds:.0f} s ({self.reason.rstrip('.')}); retrying"
 
 

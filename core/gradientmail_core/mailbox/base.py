@@ -15,7 +15,7 @@ The protocol relies on these promises of each implementation:
   Listings leave out objects with other names.
 * No key is also the folder of another: ``a`` and ``a/b`` never exist together.
 
-Temporary faults raise :class:`MailboxUnavailable`, permanent ones :class:`MailboxDenied`.
+Temporary faults raise :class:`MailboxUnavailable`, refusals :class:`MailboxDenied`.
 """
 
 import enum
@@ -25,7 +25,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Literal, Protocol, TypeAlias, cast, runtime_checkable
 
-from gradientmail_core.errors import ConfigurationError, MailboxUnavailable, PayloadTooLarge
+from gradientmail_core.errors import ConfigurationError, MailboxDenied, MailboxUnavailable, PayloadTooLarge
 
 Body: TypeAlias = bytes | bytearray | memoryview
 
@@ -51,6 +51,10 @@ class CreateOutcome(enum.Enum):
 
     CREATED = "created"
     TAKEN = "taken"
+
+
+class MailboxGone(MailboxDenied):
+    """The mailbox is closed, or its bucket doesn't exist. New credentials wouldn't help."""
 
 
 class MailboxThrottled(MailboxUnavailable):

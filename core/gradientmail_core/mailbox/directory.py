@@ -41,6 +41,7 @@ from gradientmail_core.mailbox.base import (
     Body,
     CreateOutcome,
     Entry,
+    MailboxGone,
     as_bytes,
     check_key,
     check_prefix,
@@ -143,7 +144,7 @@ class DirectoryMailbox:
 
     async def _run(self, work: Callable[[], T], threads: DaemonThreadPool | None = None) -> T:
         if self._closed:
-            raise MailboxDenied(f"The mailbox {self.url} is closed.")
+            raise MailboxGone(f"The mailbox {self.url} is closed.")
         return await asyncio.get_running_loop().run_in_executor(threads or self._threads, self._translate_errors, work)
 
     def _translate_errors(self, work: Callable[[], T]) -> T:

@@ -4,6 +4,7 @@ Requests that fail with :class:`MailboxUnavailable` or miss their deadline are s
 There is no last attempt: the owner is notified of a long outage and decides. All requests of a node share one budget of
 retries, so a store that is down for a minute receives about ``retry_burst + 60 * retries_per_second`` of them.
 
+Once the store has accepted a write, a refusal is an outage, too: keys are renewed, and quotas are raised.
 Other errors pass through. A repeated create may report this node's own object as ``TAKEN``; see
 :mod:`gradientmail_core.mailbox.base`.
 """
@@ -17,13 +18,15 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from gradientmail_core.clock import Clock, DeadlineExceeded, consume_exception
-from gradientmail_core.errors import MailboxUnavailable
-from gradientmail_core.events import StoreStalled
+from gradientmail_core.errors import MailboxDenied, MailboxError, MailboxUnavailable
+from gradientmail_core.events import StoreStalled, logger
+from gradientmail_core.mailbox.access import Access
 from gradientmail_core.mailbox.base import (
     Body,
     CreateOutcome,
     Entry,
     Mailbox,
+    MailboxGone,
     MailboxThrottled,
     MailboxWrapper,
     Page,
@@ -41,6 +44,9 @@ PARALLEL_LARGE_TRANSFERS = 4
 MAX_DEADLINE_DOUBLINGS = 4
 CONNECT_SECONDS = 30.0
 """Time until a store that has never responded counts as a wrong address, for nodes."""
+DELETE_ATTEMPTS = 3
+"""Enough for a broken connection. Heartbeats and merges wait for their deletes, so these mustn't take an outage."""
+MAX_POSTPONED_DELETES = 100_000  # some megabytes of keys; ``gradientmail gc`` finds the others
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +62,7 @@ class RetryPolicy:
         retries_per_second: Retries after that, for all requests together.
         report_after: Duration of an outage before the owner is notified.
         connect_timeout: Time until requests fail if the store has never responded. None waits forever.
+        postpones_deletes: Whether a delete that fails returns, and is repeated after a later one has succeeded.
     """
 
     deadline: float = 30.0
@@ -66,6 +73,7 @@ class RetryPolicy:
     retries_per_second: float = 1.0
     report_after: float = 10.0
     connect_timeout: float | None = None
+    postpones_deletes: bool = False
 
 
 class RequestTimeout(MailboxUnavailable):
@@ -91,7 +99,7 @@ class RetryBudget:
         self._outage_since = None
         self._report_at = self._policy.report_after
 
-    def reserve_retry(self, error: MailboxUnavailable, attempt: int) -> float:
+    def reserve_retry(self, error: MailboxError, attempt: int) -> float:
         """Seconds to wait before the next attempt of a request that failed ``attempt`` times before this ``error``."""
         self._report(error)
         requested = error.seconds if isinstance(error, MailboxThrottled) else 0.0
@@ -108,14 +116,17 @@ class RetryBudget:
         self._reserved_until = max(now, self._reserved_until) + interval
         return start - now
 
-    def _report(self, error: MailboxUnavailable) -> None:
+    def _report(self, error: MailboxError) -> None:
         now = self._clock.now()
+        remedy = (error.remedy or "Check the credentials.") if isinstance(error, MailboxDenied) else ""
         if self._outage_since is None:
             self._outage_since = now
+            if remedy:  # it won't end by itself
+                self._emit(StoreStalled(0.0, error.cause, remedy))
         duration = now - self._outage_since
         if duration >= self._report_at:
             self._report_at = duration + min(duration, MAX_REPORT_INTERVAL_SECONDS)
-            self._emit(StoreStalled(duration, error.cause))
+            self._emit(StoreStalled(duration, error.cause, remedy))
 
 
 async def await_request(clock: Clock, seconds: float, work: Awaitable[T]) -> T:
@@ -127,7 +138,10 @@ async def await_request(clock: Clock, seconds: float, work: Awaitable[T]) -> T:
 
 
 class RetryingMailbox(MailboxWrapper):
-    """Repeats failed requests to ``inner``. ``emit`` receives :class:`StoreStalled` during a long outage."""
+    """Repeats failed requests to ``inner``. ``emit`` receives :class:`StoreStalled` during a long outage.
+
+    Without ``access``, every refusal is raised, as a command needs it.
+    """
 
     def __init__(
         self,
@@ -136,14 +150,17 @@ class RetryingMailbox(MailboxWrapper):
         random: random.Random,
         emit: Callable[[StoreStalled], None] = lambda event: None,
         policy: RetryPolicy | None = None,
+        access: Access | None = None,
     ) -> None:
         super().__init__(inner)
+        self._access = access
+        self._postponed: dict[str, None] = {}
         self._clock = clock
         self._policy = policy or RetryPolicy()
         self._budget = RetryBudget(clock, random, self._policy, emit)
         self._downloads, self._uploads = (asyncio.Semaphore(PARALLEL_LARGE_TRANSFERS) for _ in range(2))
         self._first_request_at: float | None = None
-        self._has_responded = False
+        self._has_responded = self._has_warned_of_deletes = False
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """See :meth:`Mailbox.get`."""
@@ -161,13 +178,20 @@ class RetryingMailbox(MailboxWrapper):
                 touch_pages(body)  # it may be lost with a disk
                 raise
 
-        await self._retry_with_deadline(memoryview(body).nbytes, put_once, self._uploads)
+        await self._write(key, body, put_once)
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
         """See :meth:`Mailbox.create`."""
-        return await self._retry_with_deadline(
-            memoryview(body).nbytes, lambda: self._inner.create(key, body), self._uploads
-        )
+        return await self._write(key, body, lambda: self._inner.create(key, body))
+
+    async def _write(self, key: str, body: Body, request: Callable[[], Awaitable[T]]) -> T:
+        if key in self._postponed:  # the old object is in the way, and a later delete would hit the new one
+            del self._postponed[key]
+            await self._try_delete(key)
+        result = await self._retry_with_deadline(memoryview(body).nbytes, request, self._uploads)
+        if self._access is not None:
+            self._access.has_worked = True
+        return result
 
     async def create_without_retries(self, key: str, body: bytes) -> CreateOutcome:
         """Like :meth:`create` with a small body, but raises :class:`MailboxUnavailable` after one attempt."""
@@ -180,7 +204,33 @@ class RetryingMailbox(MailboxWrapper):
 
     async def delete(self, key: str) -> None:
         """See :meth:`Mailbox.delete`."""
-        await self._retry_with_deadline(0, lambda: self._inner.delete(key))
+        if not self._policy.postpones_deletes:
+            await self._retry_with_deadline(0, lambda: self._inner.delete(key))
+        elif key not in self._postponed and await self._delete_or_postpone(key) and self._postponed:
+            del self._postponed[oldest := next(iter(self._postponed))]
+            await self._delete_or_postpone(oldest)
+
+    async def _delete_or_postpone(self, key: str) -> bool:
+        error = await self._try_delete(key)
+        for _ in range(DELETE_ATTEMPTS - 1):
+            if isinstance(error, MailboxUnavailable) and not self._postponed:
+                await self._clock.sleep(self._policy.first_wait)
+                error = await self._try_delete(key)
+        if error is None:
+            return True
+        if len(self._postponed) < MAX_POSTPONED_DELETES:
+            self._postponed[key] = None
+        if not self._has_warned_of_deletes:
+            self._has_warned_of_deletes = True
+            logger.warning("A cleanup failed, and is repeated later. `gradientmail gc` deletes what is left. %s", error)
+        return False
+
+    async def _try_delete(self, key: str) -> MailboxError | None:
+        try:
+            await await_request(self._clock, self._policy.deadline, self._inner.delete(key))
+        except MailboxError as error:
+            return error
+        return None
 
     async def close(self) -> None:
         """Close the inner mailbox, or give up after :data:`CLOSE_SECONDS`."""
@@ -204,7 +254,9 @@ class RetryingMailbox(MailboxWrapper):
         for failures in itertools.count():
             try:
                 result = await attempt(missed)
-            except MailboxUnavailable as error:
+            except MailboxError as error:
+                if not self._is_outage(error):
+                    raise
                 self._check_connection(error, self._first_request_at)
                 missed = min(missed + isinstance(error, RequestTimeout), MAX_DEADLINE_DOUBLINGS)
                 await self._clock.sleep(self._budget.reserve_retry(error, failures))
@@ -215,9 +267,15 @@ class RetryingMailbox(MailboxWrapper):
                 return result
         raise AssertionError("unreachable")
 
-    def _check_connection(self, error: MailboxUnavailable, since: float) -> None:
+    def _is_outage(self, error: MailboxError) -> bool:
+        is_refusal = isinstance(error, MailboxDenied) and not isinstance(error, MailboxGone)
+        return isinstance(error, MailboxUnavailable) or (
+            is_refusal and self._access is not None and self._access.has_worked
+        )
+
+    def _check_connection(self, error: MailboxError, since: float) -> None:
         """Raise if the store has never responded for the time limit: then its address is probably wrong."""
-        if isinstance(error, MailboxThrottled):
+        if isinstance(error, MailboxThrottled | MailboxDenied):
             self._has_responded = True
         limit, waited = self._policy.connect_timeout, self._clock.now() - since
         if limit is not None and waited >= limit and not self._has_responded:

@@ -18,6 +18,7 @@ from gradientmail_core.errors import ConfigurationError, RunMismatch, SchemaMism
 from gradientmail_core.events import Callback, Event, NodeWaiting, combine_callbacks, log_event, logger
 from gradientmail_core.inspect.kept_lookup import check_choice, find_final_model, find_stored_model
 from gradientmail_core.mailbox import Mailbox, open_mailbox
+from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -158,7 +159,14 @@ def open_all_stages(
     """Provide an event loop, and the runs in ``store`` with hosts that read them, newest first."""
 
     async def find_all(host: Host) -> list[tuple[Host, FoundRun]]:
-        outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
+        outer = RetryingMailbox(
+            store,
+            host.clock,
+            host.random,
+            host.emit,
+            RetryPolicy(connect_timeout=CONNECT_SECONDS),
+            find_access(store.url),
+        )
         later = [stage.host async for stage in open_stages(host, outer, secret)]
         return [await _find_run(one) for one in (*later, host)]
 
@@ -183,7 +191,9 @@ def open_read_only(
     """Provide an event loop, and a host that reads ``store`` under the name ``node``. Closes ``store`` at the end."""
     loop, clock, emit = BackgroundLoop(), SystemClock(), combine_callbacks(callbacks)
     store = follow_conversion(protect_mailbox(store, secret, clock, emit))
-    mailbox = RetryingMailbox(store, clock, random.Random(0), emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
+    mailbox = RetryingMailbox(
+        store, clock, random.Random(0), emit, RetryPolicy(connect_timeout=CONNECT_SECONDS), find_access(store.url)
+    )
     try:
         yield loop, Host(node, "0", mailbox, clock, random.Random(0), Timeouts(), emit)
     finally:

@@ -13,6 +13,7 @@ from gradientmail_core.engine.node_base import NodeBase
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import Callback, Event, combine_callbacks
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
+from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.prices import OWN_STORE, find_prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
@@ -56,10 +57,11 @@ def make_host(
     emit, entropy = _serialize_calls(combine_callbacks(callbacks)), random.Random(secrets.randbits(64))
     store = follow_conversion(protect_mailbox(mailbox, secret, clock, emit, encrypt=encrypt, outer=outer))
     prices = find_prices(mailbox.url)
+    policy = RetryPolicy(connect_timeout=CONNECT_SECONDS, postpones_deletes=True)
     return Host(
         node=node,
         incarnation=secrets.token_hex(8),
-        mailbox=RetryingMailbox(store, clock, entropy, emit, RetryPolicy(connect_timeout=CONNECT_SECONDS)),
+        mailbox=RetryingMailbox(store, clock, entropy, emit, policy, find_access((outer or mailbox).url)),
         signer=store if isinstance(store, ProtectedMailbox) else None,
         clock=clock,
         random=entropy,

@@ -2,6 +2,7 @@
 
 import importlib.util
 from dataclasses import replace
+from functools import partial
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.objectstore.google_credentials import OBSTORE_KINDS, read_credentials_kind
@@ -41,7 +42,7 @@ class S3Mailbox(ObjectMailbox):
             API needs them. Default: ``"when_supported"`` for Amazon only, because some other stores reject them.
         max_concurrency: Most requests at the same time.
         credential_provider: Returns :class:`Credentials`, or a coroutine of them. It is called again when they are
-            about to expire. Default: environment, AWS profile, single sign-on or instance role.
+            about to expire or refused. Default: environment, AWS profile, single sign-on or instance role.
         backend: ``"obstore"`` or ``"s3fs"``. Default: obstore if it is installed.
 
     Raises:
@@ -107,7 +108,8 @@ def open_object_store(url: str) -> ObjectMailbox:
     check_url_settings(parts)
     prefix = "/".join(parts.path)
     plain_url = f"{parts.scheme}://{parts.host}/{prefix}".rstrip("/")
-    return ObjectMailbox(_open_transport(parts), plain_url, prefix, max_concurrency=MAX_CONCURRENCY)
+    connect = partial(_open_transport, parts)
+    return ObjectMailbox(connect(), plain_url, prefix, max_concurrency=MAX_CONCURRENCY, reopen=connect)
 
 
 def _find_server_url(url: StoreUrl) -> str | None:

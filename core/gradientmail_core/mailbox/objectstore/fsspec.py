@@ -14,7 +14,11 @@ from typing import Any, TypeAlias
 from gradientmail_core.errors import ConfigurationError, MailboxUnsupported
 from gradientmail_core.mailbox.base import Body, Entry, check_size
 from gradientmail_core.mailbox.objectstore.object_mailbox import UPLOADS_NOT_LISTED
-from gradientmail_core.mailbox.objectstore.retryable_errors import ErrorResponse, describe_network_fault
+from gradientmail_core.mailbox.objectstore.retryable_errors import (
+    CREDENTIAL_FAULTS,
+    ErrorResponse,
+    describe_network_fault,
+)
 from gradientmail_core.mailbox.objectstore.server_clock import measure_clock_offset
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
 from gradientmail_core.user_text import read_variable
@@ -43,7 +47,6 @@ _NETWORK_FAULTS = frozenset(
         *("TransportError", "ChecksumError"),  # Google
     }
 )
-_CREDENTIAL_FAULTS = frozenset({"ClientAuthenticationError", "DefaultCredentialsError", "RefreshError"})
 
 
 def open_file_system(scheme: str, **settings: object) -> Untyped:
@@ -153,7 +156,7 @@ class FsspecTransport:
         for name in ("status_code", "status", "code"):
             if isinstance(status := getattr(error, name, None), int):
                 return ErrorResponse(status)
-        if kinds & _CREDENTIAL_FAULTS:  # once they have worked, the service that renews them is probably down
+        if kinds & CREDENTIAL_FAULTS:  # once they have worked, the service that renews them is probably down
             return (
                 ErrorResponse(None, type(error).__name__)
                 if self._has_succeeded

@@ -8,14 +8,24 @@ because it may quote credentials.
 import asyncio
 import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Protocol, TypeVar
 
-from gradientmail_core.errors import MailboxDenied, MailboxError
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, check_key, check_prefix, is_valid_key
+from gradientmail_core.errors import MailboxError
+from gradientmail_core.mailbox.base import (
+    Body,
+    CreateOutcome,
+    Entry,
+    MailboxGone,
+    check_key,
+    check_prefix,
+    is_valid_key,
+)
 from gradientmail_core.mailbox.objectstore.retryable_errors import (
     ErrorKind,
     ErrorResponse,
     classify_error,
+    may_need_credentials,
     to_mailbox_error,
 )
 from gradientmail_core.mailbox.objectstore.s3_credentials import CredentialSource
@@ -71,7 +81,10 @@ class Transport(Protocol):
 
 
 class ObjectMailbox:
-    """The objects below ``prefix``. ``credentials`` is None if the client library finds its own."""
+    """The objects below ``prefix``.
+
+    ``credentials`` is None if the client library finds its own. It reads them once, so ``reopen`` makes a new client.
+    """
 
     def __init__(
         self,
@@ -81,12 +94,14 @@ class ObjectMailbox:
         *,
         max_concurrency: int,
         credentials: CredentialSource | None = None,
+        reopen: Callable[[], Transport] | None = None,
     ) -> None:
         self._transport = transport
         self._url = url
         self._root = f"{prefix}/" if prefix else ""
         self._slots = asyncio.Semaphore(max_concurrency)
         self._credentials = credentials
+        self._reopen, self._reopenings, self._reopening = reopen, 0, asyncio.Lock()
         self._closed = False
 
     def __repr__(self) -> str:
@@ -152,15 +167,15 @@ class ObjectMailbox:
     async def _list_pages(self, prefix: str, after: str) -> AsyncIterator[Sequence[Entry]]:
         """Every page. If the credentials expire on the way, the listing starts again, once."""
         pages, generation = self._transport.list(prefix, after), await self._credential_generation()
+        may_renew = True
         while True:
             page = await self._send(functools.partial(_next_page, pages))
             if page is None:
                 return
             if not isinstance(page, ErrorResponse):
                 yield page
-            elif generation is not None and classify_error(page) is ErrorKind.EXPIRED:
-                await self._renew_credentials(generation)
-                pages, generation = self._transport.list(prefix, after), None
+            elif may_renew and await self._renew_credentials(generation, page):
+                pages, may_renew = self._transport.list(prefix, after), False
             else:
                 raise to_mailbox_error(page, f"LIST {prefix} at {self._url}")
 
@@ -183,29 +198,37 @@ class ObjectMailbox:
         raise to_mailbox_error(result, f"{name} at {self._url}")
 
     async def _send_with_renewal(self, work: Callable[[], Awaitable[T]]) -> T | ErrorResponse:
-        """Run ``work``, and once more with new credentials if the store reports that they have expired."""
+        """Run ``work``, and once more with new credentials if the store refuses the old ones."""
         generation = await self._credential_generation()
         result = await self._send(work)
-        if generation is not None and isinstance(result, ErrorResponse) and classify_error(result) is ErrorKind.EXPIRED:
-            await self._renew_credentials(generation)
+        if isinstance(result, ErrorResponse) and await self._renew_credentials(generation, result):
             result = await self._send(work)
         return result
 
-    async def _credential_generation(self) -> int | None:
-        """The number of the credentials that the next request uses, or None if the library has its own."""
+    async def _credential_generation(self) -> int:
+        """The number of the credentials that the next request uses."""
         if self._credentials is None:
-            return None
+            return self._reopenings
         await self._credentials.current()
         return self._credentials.generation
 
-    async def _renew_credentials(self, refused: int) -> None:
-        assert self._credentials is not None
-        await self._credentials.renew(refused)
+    async def _renew_credentials(self, generation: int, response: ErrorResponse) -> bool:
+        """Read the credentials again if they may have caused ``response``. Return whether to repeat the request now."""
+        if not may_need_credentials(response):
+            return False
+        if self._credentials is not None:
+            return await self._credentials.renew(generation) or classify_error(response) is ErrorKind.EXPIRED
+        async with self._reopening:
+            if self._reopen is not None and generation == self._reopenings:
+                with suppress(Exception):  # the file may be half written, and each library has its own errors for that
+                    self._transport = await asyncio.to_thread(self._reopen)
+                    self._reopenings += 1
+        return generation != self._reopenings
 
     async def _send(self, work: Callable[[], Awaitable[T]]) -> T | ErrorResponse:
         """Run ``work`` when a slot is free, and return its result or the store's error response."""
         if self._closed:
-            raise MailboxDenied(f"The mailbox {self._url} is closed.")
+            raise MailboxGone(f"The mailbox {self._url} is closed.")
         async with self._slots:
             try:
                 return await work()

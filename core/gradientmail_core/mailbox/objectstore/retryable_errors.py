@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import assert_never
 
 from gradientmail_core.errors import MailboxDenied, MailboxError, MailboxUnavailable, MailboxUnsupported
-from gradientmail_core.mailbox.base import MailboxThrottled
+from gradientmail_core.mailbox.base import MailboxGone, MailboxThrottled
 
 
 class ErrorKind(enum.Enum):
@@ -55,6 +55,8 @@ _TRANSIENT_4XX_CODES = frozenset(
 WRONG_REGION_CODES = frozenset(
     {"AuthorizationHeaderMalformed", "IllegalLocationConstraintException", "PermanentRedirect"}
 )
+CREDENTIAL_FAULTS = frozenset({"ClientAuthenticationError", "DefaultCredentialsError", "RefreshError"})
+"""The errors with which the libraries of Azure and Google say that they got no token."""
 _UNTRUSTED_CODE = "CertificateNotTrusted"
 _CERTIFICATE_FAULT = re.compile("CERTIFICATE_VERIFY_FAILED|InvalidCertificate|invalid peer certificate")
 _REMEDIES = {
@@ -65,6 +67,7 @@ _REMEDIES = {
     "InvalidAccessKeyId": "Check the access key, and that it belongs to this store.",
     "NoCredentials": "Set the store's credentials in the environment, such as AWS_PROFILE for S3.",
     "NoSuchBucket": "Create the bucket, or check its name, region and endpoint.",
+    "QuotaExceeded": "Free some space in the bucket, or raise its quota.",
     "RequestTimeTooSkewed": "Set this machine's clock.",
     "SignatureDoesNotMatch": "Check the secret key, the region and the endpoint.",
 }
@@ -97,6 +100,12 @@ def classify_error(response: ErrorResponse) -> ErrorKind:
             return ErrorKind.UNDECIDED if status >= 500 else ErrorKind.DENIED
 
 
+def may_need_credentials(response: ErrorResponse) -> bool:
+    """Whether new credentials might help. Stores have many codes for a revoked key, so any refusal counts."""
+    is_refused = classify_error(response) in (ErrorKind.EXPIRED, ErrorKind.DENIED) and response.status != 404
+    return is_refused or response.code in CREDENTIAL_FAULTS
+
+
 def to_mailbox_error(response: ErrorResponse, request: str) -> MailboxError:
     """The exception for a failed request; ``request`` names operation, key and store."""
     match classify_error(response):
@@ -112,9 +121,10 @@ def to_mailbox_error(response: ErrorResponse, request: str) -> MailboxError:
         case ErrorKind.UNSUPPORTED:
             return MailboxUnsupported(f"{request}: the store lacks this operation ({response}).", "Use another store.")
         case ErrorKind.EXPIRED:
-            return MailboxDenied(f"{request}: the credentials have expired ({response}).", "Renew them and restart.")
+            return MailboxDenied(f"{request}: the credentials have expired ({response}).", "Renew them.")
         case ErrorKind.TAKEN | ErrorKind.MISSING | ErrorKind.DENIED:
             reason = "the bucket doesn't exist" if response.code in _MISSING_BUCKET_CODES else "refused"
-            return MailboxDenied(f"{request}: {reason} ({response}).", _REMEDIES.get(response.code, _DEFAULT_REMEDY))
+            kind = MailboxGone if response.status == 404 else MailboxDenied
+            return kind(f"{request}: {reason} ({response}).", _REMEDIES.get(response.code, _DEFAULT_REMEDY))
         case unknown:
             assert_never(unknown)

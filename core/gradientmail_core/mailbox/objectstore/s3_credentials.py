@@ -1,6 +1,6 @@
 """Credentials for S3: looked up once for all waiting requests, renewed before they expire, and never shown.
 
-A provider is called again when its last credentials are about to expire or the store reports that they have. If it
+A provider is called again when its last credentials are about to expire or the store refuses them. If it
 fails while the old ones are still valid, they stay in use. After that, its failure counts as an outage of the store,
 because training can continue without the store.
 """
@@ -9,7 +9,7 @@ import asyncio
 import inspect
 import os
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TypeAlias
@@ -45,7 +45,7 @@ class CredentialSource:
         self._provider = provider
         self._lock = asyncio.Lock()
         self._newest: Credentials | None = None
-        self.generation = 0
+        self.generation = self._changed_in = 0
 
     async def current(self) -> Credentials:
         """Valid credentials. Raises :class:`MailboxUnavailable` while the provider has none."""
@@ -61,11 +61,12 @@ class CredentialSource:
             raise MailboxUnavailable("The credential provider has not answered yet.")
         return self._newest
 
-    async def renew(self, refused: int) -> None:
-        """Replace the credentials of generation ``refused``, unless another request has done so already."""
+    async def renew(self, refused: int) -> bool:
+        """Replace the credentials of generation ``refused``, unless another request has. Return whether they differ."""
         async with self._lock:
             if self.generation == refused:
                 await self._refresh(still_valid=False)
+            return self._changed_in > refused
 
     async def _refresh(self, still_valid: bool = True) -> None:
         try:
@@ -77,6 +78,8 @@ class CredentialSource:
                 return
             cause = f"The credential provider failed ({type(error).__name__})."
         else:
+            if self._newest != replace(credentials, expires_at=self._newest.expires_at if self._newest else None):
+                self._changed_in = self.generation + 1
             self._newest, self.generation = credentials, self.generation + 1
             return
         raise MailboxUnavailable(cause)  # outside the handler, so that the provider's error text isn't shown

@@ -20,6 +20,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import count_of
 from gradientmail_core.mailbox import Mailbox, open_mailbox
+from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.keys import MANIFEST
@@ -122,7 +123,9 @@ async def open_stages(
 
 async def open_newest_stage(host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> Host:
     """Return ``host`` with the mailbox of the newest stage in ``store``; unchanged if there is only one."""
-    outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(connect_timeout=CONNECT_SECONDS))
+    outer = RetryingMailbox(
+        store, host.clock, host.random, host.emit, RetryPolicy(connect_timeout=CONNECT_SECONDS), find_access(store.url)
+    )
     return (await anext(open_stages(host, outer, secret), StoredStage(host))).host
 
 

@@ -1,7 +1,7 @@
 import pytest
 
 from gradientmail_core.errors import MailboxDenied, MailboxError, MailboxUnavailable, MailboxUnsupported
-from gradientmail_core.mailbox.base import MailboxThrottled
+from gradientmail_core.mailbox.base import MailboxGone, MailboxThrottled
 from gradientmail_core.mailbox.objectstore.retryable_errors import (
     ErrorKind,
     ErrorResponse,
@@ -61,10 +61,10 @@ def test_error_kinds(status: int | None, code: str, expected: ErrorKind) -> None
         (ErrorResponse(409), MailboxUnavailable),
         (ErrorResponse(501, "NotImplemented"), MailboxUnsupported),
         (ErrorResponse(400, "ExpiredToken"), MailboxDenied),
-        (ErrorResponse(404, "NoSuchBucket"), MailboxDenied),
+        (ErrorResponse(404, "NoSuchBucket"), MailboxGone),
         (ErrorResponse(403, "RequestTimeTooSkewed"), MailboxDenied),
         (ErrorResponse(403, "AccessDenied"), MailboxDenied),
-        (ErrorResponse(404), MailboxDenied),
+        (ErrorResponse(404), MailboxGone),
         (ErrorResponse(412), MailboxDenied),
     ],
 )
