@@ -65,7 +65,13 @@ def parse_count(value: str, name: str = "") -> int:
     count = float(match[1]) * _COUNT_PER_UNIT.get(match[2], math.nan) if match else math.nan
     has_unit = match is not None and bool(match[2])
     is_whole = count.is_integer() or (has_unit and count >= 1)  # 1.500 may mean 1500
+    is_whole = is_whole and not (match and re.fullmatch(r"[0-9]{1,3}\.000", match[0]))
     return round(_check(count if is_whole else math.nan, value, name, "a whole number such as 500, 124M or 1.5B"))
+
+
+def parse_index(value: str, name: str = "") -> int:
+    """Like :func:`parse_count`, for a number that may be 0."""
+    return 0 if _normalize(value, name) == "0" else parse_count(value, name)
 
 
 def parse_bandwidth(value: str, name: str = "") -> float:

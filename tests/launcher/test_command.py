@@ -114,6 +114,8 @@ def test_script_that_replaces_pythonpath_is_reached(tmp_path, packages):
         ("./run --secret ./missing -- sh", "can't be read"),
         ("./run --grace soon -- sh", "soon"),
         ("./run --max-cost much -- sh", "much"),
+        ("./run --min-nodes 99999 -- sh", "too large"),
+        ("./run -- sh --hub_token ...", "Fill in"),
         ("./run --node a/b -- sh", "a/b"),
     ],
 )
@@ -186,3 +188,11 @@ def test_secrets_in_the_command_are_hidden(words):
 def test_other_arguments_are_shown():
     words = ["--tokenizer", "gpt2", "--max_tokens=5", "--eos_token", "</s>", "--use_auth_token", "--lr", "1"]
     assert hide_secrets(words, {"USE_TOKEN": "1"}) == words
+
+
+def test_next_machine_gets_plain_words_and_hears_of_hidden_ones(started, capsys):
+    words = ["sh", "--dataset_key", "train", "--new_token=<a>", "Answer key: short", "--use_auth_token", "True"]
+    run_command(["run", "./run", "--", *words])
+    assert hide_secrets(words, {}) == words and "hidden" not in capsys.readouterr().err
+    run_command(["run", "./run", "--", "sh", "--service_key", "a1" * 8, "API key: abc"])
+    assert "--service_key ... 'API key: ...'\n\nValues that may be secret are hidden" in capsys.readouterr().err

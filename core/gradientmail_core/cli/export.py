@@ -7,6 +7,7 @@ The core imports no training framework, so ``gradientmail_hf`` writes the folder
 as the entry point ``hf`` of the group ``gradientmail.exports``.
 """
 
+import json
 import os
 from collections.abc import Callable
 from importlib.metadata import entry_points
@@ -19,24 +20,26 @@ from numpy.typing import DTypeLike, NDArray
 from safetensors.numpy import save
 
 from gradientmail_core.cli.console import console
-from gradientmail_core.cli.shared_options import Url
+from gradientmail_core.cli.shared_options import Index, Url, dtype_among, parse_file
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session.download_without_joining import CommittedModel, download_model
+from gradientmail_core.tensors.codec_float import BF16
 
 WriteFolder: TypeAlias = Callable[[CommittedModel, Path, Path], None]
 
 ENTRY_POINT_GROUP: Final = "gradientmail.exports"
-DTYPES: Final[dict[str, DTypeLike]] = {"F32": np.float32, "F16": np.float16}
+DTYPES: Final[dict[str, DTypeLike]] = {"F32": np.float32, "F16": np.float16, "BF16": np.uint16}
+"""NumPy has no bfloat16, so integers hold its bits."""
 
 
 def export_model(
     url: Url,
-    target: Path,
+    target: str,
     /,
     *,
     hf: Annotated[Path | None, Parameter(metavar="CONFIG_DIR")] = None,
-    dtype: Literal["F32", "F16"] = "F32",
-    step: Annotated[int | None, Parameter(metavar="N")] = None,
+    dtype: Annotated[Literal["F32", "F16", "BF16"], dtype_among(*DTYPES)] = "F32",
+    step: Index | None = None,
     best: bool = False,
 ) -> None:
     """Write the merged model to a file.
@@ -48,19 +51,22 @@ def export_model(
     Args:
         target: The file to write, or the folder with `--hf`.
         hf: Write a folder for `from_pretrained`. CONFIG_DIR contains the model's `config.json`, such as a checkpoint.
-        dtype: Precision of the file.
+        dtype: Precision of the file, without `--hf`.
         step: Write the kept model of this step instead of the newest one. `gradientmail status` lists them.
         best: Write the model with the best evaluation.
     """
-    if not target.parent.is_dir():
-        raise ConfigurationError(f"There is no directory {target.parent}.", "Create it first.")
+    path = parse_file(target) if hf is None else Path(os.path.abspath(target))
+    if not path.parent.is_dir():
+        raise ConfigurationError(f"There is no directory {path.parent}.", "Create it first.")
     if hf is None:
         model = download_model(url, step=step, best=best)
-        write_safetensors(model, target, DTYPES[dtype])
+        write_safetensors(model, path, DTYPES[dtype])
     else:
         write_folder = find_folder_writer("hf")
         model = download_model(url, step=step, best=best)
-        write_folder(model, target, hf)
+        write_folder(model, path, hf)
+        if dtype != "F32":
+            console.print("--dtype has no effect with --hf.")
     values = sum(tensor.size for tensor in model.tensors.values())
     of_job = "" if model.job_steps is None else f" of {model.job_steps}"
     console.print(
@@ -73,9 +79,11 @@ def write_safetensors(model: CommittedModel, path: Path, dtype: DTypeLike = np.f
     """Write ``model`` to ``path``. Raises :class:`ConfigurationError` if the file can't be written."""
     prefix = f"{model.attribute}." if model.attribute is not None else ""
     arrays: dict[str, NDArray[np.generic]] = {
-        prefix + name: tensor.astype(dtype, copy=False) for name, tensor in model.tensors.items()
+        prefix + name: _convert(tensor, dtype) for name, tensor in model.tensors.items()
     }
     body = save(arrays, {"format": "pt", "gradientmail_run": model.run, "gradientmail_step": str(model.step)})
+    if dtype == DTYPES["BF16"]:
+        body = _declare_bfloat16(body)
     partial = path.with_name(f"{path.name}.{os.getpid()}.part")  # renamed at the end: no partial file is ever visible
     try:
         partial.write_bytes(body)
@@ -83,6 +91,25 @@ def write_safetensors(model: CommittedModel, path: Path, dtype: DTypeLike = np.f
     except OSError as error:
         partial.unlink(missing_ok=True)
         raise ConfigurationError(f"{path} can't be written: {error.strerror}.", "Use another file.") from error
+
+
+def _convert(tensor: NDArray[np.float32], dtype: DTypeLike) -> NDArray[np.generic]:
+    if dtype != DTYPES["BF16"]:
+        return tensor.astype(dtype, copy=False)
+    bits = np.empty(tensor.size, np.uint16)
+    BF16().encode(tensor.ravel(), [bits.view(np.uint8)])
+    return bits.reshape(tensor.shape)
+
+
+def _declare_bfloat16(body: bytes) -> bytes:
+    """Change the type of all tensors in a safetensors file, which begins with the length of its header."""
+    end = 8 + int.from_bytes(body[:8], "little")
+    entries = {
+        name: one | {"dtype": "BF16"} if "dtype" in one else one for name, one in json.loads(body[8:end]).items()
+    }
+    header = json.dumps(entries).encode()
+    header += b" " * (-len(header) % 8)
+    return len(header).to_bytes(8, "little") + header + memoryview(body)[end:]
 
 
 def find_folder_writer(name: str) -> WriteFolder:

@@ -1,17 +1,13 @@
 """``gradientmail fork URL NEW_URL --step N``: goes back to a kept model, in a new run."""
 
-from typing import Annotated
-
-from cyclopts import Parameter
-
 from gradientmail_core.cli.console import console
-from gradientmail_core.cli.shared_options import Url
+from gradientmail_core.cli.shared_options import Index, Url
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mailbox.urls import clean_address, find_scheme
 from gradientmail_core.session.forking import fork_run
 
 
-def fork_job(
-    url: Url, new_url: str, /, *, step: Annotated[int | None, Parameter(metavar="N")] = None, best: bool = False
-) -> None:
+def fork_job(url: Url, new_url: str, /, *, step: Index | None = None, best: bool = False) -> None:
     """Start a new run from an earlier model of a job.
 
     Use it after a divergence. The new run trains the steps that the model lacks, and the old one stays as it is.
@@ -23,6 +19,8 @@ def fork_job(
         step: The step of a kept model. `gradientmail status` lists them.
         best: Start from the model with the best evaluation.
     """
+    if find_scheme(clean_address(new_url)) == "memory":
+        raise ConfigurationError(f"{new_url} would be gone when this command ends.", "Use a bucket or a directory.")
     with console.status("copying the model"):
         fork = fork_run(url, new_url, step=step, best=best)
     console.print(

@@ -21,6 +21,8 @@ class ReportServer:
         self.report = report
         try:
             self._server = ThreadingHTTPServer(("127.0.0.1", port), _make_handler(self))
+        except OverflowError:
+            raise ConfigurationError(f"There is no port {port}.", "Choose a --port up to 65535.") from None
         except OSError as error:
             raise ConfigurationError(
                 f"Port {port} can't be used: {error.strerror}.", "Choose another --port."

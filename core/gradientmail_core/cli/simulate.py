@@ -23,6 +23,7 @@ from gradientmail_core.cli.shared_options import (
     JsonFile,
     LeaseTimeout,
     Positive,
+    convert_with,
 )
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.prices import S3
@@ -31,6 +32,7 @@ from gradientmail_core.sim.random_runs import RunResult
 from gradientmail_core.sim.search import Progress, explain_seed, search
 from gradientmail_core.sim.settings_search import PRESETS, make_fleet, make_preset
 from gradientmail_core.sim.shrinking import MAX_RUNS
+from gradientmail_core.units import parse_index
 
 VIOLATION_EXIT_CODE = 1
 REPORT_SECONDS = 10.0
@@ -43,8 +45,8 @@ Estimates = Group("Estimating a run", sort_key=2)
 def simulate(
     *,
     seeds: Annotated[Positive, Parameter(group=Faults)] = 100,
-    first: Annotated[int, Parameter(group=Faults, metavar="SEED")] = 0,
-    seed: Annotated[int | None, Parameter(group=Faults, metavar="SEED")] = None,
+    first: Annotated[int, Parameter(group=Faults, metavar="SEED", converter=convert_with(parse_index))] = 0,
+    seed: Annotated[int | None, Parameter(group=Faults, metavar="SEED", converter=convert_with(parse_index))] = None,
     shrink: Annotated[bool, Parameter(group=Faults, negative="--no-shrink")] = True,
     processes: Annotated[Positive | None, Parameter(group=Faults)] = None,
     nodes: Annotated[Positive | None, Parameter(group=Estimates)] = None,

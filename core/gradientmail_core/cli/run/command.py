@@ -8,12 +8,13 @@ from typing import Annotated, Final, Literal
 
 from cyclopts import Parameter
 
-from gradientmail_core.cli.run.next_machine import describe_next_machine
+from gradientmail_core.cli.run.next_machine import check_filled_in, describe_next_machine
 from gradientmail_core.cli.run.process import become, find_program
 from gradientmail_core.cli.run.store_check import check_store
 from gradientmail_core.cli.shared_options import Positive
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.checks import check_splitting
+from gradientmail_core.limits import check_limit
 from gradientmail_core.mailbox.urls import clean_address, find_scheme, warn_of_bucket_name
 from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.session.environment_variables import (
@@ -73,6 +74,7 @@ def share_command(
     words = shlex.split(command)
     if not words:
         raise ConfigurationError("There is no command to run.", f"Write it after two dashes: {EXAMPLE}")
+    check_filled_in(words)
     program, mailbox = find_program(words[0]), resolve_url(url)
     # The command may change its directory.
     secret = os.environ.get(ENV_PREFIX + "SECRET") if secret is None else secret
@@ -121,7 +123,7 @@ def _check_settings(environment: Mapping[str, str], *, splits_work: bool) -> Non
     if node := read_variable(ENV_PREFIX + "NODE", environment):
         check_node_id(node)
     read_grace(environment)
-    resolve_min_nodes(1, environment)
+    check_limit("min_nodes", resolve_min_nodes(1, environment))
 
 
 def _drop_empty(environment: Mapping[str, str]) -> dict[str, str]:
