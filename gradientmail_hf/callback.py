@@ -116,8 +116,12 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         internals.wrap_method(trainer, internals.RUN_EPOCH, self._wrap_epoch)
         internals.wrap_method(trainer, "training_step", self._wrap_training_step)
         if not hasattr(trainer, internals.RUN_EPOCH):  # before transformers 5.3
-            internals.wrap_method(trainer, "training_step", self._abort_on_exception)
             OlderLoop(trainer, lambda: self._job)
+            # Unsloth replaces train(), so each part of the loop in which a node works or waits is guarded, too.
+            for name in ("training_step", "get_batch_samples", internals.FINISH_STEP):
+                internals.wrap_method(trainer, name, self._abort_on_exception)
+            for name in ("on_step_end", "on_epoch_begin", "on_epoch_end"):
+                internals.wrap_method(trainer.callback_handler, name, self._abort_on_exception)
         internals.wrap_method(trainer, "evaluate", self._wrap_evaluate)
         internals.wrap_method(trainer, internals.SAVE_CHECKPOINT, self._wrap_save)
         internals.wrap_method(trainer, internals.find_end(trainer), self._wrap_end)

@@ -135,7 +135,7 @@ def insert_callback(trainer: Trainer, callback: TrainerCallback) -> None:
     callbacks.insert(flow[0] + 1 if flow else 0, callback)
 
 
-def wrap_method(trainer: Trainer, name: str, wrap: Callable[[Method], Method]) -> None:
+def wrap_method(trainer: object, name: str, wrap: Callable[[Method], Method]) -> None:
     """Replace the trainer's method ``name`` by ``wrap(method)``, on this object only. Does nothing if it has none."""
     stock = getattr(trainer, name, None)
     if stock is not None:

@@ -12,8 +12,11 @@ RUN pip wheel --no-deps --wheel-dir /wheels ./gradientmail.tar.gz
 
 FROM python:3.12-slim
 
+# On NVIDIA, Triton compiles C while it trains.
+RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
+
 ARG TORCH=https://download.pytorch.org/whl/cpu
-RUN pip install --no-cache-dir torch --index-url "$TORCH"
+RUN pip install --no-cache-dir torch==2.13.0 --index-url "$TORCH"
 
 WORKDIR /training
 COPY --from=build /wheels /wheels

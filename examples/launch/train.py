@@ -3,8 +3,8 @@
 It is a plain Lightning script: `gradientmail run` shares it.
 """
 
+import random
 import sys
-from pathlib import Path
 
 import torch
 from lightning.pytorch import LightningModule, Trainer
@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 
 class NextByte(LightningModule):
-    """Reads 31 bytes of Python code and predicts the next one."""
+    """Reads 31 bytes of sums such as 12+30=42, and predicts the next one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -33,7 +33,10 @@ class NextByte(LightningModule):
         return torch.optim.AdamW(self.parameters(), lr=3e-3)
 
 
-text = b"".join(path.read_bytes() for path in sorted(Path(torch.__file__).parent.glob("*.py")))
+# Every machine needs the same data, whatever is installed on it.
+draw = random.Random(0).random
+pairs = [(int(100 * draw()), int(100 * draw())) for _ in range(200_000)]
+text = " ".join(f"{a}+{b}={a + b}" for a, b in pairs).encode()
 windows = torch.frombuffer(bytearray(text), dtype=torch.uint8)[: len(text) // 32 * 32].view(-1, 32)
 loader = DataLoader(TensorDataset(windows.long()), batch_size=16, shuffle=True)
 

@@ -42,3 +42,16 @@ def test_training_continues_with_the_same_state(package, is_handover):
     assert {key: type(value) for key, value in new.state[copy[0]].items()} == {
         key: type(value) for key, value in optimizer.state[model[0]].items()
     }
+
+
+@pytest.mark.filterwarnings("ignore:Paged optimizers")
+def test_handover_fills_the_buffers_of_a_paged_optimizer(monkeypatch):
+    kind, buffers = pytest.importorskip("bitsandbytes.optim").PagedAdamW8bit, []
+    (model, optimizer, adapter), (copy, new, successor) = make_training(kind), make_training(kind)
+    step(model, optimizer, 1)
+    monkeypatch.setattr(
+        new, "get_state_buffer", lambda *args: buffers.append(kind.get_state_buffer(new, *args)) or buffers[-1]
+    )
+    successor.write_optimizer(adapter.read_optimizer(adapter.parameter_names))
+    assert {id(new.state[one][name]) for one in copy for name in ("state1", "state2")} == set(map(id, buffers))
+    torch.testing.assert_close(list(new.state.values()), list(optimizer.state.values()), atol=0, rtol=0)

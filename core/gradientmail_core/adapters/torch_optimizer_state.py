@@ -6,6 +6,7 @@ Settings such as the learning rate are not part of it: they come from the progra
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, cast
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -46,9 +47,28 @@ def write_states(optimizers: Sequence[Optimizer], names: Mapping[Tensor, str], s
     """
     states = [_collect_states(optimizer, names, saved) for optimizer in optimizers]
     for optimizer, indexed in zip(optimizers, states, strict=True):
-        if indexed:  # load_state_dict() moves each tensor to its parameter's device
-            optimizer.load_state_dict({**optimizer.state_dict(), "state": indexed})
-            quantize_state(optimizer)
+        if indexed:
+            _load(optimizer, {**optimizer.state_dict(), "state": indexed})
+
+
+def _load(optimizer: Optimizer, saved: dict[str, Any]) -> None:
+    """Load a ``state_dict`` into the kind of memory that the optimizer would have chosen itself."""
+    if not getattr(optimizer, "is_paged", False):
+        optimizer.load_state_dict(saved)
+        quantize_state(optimizer)
+        return
+    # bitsandbytes would move the moments to the GPU for good.
+    moments = {
+        index: {name: state[name] for name in state.keys() & {"state1", "state2"}}
+        for index, state in saved["state"].items()
+    }
+    rest = {index: state | dict.fromkeys(moments[index], torch.empty(0)) for index, state in saved["state"].items()}
+    optimizer.load_state_dict(saved | {"state": rest})
+    for index, parameter in enumerate(one for group in optimizer.param_groups for one in group["params"]):
+        for name, values in moments.get(index, {}).items():
+            optimizer.state[parameter][name] = (
+                cast(Any, optimizer).get_state_buffer(parameter, values.dtype).copy_(values)
+            )
 
 
 def _collect_states(optimizer: Optimizer, names: Mapping[Tensor, str], saved: SavedState) -> dict[int, object]:

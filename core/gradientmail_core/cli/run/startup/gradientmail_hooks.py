@@ -243,7 +243,8 @@ def _dismiss_watcher() -> None:
 def _advise_installing() -> str:
     return (
         "Install GradientMail in the command's environment, which needs Python 3.11 or newer:\n\n"
-        f"    {sys.executable} -m pip install PATH_OF_YOUR_CLONE\n"
+        f"    {sys.executable} -m pip install 'PATH_OF_YOUR_CLONE[obstore]'\n\n"
+        "With uv, begin the command with: uv run --with 'PATH_OF_YOUR_CLONE[obstore]'\n"
     )
 
 
