@@ -20,7 +20,7 @@ from torch import nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from gradientmail_core import ConfigurationError, Mailbox, plugin
-from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, count_samples, describe_fixed_order
+from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, describe_fixed_order, measure_batch
 from gradientmail_core.session import Algorithm
 from gradientmail_hf import console, data, internals, late_join
 from gradientmail_hf.evaluations import skip_without_metrics
@@ -163,7 +163,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     def _wrap_training_step(self, stock: internals.Method) -> internals.Method:
         def count_and_train(model: nn.Module, inputs: object, *args: object, **kwargs: object) -> object:
             if self._training.node is not None and self._trainer_tokens is None:
-                self._training.node.add_samples((self._tokens or count_samples)(inputs))
+                self._training.node.add_samples(*measure_batch(inputs, self._tokens))
             if self._remote_checkpoint is not None:
                 self._remote_checkpoint.restore_random_state()
             if self._job is not None and self._training.node is not None:
@@ -417,7 +417,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         """Count a step; whether merged parameters were written into the model."""
         self._has_trained = True
         if self._trainer_tokens is not None:
-            node.add_samples(state.num_input_tokens_seen - self._trainer_tokens)
+            node.add_samples(state.num_input_tokens_seen - self._trainer_tokens, "tokens")
             self._trainer_tokens = state.num_input_tokens_seen
         # The trainer's own count is that of all processes.
         changed = self._training.step(is_total=self._trainer_tokens is not None)

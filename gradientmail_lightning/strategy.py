@@ -31,11 +31,11 @@ from gradientmail_core.plugin.torch import (
     SharedQueueDataset,
     TorchAccess,
     TorchProcesses,
-    count_samples,
     describe_fixed_order,
     describe_held_out,
     is_a,
     is_skipped,
+    measure_batch,
     reports_steps,
 )
 from gradientmail_core.session import Algorithm
@@ -121,7 +121,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             raise ConfigurationError(
                 "remote_checkpoint_every doesn't support sharded models.", "Save checkpoints on disk instead."
             )
-        self._tokens = tokens or count_samples
+        self._tokens = tokens
 
         batch_size_fn: BatchSizeFn | None = None
         if self.algorithm.global_batch_size is not None:
@@ -334,7 +334,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         self._optimizer_stepped = False
         self._batch_counted = batch is not None  # a module can also fetch its batches itself
         if self._batch_counted:
-            self._training.node.add_samples(self._tokens(batch))
+            self._training.node.add_samples(*measure_batch(batch, self._tokens))
 
     def finish_batch(self, trainer: "Trainer", module: "LightningModule", batch: object) -> None:
         """Count a step if an optimizer stepped in this batch."""
@@ -343,7 +343,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         if self._training.node is None:
             return
         if not self._batch_counted and batch is not None:
-            self._training.node.add_samples(self._tokens(batch))
+            self._training.node.add_samples(*measure_batch(batch, self._tokens))
         changed = self._optimizer_stepped and self._step(trainer, module, self._training.node)
         if self._job is None or not self._job.batches_left:
             self._training.finish_step(may_unfreeze=changed)

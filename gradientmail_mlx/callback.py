@@ -141,7 +141,7 @@ class NodeCallback(TrainingCallback):
     def _iterate_job(self, job: TrainerJob) -> Iterator[data.Batch]:
         while True:
             batch = job.read_batch()
-            self._node.add_samples(self._options.tokens(batch))
+            self._node.add_samples(self._options.tokens(batch), data.name_unit(self._options.tokens))
             yield batch
 
     def _iterate_training(
@@ -167,7 +167,7 @@ class NodeCallback(TrainingCallback):
             if common_rows and self._node.batch_part is not None:
                 passes = (self._previous_iterations + iteration) // (len(dataset) // common_rows)
                 batch = data.take_own_rows(batch, self._node.batch_part, passes, rank, ranks)
-            self._node.add_samples(self._options.tokens(batch))
+            self._node.add_samples(self._options.tokens(batch), data.name_unit(self._options.tokens))
             iteration += 1
             yield batch
             self._finish_iteration(iteration)
@@ -272,7 +272,7 @@ class NodeCallback(TrainingCallback):
     def _count_steps_until(self, iteration: int, tokens: int) -> None:
         """Make the steps since the last report, if only reports are seen. The first step counts all their tokens."""
         accumulation = self._args.grad_accumulation_steps
-        self._node.add_samples(tokens - self._reported_tokens)
+        self._node.add_samples(tokens - self._reported_tokens, "tokens")
         for _ in range(iteration // accumulation - self._counted_iterations // accumulation):
             self._node.step()
         self._counted_iterations, self._reported_tokens = iteration, tokens

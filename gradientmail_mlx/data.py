@@ -45,6 +45,11 @@ def count_tokens(batch: Batch) -> int:
     return int(batch[0].size)
 
 
+def name_unit(count: TokenCounter) -> str:
+    """What ``count`` counts; empty for a function of the script."""
+    return "tokens" if count is count_tokens else ""
+
+
 def rows_per_iteration(share: int, accumulation: int, ranks: int, limit: int) -> int:
     """The rows of one iteration, so that ``accumulation`` iterations have ``share`` rows.
 

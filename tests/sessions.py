@@ -79,6 +79,9 @@ class RecordingSession:
         past = [step for step in self.shares if step <= self.steps]
         return self.shares[max(past)] if past else None
 
+    def _name_data_unit(self, unit: str) -> None:
+        self.data_unit = unit
+
     def _find_batch_part(self) -> BatchPart | None:
         """The value in ``parts`` for the newest step that has one."""
         past = [step for step in self.parts if step <= self.steps]

@@ -13,6 +13,9 @@ from typing import TypeAlias
 
 logger = logging.getLogger("gradientmail")
 
+DATA_UNIT = "data units"
+"""What a script counts by itself, in ``session.step(n)`` or with ``tokens=``."""
+
 REFUSAL_EXPLANATIONS = {
     "corrupt": "its data is damaged",
     "missing": "it could not be read",
@@ -199,6 +202,7 @@ class SessionSummary:
     tokens_of_others: int = 0
     still_training: tuple[str, ...] = ()
     fragments: int = 1
+    data_unit: str = DATA_UNIT
 
     @property
     def trained_alone(self) -> bool:
@@ -220,7 +224,7 @@ class SessionSummary:
         if self.store:
             text += f", for about ${self.dollars:,.2f} at the list prices of {self.store}"
             if self.dollars and self.tokens_of_others:
-                text += f" ({self.tokens_of_others / self.dollars:,.0f} samples or tokens of other nodes per dollar)"
+                text += f" ({self.tokens_of_others / self.dollars:,.0f} {self.data_unit} of other nodes per dollar)"
         if self.still_training:
             text += (
                 f". Training continues on {join_names(self.still_training)}, so this node's model is not the final "
@@ -572,7 +576,7 @@ class EvaluationSkipped:
 class TooManyNodes:
     """With ``split_work``: a job of so many ``steps``, whose merges take ``delay`` steps, can't use all its ``nodes``.
 
-    The ``spare`` ones rest or wait, unless this node ``prefers_speed``.
+    The ``spare`` ones rest or wait, unless this node ``prefers_speed``. The ``needed`` ones were spare before.
     """
 
     nodes: int
@@ -580,10 +584,14 @@ class TooManyNodes:
     steps: int
     delay: float
     prefers_speed: bool = False
+    needed: tuple[str, ...] = ()
 
     def __str__(self) -> str:
+        keep = f"keep {join_names(self.needed, shown=16)}, which the job needs after all" if self.needed else ""
+        if not self.spare:
+            return keep
         paying = self.nodes - len(self.spare)
-        text = (
+        text = (f"{keep}. Now " if keep else "") + (
             f"only {paying} of the {self.nodes} machines {'pays' if paying == 1 else 'pay'}: the job has "
             f"{self.steps:,} steps, and each machine makes about {max(self.delay, 1):.0f} during a merge. "
         )

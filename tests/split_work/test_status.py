@@ -85,8 +85,8 @@ def test_watch_follows_the_job_to_its_end(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr(status, "REFRESH_SECONDS", 0.0)
     with pytest.raises(KeyboardInterrupt):
         run_command(["status", str(tmp_path), "--watch"])
-    shown = re.findall(r"(.*): (\d+) of the job's 12 steps are merged", capsys.readouterr().out)
-    assert shown == [("No nodes are training", "7")] * 2 + [("Finished", "12")]
+    shown = re.findall(r"(.*?)(\d+) of the job's 12 steps are merged", capsys.readouterr().out)
+    assert shown == [("", "7")] * 2 + [("Finished: ", "12")]
 
 
 def test_status_counts_the_steps_of_each_node(tmp_path, capsys):

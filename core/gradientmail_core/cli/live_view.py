@@ -12,6 +12,7 @@ from rich.text import Text
 
 from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.state_labels import STATE_LABELS
+from gradientmail_core.events import DATA_UNIT
 from gradientmail_core.inspect.report import MergeReport, NodeReport, RunReport
 from gradientmail_core.inspect.status_data import format_age
 
@@ -38,7 +39,7 @@ def render_report(report: RunReport, width: int, height: int) -> RenderableType:
     # The table gets a header and a legend, and the curve a title and an empty line. The cursor needs the last line.
     free = height - len(top) - len(bottom) - 5
     rows = min(len(report.nodes), max(free - MIN_CURVE_HEIGHT * has_curve, 1))
-    parts: list[RenderableType] = [*top, _make_node_table(report.nodes, rows)]
+    parts: list[RenderableType] = [*top, _make_node_table(report.nodes, rows, report.data_unit)]
     if any(outcome != "merged" for node in report.nodes for outcome in node.merges):
         parts.append(Text(LEGEND, style="dim"))
     if has_curve:
@@ -52,22 +53,16 @@ def _wrap(text: str, width: int, style: str = "") -> list[Text]:
 
 
 def _summarize(report: RunReport) -> str:
-    nodes = "1 node is training" if report.training == 1 else f"{report.training or 'No'} nodes are training"
-    if not report.merges:
-        return f"{nodes}. Nothing was merged yet."
-    last = report.merges[-1]
-    when = "" if last.time is None else f", {format_age(max(report.now - last.time, 0.0))}"
-    if report.job is not None:
-        state = "Finished" if report.outcome.is_finished(*report.job) else nodes
-        return f"{state}: {report.outcome.describe_progress(*report.job)}{when}."
-    return f"{nodes}. Last merge: step {last.step:,}{when}. {format_count(last.tokens)} {report.data_unit} merged."
+    if not report.merges or (report.job is not None and report.data_unit in ("steps", DATA_UNIT)):
+        return report.summary
+    return f"{report.summary} {format_count(report.merges[-1].tokens)} {report.data_unit} merged."
 
 
-def _make_node_table(nodes: Sequence[NodeReport], rows: int) -> Table:
+def _make_node_table(nodes: Sequence[NodeReport], rows: int, unit: str) -> Table:
     table = Table(box=None, padding=(0, 2, 0, 0), header_style="dim")
     for title in ("node", "state"):
         table.add_column(title, no_wrap=True)
-    for title in ("steps", "steps/s", "data/s", "loss"):
+    for title in ("steps", "steps/s", "data/s" if unit in ("steps", DATA_UNIT) else f"{unit}/s", "loss"):
         table.add_column(title, justify="right", no_wrap=True)
     table.add_column("last merges →", no_wrap=True)
     # The line "and ... more" takes a row, too.

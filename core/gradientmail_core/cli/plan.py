@@ -18,7 +18,16 @@ from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.model_size import find_model_size
 from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.plan_limits import check_request
-from gradientmail_core.cli.shared_options import Bandwidth, Count, Duration, JsonFile, Positive, convert_with, quantity
+from gradientmail_core.cli.shared_options import (
+    Bandwidth,
+    Count,
+    Duration,
+    JsonFile,
+    Positive,
+    convert_with,
+    dtype_among,
+    quantity,
+)
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import BudgetLimitsMerges, count_of
@@ -88,7 +97,7 @@ def plan_run(
     parameters: Size | None = None,
     model: Annotated[str | None, Parameter(metavar="NAME")] = None,
     config: Annotated[Path | None, Parameter(metavar="FILE")] = None,
-    dtype: Literal["F32", "BF16"] = "F32",
+    dtype: Annotated[Literal["F32", "BF16"], dtype_among("F32", "BF16")] = "F32",
     lora: Annotated[bool, Parameter(negative="")] = False,
     nodes: Positive = 2,
     bandwidth: Bandwidth = 12.5e6,

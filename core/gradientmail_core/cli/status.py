@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -15,14 +15,23 @@ from gradientmail_core.cli.live_view import render_report
 from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.report_page import render_page
 from gradientmail_core.cli.report_server import ReportServer
-from gradientmail_core.cli.shared_options import DEFAULT_LEASE, JsonFile, LeaseTimeout, Url
+from gradientmail_core.cli.shared_options import (
+    DEFAULT_LEASE,
+    Index,
+    JsonFile,
+    LeaseTimeout,
+    Url,
+    convert_with,
+    parse_file,
+)
 from gradientmail_core.cli.state_labels import STATE_LABELS
-from gradientmail_core.errors import DirectoryNotFound, RunNotFound
+from gradientmail_core.errors import DirectoryNotFound, MailboxDenied, MailboxUnavailable, RunNotFound
 from gradientmail_core.events import count_of
 from gradientmail_core.inspect.history import HistoryReader
 from gradientmail_core.inspect.job_outcome import JobOutcome
 from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.inspect.status_data import NodeStatus, RoundStatus, RunStatus, format_age, read_status
+from gradientmail_core.inspect.store_clock import observe_clock_offset
 from gradientmail_core.session.command_timeouts import Connection, run_connected
 from gradientmail_core.session.migration.tape_view import read_any_layout, view_tape_run
 
@@ -36,9 +45,9 @@ def show_status(
     /,
     *,
     watch: bool = False,
-    html: Annotated[Path | None, Parameter(metavar="FILE")] = None,
+    html: Annotated[Path | None, Parameter(metavar="FILE", converter=convert_with(parse_file))] = None,
     serve: bool = False,
-    port: Annotated[int, Parameter(metavar="N")] = 8080,
+    port: Index = 8080,
     lease_timeout: LeaseTimeout = DEFAULT_LEASE,
     json_file: JsonFile = None,
 ) -> None:
@@ -54,24 +63,38 @@ def show_status(
         serve: Show the same page in your browser, and keep it up to date.
         port: Port of `--serve` on this computer.
     """
-    if watch or html is not None or serve:
-        follow = partial(_follow_run, lease_timeout, watch, html, serve, port)
-        asyncio.run(_connect(url, lease_timeout, follow, waits=watch or serve))
-        return
 
-    async def read(connection: Connection) -> tuple[RunStatus, int]:
-        _, status = await read_any_layout(
-            connection.host, lambda host: read_status(host, connection.now(), lease_timeout)
-        )
-        if status is None:
-            raise _no_run_error(connection)
-        return status, connection.usage.requests
+    async def show(connection: Connection) -> None:
+        if watch or html is not None or serve:
+            await _follow_run(lease_timeout, watch, html, serve, port, json_file, await _correct_clock(connection))
+            return
+        status = await _read_status(connection, lease_timeout, json_file)
+        if (
+            not any(node.is_alive for node in status.nodes)
+            and (corrected := await _correct_clock(connection)) is not connection
+        ):
+            status = await _read_status(corrected, lease_timeout, json_file)
+        for line in format_status(status):
+            console.print(line)
 
-    status, requests = asyncio.run(run_connected(url, lease_timeout, False, read, newest_stage=True))
-    for line in format_status(status):
-        console.print(line)
+    asyncio.run(_connect(url, lease_timeout, show, waits=watch or serve))
+
+
+async def _correct_clock(connection: Connection) -> Connection:
+    info = connection.store_info
+    if info.clock_offset is None and (offset := await observe_clock_offset(connection.host, connection.now)):
+        return replace(connection, store_info=replace(info, clock_offset=offset))
+    return connection
+
+
+async def _read_status(connection: Connection, lease_timeout: float, json_file: Path | None) -> RunStatus:
+    """Return the status, and write it to ``json_file``."""
+    _, status = await read_any_layout(connection.host, lambda host: read_status(host, connection.now(), lease_timeout))
+    if status is None:
+        raise _no_run_error(connection)
     if json_file is not None:
-        write_json(json_file, {**status.as_json(), "requests": requests})
+        write_json(json_file, {**status.as_json(), "requests": connection.usage.requests})
+    return status
 
 
 async def _connect(
@@ -92,7 +115,13 @@ async def _connect(
 
 
 async def _follow_run(
-    lease_timeout: float, watch: bool, html: Path | None, serve: bool, port: int, connection: Connection
+    lease_timeout: float,
+    watch: bool,
+    html: Path | None,
+    serve: bool,
+    port: int,
+    json_file: Path | None,
+    connection: Connection,
 ) -> None:
     """Show the run in each of the chosen ways, once or until the user interrupts it."""
     stage, reader = connection.stage, HistoryReader(await view_tape_run(connection.host), connection.now)
@@ -101,6 +130,8 @@ async def _follow_run(
         history = await reader.read()
         if history is None:
             raise _no_run_error(connection)
+        if json_file is not None:
+            await _read_status(connection, lease_timeout, json_file)
         return describe_history(history, lease_timeout)
 
     with console.status("reading the commit log"):
@@ -125,9 +156,15 @@ async def _follow_run(
             elif watch:
                 console.print(render_report(report, *console.size), soft_wrap=False)
             await asyncio.sleep(REFRESH_SECONDS)
-            if (later := await anext(connection.open_stages(stage + 1), None)) is not None:
-                stage, reader = later.number, HistoryReader(later.host, connection.now)
-            report = await read_report()
+            try:
+                if (later := await anext(connection.open_stages(stage + 1), None)) is not None:
+                    connection = replace(connection, host=later.host)
+                    stage, reader = later.number, HistoryReader(later.host, connection.now)
+                report = await read_report()
+            except (MailboxDenied, MailboxUnavailable) as error:
+                report = replace(
+                    report, warnings=(f"This view is from {format_age(connection.now() - report.now)}. {error}",)
+                )
 
 
 def _no_run_error(connection: Connection) -> RunNotFound:

@@ -393,7 +393,7 @@ class Node(NodeBase[Learner]):
         assert self._run is not None, "join comes first"
         merges = CommittedSteps(self._run, self.run_view, lambda: [one.state.latest for one in self.fragments])
         claims = JobClaims(self._run, self.run_view, merges, self._heartbeats.list_nodes, self._start_task)
-        return JobPace(self._run, self._host, claims, merges)
+        return JobPace(self._run, self._host, claims, merges, self.run_view.nodes)
 
     def open_evaluations(self, claims: JobClaims) -> JobEvaluations:
         """Return this node's part in the job's evaluations."""

@@ -68,7 +68,8 @@ class Heartbeats:
         number, self._number = self._number, self._number + 1
         key = HeartbeatKey(host.node, number, self.state, self._get_local_step(), host.incarnation)
         started_at = host.clock.now()
-        await host.mailbox.put(key.path, encode_heartbeat(host.framework))
+        unit = self._run_view.data_unit if host.splits_work else ""
+        await host.mailbox.put(key.path, encode_heartbeat(host.framework, unit))
         host.uploader.record_latency(host.clock.now() - started_at)
         self._run_view.nodes.add_own_heartbeat(key)
         await self._add_written([key])

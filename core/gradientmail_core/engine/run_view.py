@@ -60,6 +60,8 @@ class RunView:
         """The steps of a shared job that the run has to merge."""
         self.resting_nodes: dict[str, StepSet] = {}
         """The nodes that a shared job doesn't need now, with their steps. All but one of these are trained."""
+        self.data_unit = ""
+        """What this node counts in a step, ``samples`` or ``tokens``; empty if only the script knows."""
         self.pulse_seconds = host.timeouts.heartbeat_interval
         """The time between two heartbeats."""
         self.list_evaluations: Callable[[int, int], Sequence[int]] = lambda after, until: ()

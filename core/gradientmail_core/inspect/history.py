@@ -1,6 +1,6 @@
 """The history of a run: its commit records since the start, with the time of each.
 
-The first reading lists the commit log and reads its records. Every later one takes a single listing, and reads only
+The first reading lists the commit log and reads its records. Every later one lists and reads only
 the records that are new. Nothing is written.
 """
 
@@ -12,11 +12,11 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome, OutcomeReader
 from gradientmail_core.inspect.run_reader import list_objects
-from gradientmail_core.inspect.status_data import count_progress
+from gradientmail_core.inspect.status_data import count_progress, read_data_unit
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.job_records import Assignment, find_newer_assignment
-from gradientmail_core.protocol.keys import LIVE, commit_key, parse_commit_round
+from gradientmail_core.protocol.keys import COMMITS, LIVE, commit_key, parse_commit_round
 from gradientmail_core.protocol.records import Manifest, RoundRecord
 
 MAX_RECORDS = 2000
@@ -51,6 +51,7 @@ class RunHistory:
         now: The store's clock, in seconds since 1970.
         outcome: The job's evaluations, kept models and early stop.
         job: With ``split_work``, the steps that all nodes together have merged, and those of the whole job.
+        data_unit: What the nodes count, if they say so.
     """
 
     url: str
@@ -60,6 +61,7 @@ class RunHistory:
     now: float
     outcome: JobOutcome = NO_OUTCOME
     job: tuple[int, int] | None = None
+    data_unit: str = ""
 
 
 class HistoryReader:
@@ -72,7 +74,7 @@ class HistoryReader:
         self._outcomes: OutcomeReader | None = None
         self._merges: dict[int, Merge] = {}
         self._newest: dict[int, int] = {}
-        self._assignments = 0
+        self._assignments, self._unit = 0, ""
         self._assignment: Assignment | None = None
 
     async def read(self) -> RunHistory | None:
@@ -81,8 +83,13 @@ class HistoryReader:
             self._definition = await find_run(self._host)
             if self._definition is None:
                 return None
-        # The keys of new commits, of live/ and of little else follow the last commit that is known.
-        listed = await list_objects(self._host.mailbox, "", after=self._last_known_key())
+        # Little lies between the new commits and live/, except for the records of a job.
+        prefixes = (COMMITS, LIVE) if self._definition.manifest.splits_work else ("",)
+        listed: list[Entry] = []
+        for prefix in prefixes:
+            listed += await list_objects(
+                self._host.mailbox, prefix, after="" if prefix == LIVE else self._last_known_key()
+            )
         now = max([self._read_clock(), *(entry.modified for entry in listed if entry.modified is not None)])
         written = {
             round: entry.modified
@@ -94,7 +101,8 @@ class HistoryReader:
         objects = tuple(entry for entry in listed if entry.key.startswith(LIVE))
         self._outcomes = self._outcomes or OutcomeReader(self._host.mailbox, self._definition.manifest)
         outcome, job = await self._outcomes.read(), await self._count_job_steps(self._definition.manifest)
-        return RunHistory(self._host.mailbox.url, self._definition, merges, objects, now, outcome, job)
+        self._unit = self._unit or await read_data_unit(self._host, self._definition.manifest, objects)
+        return RunHistory(self._host.mailbox.url, self._definition, merges, objects, now, outcome, job, self._unit)
 
     async def _count_job_steps(self, manifest: Manifest) -> tuple[int, int] | None:
         if manifest.splits_work:

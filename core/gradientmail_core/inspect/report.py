@@ -7,12 +7,12 @@ from itertools import accumulate
 
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.diloco.merge_cost import guess_delta_codec
-from gradientmail_core.events import REFUSAL_EXPLANATIONS, join_names
+from gradientmail_core.events import DATA_UNIT, REFUSAL_EXPLANATIONS, join_names
 from gradientmail_core.inspect.faulty_nodes import find_faulty_nodes
 from gradientmail_core.inspect.history import Merge, RunHistory
 from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome
 from gradientmail_core.inspect.run_reader import NodeActivity, find_node_activity
-from gradientmail_core.inspect.status_data import DATA_UNIT, count_merged_steps, format_age, name_data_unit
+from gradientmail_core.inspect.status_data import count_merged_steps, format_age, is_responding, name_data_unit
 from gradientmail_core.mailbox.prices import Prices, find_prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import TRAINING_STATES
 from gradientmail_core.protocol.keys import NodeState, SnapshotKey, parse_blob_round, parse_live_key
@@ -117,13 +117,27 @@ class RunReport:
         return sum(node.is_alive and node.state in TRAINING_STATES for node in self.nodes)
 
     @property
+    def summary(self) -> str:
+        """How far the job is, and how many nodes train."""
+        nodes = "1 node is training" if self.training == 1 else f"{self.training or 'No'} nodes are training"
+        last = self.merges[-1] if self.merges else None
+        age = None if last is None or last.time is None else format_age(max(self.now - last.time, 0.0))
+        when = f", {age}" if age else ""
+        if self.job is None:
+            return f"{nodes}. Last merge: step {last.step:,}{when}." if last else f"{nodes}. Nothing was merged yet."
+        progress, (merged, steps) = self.outcome.describe_progress(*self.job), self.job
+        if self.outcome.is_finished(*self.job):
+            return f"Finished: {progress}{when}."
+        return f"{progress} ({100 * merged // steps} %). {nodes}." + (f" Last merge: {age}." if age else "")
+
+    @property
     def egress_dollars(self) -> float:
         """The price of all downloads, if no machine is in the bucket's region."""
         return self.merges[-1].bytes_down * self.prices.egress_byte if self.merges else 0.0
 
     def as_json(self) -> dict[str, object]:
         """All fields as plain types."""
-        computed = {"training": self.training, "egress_dollars": self.egress_dollars}
+        computed = {"summary": self.summary, "training": self.training, "egress_dollars": self.egress_dollars}
         return {**asdict(self), **computed, "results": list(self.outcome.describe())}
 
 
@@ -147,7 +161,7 @@ def describe_history(history: RunHistory, lease_timeout: float) -> RunReport:
         merges=tuple(_describe_merges(history)),
         prices=find_prices(history.url),
         notes=(*_describe_waits(history, nodes, lease_timeout), *_describe_refusals(reversed(recent), history.now)),
-        data_unit=name_data_unit(merge.record for merge in recent),
+        data_unit=history.data_unit or name_data_unit(merge.record for merge in recent),
         outcome=history.outcome,
         faulty=faulty.names,
         warnings=faulty.warnings,
@@ -175,9 +189,9 @@ def _describe_node(name: str, activity: NodeActivity, history: RunHistory, lease
     return NodeReport(
         name=name,
         state=activity.heartbeat.state,
-        is_alive=activity.is_alive(lease_timeout),
+        is_alive=is_responding(activity, history.definition.manifest, history.url, lease_timeout),
         age=activity.age,
-        step=max([activity.heartbeat.step, *(merge.record.step for merge, _ in own[-1:])]),
+        step=max([activity.heartbeat.step, *(merge.record.step for merge, _ in own[-1:] if history.job is None)]),
         steps_per_second=steps_per_second,
         tokens_per_second=tokens_per_second,
         loss=next((participant.loss for _, participant in reversed(own) if participant.loss is not None), None),

@@ -7,33 +7,38 @@ from dataclasses import asdict, dataclass, replace
 from gradientmail_core.algorithms.diloco import parse_diloco
 from gradientmail_core.diloco.job_ledger import intersect
 from gradientmail_core.diloco.merge_cost import MergeCost, guess_delta_codec
+from gradientmail_core.engine.pulse import SILENT_PULSES, choose_pulse_interval
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.events import DATA_UNIT
 from gradientmail_core.inspect.faulty_nodes import find_faulty_nodes
 from gradientmail_core.inspect.job_outcome import NO_OUTCOME, JobOutcome, OutcomeReader
 from gradientmail_core.inspect.run_reader import (
     RECENT_ROUNDS,
     GossipProgress,
+    NodeActivity,
     RunContents,
     count_bytes_by_kind,
     read_run,
 )
 from gradientmail_core.job.ending import describe_endings, read_endings
+from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.mailbox.prices import Prices, find_prices
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
     LEARNING_STATES,
     MAX_HEARTBEAT_BYTES,
     TRAINING_STATES,
+    Timeouts,
+    parse_data_unit,
     parse_framework,
 )
 from gradientmail_core.protocol.job_records import Assignment, find_newer_assignment
-from gradientmail_core.protocol.keys import NodeState
-from gradientmail_core.protocol.records import Manifest, RoundRecord
+from gradientmail_core.protocol.keys import HeartbeatKey, NodeState, parse_live_key
+from gradientmail_core.protocol.records import MEASURES_FORMAT, Manifest, RoundRecord
 from gradientmail_core.protocol.step_sets import NO_STEPS
 
 MAX_FRAMEWORKS_READ = 32  # one request each
-DATA_UNIT = "samples or tokens"
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,12 +177,33 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
         store=prices.store,
         dollars=_estimate_dollars(run, prices),
         job=job,
-        data_unit=name_data_unit(record for chain in run.chains for record in chain.records),
+        data_unit=await read_data_unit(host, run.definition.manifest, run.objects)
+        or name_data_unit(record for chain in run.chains for record in chain.records),
         outcome=outcome,
         check=describe_endings(await read_endings(host.mailbox, end)) if end is not None else "",
         faulty=faulty.names,
         warnings=faulty.warnings,
     )
+
+
+def is_responding(node: NodeActivity, manifest: Manifest, url: str, lease_timeout: float) -> bool:
+    """Return whether a node is up. In a job, its pulse shows that long before its lease does."""
+    budget = manifest.algorithm.get("max_cost")
+    pulse = choose_pulse_interval(
+        Timeouts(lease_timeout), find_prices(url), budget if isinstance(budget, float) else None
+    )
+    has_pulse = manifest.splits_work and manifest.format > MEASURES_FORMAT and node.heartbeat.step > 0
+    # Nodes allow each other twice the usual silence on a slow store.
+    return node.is_alive(2 * SILENT_PULSES * pulse if pulse and has_pulse else lease_timeout)
+
+
+async def read_data_unit(host: Host, manifest: Manifest, objects: Iterable[Entry]) -> str:
+    """Return the unit that a job's heartbeats name; empty if they name none."""
+    keys = [key for entry in objects if isinstance(key := parse_live_key(entry.key), HeartbeatKey)]
+    if not (manifest.splits_work and keys):
+        return ""
+    newest = max(keys, key=lambda key: (key.step, key.number))
+    return parse_data_unit(await bounded_get(host.mailbox, newest.path, MAX_HEARTBEAT_BYTES) or b"")
 
 
 def name_data_unit(records: Iterable[RoundRecord]) -> str:
@@ -250,7 +276,7 @@ def _node_statuses(run: RunContents, lease_timeout: float) -> Iterator[NodeStatu
             state=activity.heartbeat.state,
             step=max(activity.heartbeat.step, merged_steps.get(name, 0)),
             age=activity.age,
-            is_alive=activity.is_alive(lease_timeout),
+            is_alive=is_responding(activity, run.definition.manifest, run.url, lease_timeout),
             tokens=tokens.get(name),
         )
 

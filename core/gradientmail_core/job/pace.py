@@ -1,9 +1,11 @@
 """Sets the pace of one node in a job: whether it trains now, and how its steps are scaled."""
 
 import math
+from collections.abc import Mapping
 from typing import Final
 
 from gradientmail_core.algorithms.job_rate import TREND_NODES, Scaling
+from gradientmail_core.engine.membership import Membership
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import TooManyNodes
 from gradientmail_core.job.capacity import Capacity, count_busy_nodes
@@ -11,6 +13,7 @@ from gradientmail_core.job.claim_sizes import count_nodes
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.job.other_holders import Merges
 from gradientmail_core.polling import PAID
+from gradientmail_core.protocol.keys import HeartbeatKey
 
 MAX_UNSCALED_STRIDE: Final = 4
 """Jobs with another outer optimizer than the default don't scale their steps, and shorten the momentum only so far."""
@@ -21,9 +24,12 @@ READS_PER_JOB: Final = 500
 class JobPace:
     """Applies the job's :class:`Capacity` to the node with these ``claims``. All methods run on its event loop."""
 
-    def __init__(self, run: Run, host: Host, claims: JobClaims, merges: Merges) -> None:
+    def __init__(self, run: Run, host: Host, claims: JobClaims, merges: Merges, nodes: Membership) -> None:
         self._run, self._host, self.claims, self._merges = run, host, claims, merges
-        self._reported_spare = 0
+        self._nodes = nodes
+        self._spare: tuple[str, ...] = ()
+        self._most_spare = 0
+        self._doubt: tuple[float, Mapping[str, HeartbeatKey]] | None = None
 
     @property
     def is_slowing(self) -> bool:
@@ -71,8 +77,26 @@ class JobPace:
         return min(max(seconds, PAID.floor), self._host.timeouts.heartbeat_interval)
 
     def _report_spare(self, capacity: Capacity) -> None:
-        """Say which nodes aren't needed, as soon as the delay is measured, and again if they become more."""
-        spare = capacity.find_spare_nodes() if capacity.measures.delay and not capacity.is_ending else ()
-        if len(spare) > self._reported_spare:
-            self._reported_spare, nodes = len(spare), len(capacity.others) + 1
-            self._host.emit(TooManyNodes(nodes, spare, capacity.steps, capacity.delay, not self.claims.may_rest))
+        """Say which nodes aren't needed, and again if they become more, or if one is needed after all."""
+        if not capacity.measures.delay or capacity.is_ending:
+            return
+        holders = (capacity.own, *capacity.others)
+        spare, nodes = capacity.find_spare_nodes(), {one.node for one in holders}
+        needed = tuple(node for node in self._spare if node in nodes and node not in spare)
+        is_withdrawn = needed and self.claims.may_rest and len(spare) < len(self._spare)
+        # The first merges are slow, so a node that still trains often pays after all.
+        spare = tuple(sorted(one.node for one in holders if one.is_resting and one.node in spare)) or spare
+        if not is_withdrawn and len(spare) <= self._most_spare:
+            self._doubt = None
+        elif self._are_up(nodes - {self._host.node}):
+            self._spare, self._most_spare, self._doubt = spare, max(len(spare), self._most_spare), None
+            self._host.emit(
+                TooManyNodes(len(nodes), spare, capacity.steps, capacity.delay, not self.claims.may_rest, needed)
+            )
+
+    def _are_up(self, nodes: set[str]) -> bool:
+        """Return whether all have sent a heartbeat since the advice became due. Dead ones hold steps for a while."""
+        now, heartbeats = self._host.clock.now(), self._nodes.known.heartbeats
+        since, before = self._doubt = self._doubt or (now, heartbeats)
+        # Without a pulse, snapshots replace the heartbeats, and only the lease shows a crash.
+        return now - since > self._host.timeouts.lease or all(heartbeats.get(one) != before.get(one) for one in nodes)

@@ -1,17 +1,16 @@
 """Tells credentials that have expired from those that were never right."""
 
 import os
-from dataclasses import dataclass
 from typing import Final
 
 CREDENTIAL_PREFIXES: Final = ("AWS_", "AZURE_", "GOOGLE_")
 
 
-@dataclass(slots=True)
 class Access:
     """Whether a store has accepted a write. From then on, its refusals are outages."""
 
-    has_worked: bool = False
+    def __init__(self, has_worked: bool = False) -> None:
+        self.has_worked = has_worked
 
 
 _accesses: dict[tuple[str, int], Access] = {}

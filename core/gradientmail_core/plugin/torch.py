@@ -14,7 +14,7 @@ from gradientmail_core.adapters.data_loading.shared_queue_dataset import (
     with_shared_samples,
 )
 from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
-from gradientmail_core.adapters.data_loading.torch_batches import count_samples
+from gradientmail_core.adapters.data_loading.torch_batches import measure_batch
 from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     BatchSizeFn,
     CommonOrder,

@@ -35,6 +35,7 @@ ROUNDING_SECONDS = 1e-3
 """More than the rounding error of adding clock readings, and much less than any timeout."""
 
 _FRAMEWORK = re.compile(r"[a-z0-9_.-]{1,40}\Z", re.ASCII)
+_UNIT = re.compile(r"(samples|tokens)\Z")
 _NUMBER = attrgetter("number")
 
 
@@ -85,19 +86,24 @@ class KnownNodes:
         }
 
 
-def encode_heartbeat(framework: str) -> bytes:
-    """Return the body of a heartbeat. It tells people which framework the node trains with; nodes read only the key."""
-    return canonical_json({"framework": framework} if framework else {})
+def encode_heartbeat(framework: str, unit: str = "") -> bytes:
+    """Return the body of a heartbeat. It tells people what the node trains with and counts; nodes read only the key."""
+    return canonical_json({name: text for name, text in {"framework": framework, "unit": unit}.items() if text})
 
 
 def parse_framework(body: bytes) -> str:
     """Return the framework in the body of a heartbeat; empty if there is none."""
+    return _parse_text(body, "framework", _FRAMEWORK)
 
-    def parse() -> str:
-        return parse_object(body, MAX_HEARTBEAT_BYTES).text("framework", _FRAMEWORK)
 
-    framework = parse_or_reject(parse)
-    return "" if isinstance(framework, Rejected) else framework
+def parse_data_unit(body: bytes) -> str:
+    """Return the unit in the body of a heartbeat; empty if there is none."""
+    return _parse_text(body, "unit", _UNIT)
+
+
+def _parse_text(body: bytes, name: str, pattern: re.Pattern[str]) -> str:
+    text = parse_or_reject(lambda: parse_object(body, MAX_HEARTBEAT_BYTES).text(name, pattern))
+    return "" if isinstance(text, Rejected) else text
 
 
 # -- updates -------------------------------------------------------------------------------------------------

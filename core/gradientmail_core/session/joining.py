@@ -57,7 +57,7 @@ def join_run(
     getattr(model, "note_joined", bool)()
     resuming.start_saving()
     if engine.rounds_seen and not earlier.is_training and not parts.statistics.has_resumed:
-        host.emit(OldRunContinued(host.mailbox.url, learner.state.global_step, earlier.names, earlier.idle_seconds))
+        waiting.run(_report_old_run(host, earlier, learner.state.global_step))
     return Joined(learner, waiting, SessionPatterns(host, engine, waiting.loop, pause_and_wait), first_processes)
 
 
@@ -124,6 +124,17 @@ async def find_earlier_nodes(host: Host) -> EarlierNodes:
     )
     ages = [age for _, age in newest.values() if age is not None]
     return EarlierNodes(tuple(sorted(newest)), min(ages, default=None), is_training)
+
+
+async def _report_old_run(host: Host, earlier: EarlierNodes, step: int) -> None:
+    """Warn of an idle run, unless it only seems so because this machine's clock is ahead of the store's."""
+    idle, lease = earlier.idle_seconds, host.timeouts.lease
+    # This node has just written a heartbeat, so the age of the newest one is the clock's error.
+    if idle is not None and idle >= lease and (ahead := (await find_earlier_nodes(host)).idle_seconds or 0.0) >= lease:
+        idle -= ahead
+        if idle < lease:
+            return
+    host.emit(OldRunContinued(host.mailbox.url, step, earlier.names, idle))
 
 
 def check_steps_left(

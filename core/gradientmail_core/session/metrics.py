@@ -2,10 +2,16 @@
 
 from typing import Final
 
+from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.engine.learner_interface import LearnerInterface
-from gradientmail_core.events import SessionSummary
+from gradientmail_core.engine.run_lookup import list_lease_keys
+from gradientmail_core.errors import GradientMailError
+from gradientmail_core.events import DATA_UNIT, SessionSummary
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEARNING_STATES, PAUSED_STATES
 from gradientmail_core.session.wiring import Parts
+
+LAST_LISTING_SECONDS: Final = 1.0  # a sentence of the summary isn't worth a longer wait
 
 METRIC_PREFIX: Final = "gradientmail/"
 """The start of every metric's name in the logs."""
@@ -31,10 +37,26 @@ def collect_metrics(parts: Parts, learner: LearnerInterface | None) -> dict[str,
     }
 
 
-def summarize(parts: Parts, learner: LearnerInterface, *, is_job_complete: bool) -> SessionSummary:
-    """Return what the session has done and cost. After a complete job, no other node counts as still training."""
+async def find_still_training(parts: Parts, seconds: float) -> tuple[str, ...]:
+    """Return the other nodes that continue, if the store confirms it within ``seconds``.
+
+    What ends this node often ends the others at the same moment.
+    """
+    host, nodes = parts.host, parts.engine.run_view.nodes
+    others = set(nodes.live_trainers()) - nodes.silent - nodes.late - {host.node}
+    if not others or parts.engine.failure is not None:
+        return ()
+    try:
+        keys = await host.clock.within(min(seconds, LAST_LISTING_SECONDS), list_lease_keys(host))
+    except (DeadlineExceeded, GradientMailError):
+        return ()
+    states = {key.node: key.state for key in sorted(keys, key=lambda key: key.number)}
+    return tuple(sorted(node for node in others if states.get(node) in LEARNING_STATES | PAUSED_STATES))
+
+
+def summarize(parts: Parts, learner: LearnerInterface, still_training: tuple[str, ...]) -> SessionSummary:
+    """Return what the session has done and cost."""
     statistics, usage, prices, node = parts.statistics, parts.meter.usage, parts.host.prices, parts.host.node
-    training = () if is_job_complete else parts.engine.run_view.nodes.live_learners()
     return SessionSummary(
         node=node,
         url=parts.host.mailbox.url,
@@ -50,6 +72,7 @@ def summarize(parts: Parts, learner: LearnerInterface, *, is_job_complete: bool)
         tokens_of_others=max(statistics.tokens_of_others, 0) // len(learner.versions),
         other_nodes=tuple(name for name in statistics.other_nodes if name != node),
         refusals=tuple(statistics.refusals),
-        still_training=tuple(name for name in training if name != node),
+        still_training=still_training,
+        data_unit=parts.engine.run_view.data_unit or DATA_UNIT,
         fragments=len(learner.versions) if isinstance(learner, Learner) else 1,  # gossip merges all at once
     )

@@ -252,9 +252,11 @@ class NodeSession:
         last_step, self._steps = self.run_on_leader(expect), 0
         self._plan = StepPlan(steps, last_step, time.monotonic()) if follows_run else None
 
-    def add_samples(self, samples: int) -> None:
-        """Count ``samples`` of this process with the next step."""
+    def add_samples(self, samples: int, unit: str = "") -> None:
+        """Count ``samples`` of this process with the next step. ``unit`` is ``samples`` or ``tokens``, if known."""
         self._pending_samples += samples
+        if self._session is not None:
+            self._session._name_data_unit(unit)
 
     def abort(self, reason: str) -> None:
         """Leave the run at once: publish nothing more, and release the lease. Never waits, never raises.

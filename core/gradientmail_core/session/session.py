@@ -677,6 +677,9 @@ class Session:
         """This node's share of the algorithm's ``global_batch_size``; None if that is not set."""
         return self._engine.batch_share
 
+    def _name_data_unit(self, unit: str) -> None:
+        self._engine.run_view.data_unit = unit
+
     def _find_batch_part(self) -> BatchPart | None:
         """For the plugins: which samples of the next global batch are this node's; None without a global batch."""
         return self._engine.find_batch_part()

@@ -91,7 +91,7 @@ class Reporter(Sink):
         elif isinstance(event, NodeFaulty):
             topic += f"{event.node} {event.must_leave}"
         elif isinstance(event, TooManyNodes):
-            topic += str(len(event.spare))
+            topic += str(event.spare)
         elif isinstance(event, FragmentAligned | GossipRoundFinished) and topic in self._reported_at:
             return False  # only one merge is the first
         now = time.monotonic()

@@ -29,6 +29,8 @@ def open_in_browser(report: RunReport, folder: Path) -> str:
     assert CHROMIUM is not None
     (folder / "run.html").write_text(render_page(report), encoding="utf-8")
     options = ["--disable-gpu", "--enable-logging=stderr", f"--user-data-dir={folder}"]
+    options += ["--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
+    options += ["--disable-dev-shm-usage", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND"]
     if os.geteuid() == 0:
         options.append("--no-sandbox")  # Chromium doesn't start as root otherwise
     command = [CHROMIUM, "--headless=new", "--window-size=1300,900", *options]
@@ -55,6 +57,13 @@ def test_charts_fill_two_columns(store: str, wide: list[int], tmp_path: Path) ->
     page = open_in_browser(replace(make_report(), prices=BY_NAME[store]), tmp_path)
     widths = [int(width) for width in re.findall(r'class="u-wrap" style="width: (\d+)px', page)]
     assert [number for number, width in enumerate(widths) if width > 800] == wide
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+def test_page_leads_with_the_job(tmp_path: Path) -> None:
+    page = open_in_browser(replace(make_report(), job=(490, 2000), data_unit="tokens"), tmp_path)
+    assert """<p id="summary">490 of the job's 2,000 steps are merged (24 %). 2 nodes are training.""" in page
+    assert 'max="2000" value="490"' in page and "<span>tokens merged</span>" in page and "<th>tokens/s</th>" in page
 
 
 def test_name_of_the_run_stays_text() -> None:

@@ -103,3 +103,31 @@ def test_fewer_nodes_are_carried_early_with_slow_merges_and_at_a_high_rate():
     assert count_carried_nodes(300, 1) >= 8 and count_carried_nodes(2000, 7) >= 8
     assert count_carried_nodes(300, 1, progress=0) <= 4 and count_carried_nodes(300, 1, trend=-0.07) < 5
     assert count_carried_nodes(2000, 40) < 3
+
+
+async def test_replacements_of_dead_nodes_are_not_spare(loop):
+    cluster = Cluster(loop, 120)
+    old = start(cluster, [1.0] * 2)
+    while len(cluster.trained) < 40:
+        await asyncio.sleep(1)
+    for node in old.values():
+        await node.kill()
+    await wait_until_done(new := [cluster.start(name, 1.0) for name in "xy"])
+
+    assert not [event for node in new for _, event in node.events if isinstance(event, TooManyNodes)]
+
+
+async def test_advice_is_withdrawn_after_a_crash(loop):
+    cluster = Cluster(loop, 200)
+    nodes = start(cluster, [1.0] * 3)
+    while not all(
+        node.task.done() or any(isinstance(one, TooManyNodes) for _, one in node.events) for node in nodes.values()
+    ):
+        await asyncio.sleep(1)
+    (spare,) = find_verdict(nodes["a"])[1].spare
+    await nodes.pop(max(nodes, key=cluster.count)).kill()
+    await wait_until_done(nodes.values())
+
+    for node in nodes.values():
+        last = [event for _, event in node.events if isinstance(event, TooManyNodes)][-1]
+        assert str(last) == f"keep {spare}, which the job needs after all"

@@ -39,7 +39,7 @@ def test_summary_says_how_much_training_of_others_a_dollar_bought() -> None:
     statistics.add_event(TokensAccounted(0, 1, merged=30, carried=0))
     statistics.add_event(FragmentAligned(0, 1, 5, participants=3, tokens=90, merged=True, cosine=None))
     summary = SessionSummary("a", "", 5, 1, 1, 0, 0.0, 0, 0, (), (), 0.5, "Shop", statistics.tokens_of_others)
-    assert "(120 samples or tokens of other nodes per dollar)" in str(summary)
+    assert "(120 data units of other nodes per dollar)" in str(summary)
 
 
 def test_summary_says_that_merges_count_fragments():

@@ -71,7 +71,7 @@ def test_commands_count_the_steps_of_all_nodes(tmp_path, capsys):
     output = capsys.readouterr().out
     assert "at step 40 of 40 to" in output and "40 steps merged" in output and "step 40, fragment 0" in output
     assert f"a: left, trained {len(steps)} step" in output
-    assert "samples or tokens" not in output + (tmp_path / "page").read_text()
+    assert "data units" not in output + (tmp_path / "page").read_text()
 
 
 def test_survivor_of_a_crash_says_what_it_waits_for(tmp_path, monkeypatch, capsys):

@@ -1,9 +1,9 @@
 """What a batch contains: its tokens or samples, and a digest that shows whether two nodes read the same."""
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import torch
 from torch import Tensor, nn
@@ -59,17 +59,19 @@ def _find_tensors(value: object) -> Iterator[Tensor]:
 _TOKENS: Final = "input_ids"
 
 
-def count_samples(batch: object) -> int:
-    """Return the number of tokens in ``batch`` if it has ``input_ids``, and otherwise its number of samples.
+def measure_batch(batch: Any, count: Callable[[Any], int] | None = None) -> tuple[int, str]:
+    """Return the size of ``batch`` and its unit: tokens if it has ``input_ids``, and otherwise samples.
 
-    That is the length of its first tensor or list; 1 if there is none. Only shapes are read, so this doesn't wait for
-    the GPU.
+    These are the length of its first tensor or list; 1 if there is none. Only shapes are read, so this doesn't wait for
+    the GPU. The script's own ``count`` has no known unit.
     """
+    if count is not None:
+        return count(batch), ""
     tokens = batch.get(_TOKENS) if isinstance(batch, Mapping) else getattr(batch, _TOKENS, None)
     if isinstance(tokens, Tensor):
-        return tokens.numel()
+        return tokens.numel(), "tokens"
     size = _first_length(batch)
-    return 1 if size is None else size
+    return (1, "") if size is None else (size, "samples")
 
 
 def _first_length(batch: object) -> int | None:

@@ -17,7 +17,7 @@ from gradientmail_core.errors import GradientMailError, SessionFailed
 from gradientmail_core.events import NodeInterrupted, NodePreempted, NodeWaiting, join_names
 from gradientmail_core.session.job_check import check_job
 from gradientmail_core.session.joining import Joined
-from gradientmail_core.session.metrics import summarize
+from gradientmail_core.session.metrics import find_still_training, summarize
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
 from gradientmail_core.session.stages.notebook_reruns import note_finished
@@ -278,7 +278,10 @@ class Exit:
                 job.step_rates.end_step(is_last=True)  # a step may have begun
                 self._parts.host.emit(replace(job.timer.summarize(), check=check))
             is_complete = job is not None and job.timer.is_over
-            self._parts.host.emit(summarize(self._parts, self._state.joined.learner, is_job_complete=is_complete))
+            joined, leaving = self._state.joined, self._leaving or ABORTED
+            seconds = math.inf if leaving is ABORTED else leaving.seconds_left(self._clock.now())
+            others = () if is_complete else joined.waiting.loop.run(find_still_training(self._parts, seconds))
+            self._parts.host.emit(summarize(self._parts, joined.learner, others))
         TERMINATION.release_signal(self)
         if self._state.waiting is not None:
             try:

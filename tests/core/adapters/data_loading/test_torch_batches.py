@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 import torch
 
-from gradientmail_core.adapters.data_loading.torch_batches import InputDigest, count_samples
+from gradientmail_core.adapters.data_loading.torch_batches import InputDigest, measure_batch
 
 
 class Model(torch.nn.Module):
@@ -57,11 +57,11 @@ class Example:
     ids=str,
 )
 def test_count_samples(batch, expected):
-    assert count_samples(batch) == expected
+    assert measure_batch(batch)[0] == expected
 
 
 def test_count_tokens_in_encoding():
     class Encoding:
         input_ids = torch.zeros(2, 6)
 
-    assert count_samples(Encoding()) == 12
+    assert measure_batch(Encoding()) == (12, "tokens")
