@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from lightning.pytorch.loops.progress import _ProcessedTracker
 
 VERSIONS: Final = "2.4 to 2.6"
+_SWA: Final = "StochasticWeightAveraging"
 _NAMES: Final = (
     "_checkpoint_connector._loaded_checkpoint",
     "_checkpoint_connector._get_loops_state_dict",
@@ -361,6 +362,25 @@ def count_trained_epochs(trainer: "Trainer") -> float:
     """Return ``max_epochs``, without the one that ``StochasticWeightAveraging`` adds for BatchNorm's statistics."""
     is_added = any(getattr(one, "_model_contains_batch_norm", False) for one in vars(trainer)["callbacks"])
     return math.inf if trainer.max_epochs is None or trainer.max_epochs < 0 else trainer.max_epochs - is_added
+
+
+def switch_to_swa_schedule(trainer: "Trainer", step: int, epoch: int) -> None:
+    """If ``StochasticWeightAveraging`` sets the learning rate in this skipped ``epoch``, let it swap the scheduler."""
+    for one in vars(trainer)["callbacks"]:
+        if not getattr(one, "_initialized", True) and is_a(one, _SWA) and one.swa_start <= epoch <= one.swa_end:
+            stock: Any = [kind for kind in type(one).__mro__ if kind.__name__ == _SWA][-1]
+            with showing_step(trainer, step, epoch), replacing(one, _latest_update_epoch=math.inf):
+                stock.on_train_epoch_start(one, trainer, trainer.lightning_module)
+
+
+def fill_empty_averages(trainer: "Trainer") -> None:
+    """Give the run's weights to averages without an update. They would validate, and end with, the untrained model."""
+    for one in vars(trainer)["callbacks"]:
+        average: Any = getattr(one, "_average_model", None)
+        if is_a(one, _SWA) and not (one.n_averaged or one._init_n_averaged):
+            one.transfer_weights(trainer.lightning_module, average)
+        elif is_a(average, "AveragedModel") and not average.n_averaged:
+            average.module.load_state_dict(trainer.lightning_module.state_dict(), strict=False)
 
 
 def _add(counters: object, count: int) -> None:

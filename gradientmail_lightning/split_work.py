@@ -26,7 +26,6 @@ from gradientmail_lightning.decisions import TrainerDecisions
 from gradientmail_lightning.evaluations import TrainerEvaluator
 from gradientmail_lightning.late_join import step_scheduler
 from gradientmail_lightning.script_hooks import START, ScriptHooks, find_own, find_unknown
-from gradientmail_lightning.weight_averages import fill_empty_averages, switch_to_swa_schedule
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -286,9 +285,9 @@ class TrainerJob(JobLoop):
             internals.forget_restart(self._trainer)
             self._move_to(self.shared.position)
             self._move_epochs(self._position // self._epoch_steps)
-            fill_empty_averages(self._trainer)
+            internals.fill_empty_averages(self._trainer)
         if self._position % self._epoch_steps:  # Lightning doesn't start an epoch that it resumes
-            switch_to_swa_schedule(self._trainer, self._position, self._position // self._epoch_steps)
+            internals.switch_to_swa_schedule(self._trainer, self._position, self._position // self._epoch_steps)
 
     def _move_to(self, position: int) -> None:
         self._schedules.move_to(position)
@@ -316,7 +315,7 @@ class TrainerJob(JobLoop):
         for position in range(start, stop):
             epoch, step = divmod(position, self._epoch_steps)
             batches = min((step + 1) * self._accumulate, self._batches)
-            switch_to_swa_schedule(self._trainer, position, epoch)
+            internals.switch_to_swa_schedule(self._trainer, position, epoch)
             for config in self._trainer.lr_scheduler_configs:
                 is_step = config.interval == "step"
                 count = batches if is_step else epoch + 1

@@ -35,7 +35,7 @@ class JobClaims:
         start_task: Callable[[Coroutine[object, object, None]], "asyncio.Task[None]"],
     ) -> None:
         self._run_view, self._host = run_view, run_view.host
-        self._merges, self._start_task = merges, start_task
+        self._merges, self._start_task, self._list_nodes = merges, start_task, list_nodes
         self._process: Process = self._host.node, self._host.incarnation
         self._log = AssignmentLog(run, run_view, self._follow)
         self.may_rest = run.has_job_rhythm and run.settings.prefer == "quality"
@@ -64,9 +64,8 @@ class JobClaims:
     async def wait_for_sign_of_life(self) -> None:
         """Return once it is known whether the job is still trained. After a crash, unmerged steps don't count."""
         count = self._log.count
-        while self._log.count == count and await self.others.may_all_have_crashed():
-            await self._host.clock.sleep(PAID.floor)
-            await self._log.read()
+        while self._log.count == count and self.others.may_all_have_crashed():
+            await asyncio.gather(self._list_nodes(), self._log.read(), self._host.clock.sleep(PAID.floor))
 
     def _follow(self, assignment: Assignment) -> None:
         self.times.note_assignment()

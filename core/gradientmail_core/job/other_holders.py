@@ -142,11 +142,9 @@ class OtherHolders:
         """Return the working nodes that hold no step."""
         return self.find_working_nodes() - {one.node for one in self._assignment.holders}
 
-    async def may_all_have_crashed(self) -> bool:
+    def may_all_have_crashed(self) -> bool:
         """Return whether nodes seem to train, although none of them has shown a sign of life to this one."""
         holders = [one for one in self.find_working(self._assignment) if one.step_seconds]
-        if holders:
-            await self._list_nodes()
         return bool(holders) and not any(self._run_view.nodes.has_shown_life(one.node) for one in holders)
 
     def have_crashed_before(self) -> bool:
