@@ -259,7 +259,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             )
         self.attach(caller.trainer)
         check_not_searching(state)
-        if state.global_step >= state.max_steps:
+        if state.global_step >= state.max_steps and not self.split_work:  # other machines of a job may lack its end
             return
         try:
             self._join(args, state, kwargs, caller.checkpoint)

@@ -1,6 +1,8 @@
 """Describes a ``Trainer`` to its :class:`Training`, and refuses those that can't take part."""
 
 from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import PurePath
 from typing import Final, cast
 
 import torch.distributed as dist
@@ -15,6 +17,7 @@ from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.plugin.torch import TorchAccess, TorchProcesses, describe_held_out, is_skipped, reports_steps
 from gradientmail_hf.internals import find_module, start_averages_at
 from gradientmail_hf.late_join import FastForward, fast_forward_trainer
+from gradientmail_hf.past import TrainerPast
 from gradientmail_hf.remote_checkpoint_contents import DataPosition, TrainerCheckpoint
 from gradientmail_hf.split_work import TrainerJob
 
@@ -69,6 +72,19 @@ class HfAccess(TorchAccess):
 
     def count_steps(self) -> tuple[int, int]:
         return self._trainer.state.global_step, self._trainer.state.max_steps
+
+    def identify(self) -> plugin.Identity:
+        trainer, args = self._trainer, self._trainer.args
+        length = f"{args.max_steps} steps" if args.max_steps > 0 else f"{args.num_train_epochs:g} epochs"
+        schedule = plugin.select_values({name: getattr(args, name, None) for name in _SCHEDULE[1:]})
+        settings = {"trainer": type(trainer).__name__, "length": length, "schedule": [*schedule.values()]}
+        batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
+        own = self.make_identity(settings, vars(args), trainer.train_dataset, trainer.eval_dataset, batch)
+        base = PurePath(str(getattr(self.module, "name_or_path", ""))).name
+        return replace(own, circumstances={**own.circumstances, "base model": base})
+
+    def make_past(self) -> TrainerPast:
+        return TrainerPast(self._trainer)
 
     def make_job(self) -> TrainerJob:
         return TrainerJob(self._trainer, self.parts, self, self._training)

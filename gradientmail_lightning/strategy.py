@@ -44,6 +44,7 @@ from gradientmail_lightning import internals
 from gradientmail_lightning.data import ElasticLoaders, ShuffledLoaders
 from gradientmail_lightning.global_batch_order import follow_common_order
 from gradientmail_lightning.late_join import count_steps, fast_forward_trainer
+from gradientmail_lightning.past import TrainerPast
 from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, TrainerCheckpoint
 from gradientmail_lightning.script_hooks import watching_state
 from gradientmail_lightning.shared_datasets import SharedDatasets
@@ -409,6 +410,11 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             for path, saved in last_files.items():
                 trainer.save_checkpoint(path, weights_only=saved.weights_only)
 
+    def pass_by(self, trainer: "Trainer") -> None:
+        """Note that training has never begun, because the checkpoint is that of its last step."""
+        if self.is_global_zero and trainer.ckpt_path is not None:
+            self._training.pass_by(LightningAccess(trainer, self))
+
     def leave_run(self, within: float | None = None) -> None:
         """See :meth:`Training.leave`. It takes at most ``within`` seconds if given, and a failure then only ends it."""
         session = self.session
@@ -636,6 +642,25 @@ class LightningAccess(TorchAccess):
 
     def count_steps(self) -> tuple[int, int | None]:
         return count_steps(self._trainer)
+
+    def identify(self) -> plugin.Identity:
+        trainer, is_searched = self._trainer, self._strategy._searches_rate
+        settings: dict[str, object] = {
+            "trainer": "Lightning",
+            "length": f"{trainer.max_steps} steps" if trainer.max_steps > 0 else f"{trainer.max_epochs} epochs",
+            "schedule": [type(config.scheduler).__name__ for config in trainer.lr_scheduler_configs],
+            "limits": [vars(trainer)[f"limit_{name}_batches"] for name in ("train", "val")],
+            **({"learning_rate": None} if is_searched else {}),
+        }
+        arguments = {"gradient_clip_val": trainer.gradient_clip_val, "max_epochs": trainer.max_epochs}
+        for owner in () if is_searched else (self.module, vars(trainer).get("datamodule")):
+            arguments |= getattr(owner, "hparams", {})
+        loader = getattr(trainer.train_dataloader, "loader", trainer.train_dataloader)
+        batch = (getattr(loader, "batch_size", 1) or 1) * trainer.accumulate_grad_batches * trainer.world_size
+        return self.make_identity(settings, arguments, loader, trainer.val_dataloaders, batch)
+
+    def make_past(self) -> TrainerPast:
+        return TrainerPast(self._trainer)
 
     def make_job(self) -> TrainerJob:
         assert self.job is not None, "it is made before joining, so that a trainer that can't share leaves no run"

@@ -64,7 +64,7 @@ class NodeCallback(TrainingCallback):
         previous_iterations: int = 0,
     ) -> None:
         self.close_error: Exception | None = None
-        self._node = node
+        self._first_node = node
         self._args = args
         self._options = options
         self._next_callback = next_callback

@@ -32,6 +32,20 @@ class Schedules:
             optimizer.state["step"] = mx.array(first_step + position, mx.uint64)
 
 
+def sample_rates(optimizer: Optimizer, steps: int) -> list[float]:
+    """Return the learning rates in the middle of a job, because a warm-up begins at zero."""
+    parts = optimizer.optimizers if isinstance(optimizer, MultiOptimizer) else [optimizer]
+    schedules = [(part, part._schedulers.get("learning_rate")) for part in parts]
+    return [float(one(mx.array(steps // 2)) if one else part.state.get("learning_rate", 0)) for part, one in schedules]
+
+
+def sample_rows(data: object, count: int = 16) -> list[object]:
+    """Return some rows of a list, also of the one inside mlx-lm's datasets. Runs none of the script's code."""
+    while type(data).__module__.startswith("mlx_lm."):
+        data = getattr(data, "_data", None)
+    return data[:: len(data) // count + 1] if isinstance(data, list) else []
+
+
 def find_train() -> FunctionType:
     """Return mlx-lm's ``train``. Raises :class:`ConfigurationError` unless it counts its iterations with ``range``."""
     train = getattr(stock.train, "without_launcher", stock.train)

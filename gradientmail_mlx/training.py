@@ -26,7 +26,7 @@ from gradientmail_core.session import Algorithm
 from gradientmail_mlx.callback import DataOptions, NodeCallback, expect_end_of_others, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.evaluations import TrainerEvaluator
-from gradientmail_mlx.internals import Schedules
+from gradientmail_mlx.internals import Schedules, sample_rates, sample_rows
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.split_work import TrainerJob
 
@@ -117,6 +117,7 @@ def train(
             loop=True,
             comm_group=mx.distributed.init(),
         )
+        access.identity = _identify(model, optimizer, args, train_dataset, val_dataset)
         access.job = job = TrainerJob(training, args, access.schedules, train_dataset, open_batches)
         args = replace(args, iters=args.iters - args.iters % args.grad_accumulation_steps)
         if val_dataset:
@@ -165,6 +166,27 @@ def train(
         raise
 
 
+def _identify(
+    model: Module, optimizer: Optimizer, args: stock.TrainingArgs, data: Sized, held_out: Sized | None
+) -> plugin.Identity:
+    steps = args.iters // args.grad_accumulation_steps
+    settings = {
+        "trainer": "mlx-lm",
+        "length": f"{steps} steps",
+        "learning_rate": " ".join(f"{rate:.3g}" for rate in sample_rates(optimizer, steps)),
+        "data's samples": str(len(data)),
+        "held-out data's samples": str(len(held_out or ())),
+    }
+    details = plugin.select_values(vars(optimizer) | {"max_seq_length": args.max_seq_length, "val": args.val_batches})
+    details |= {"optimizer": type(optimizer).__name__, "layers": plugin.fingerprint(repr(model))[:16]}
+    circumstances = {"batch size": str(args.batch_size * args.grad_accumulation_steps)}
+    if rows := sample_rows(data):
+        circumstances["data"] = plugin.fingerprint(rows)[:16]
+    # An adapter file has no step, but a new adapter is zero.
+    is_resumed = any(values.any() for name, values in sample_weights(model).items() if name.endswith("lora_b"))
+    return plugin.Identity(settings, details, circumstances, is_resumed=is_resumed)
+
+
 def _warn_ignored(**is_given: bool) -> None:
     if names := [name for name, given in is_given.items() if given]:
         logger.warning(
@@ -177,21 +199,19 @@ class MlxAccess(plugin.TrainerAccess):
     """Describes one call of mlx-lm's ``train`` to its :class:`Training`. Each call counts its iterations from 0."""
 
     restores_later_stages = True
+    identity = plugin.Identity()
 
     def __init__(
         self, adapter: MlxModel, optimizer: Optimizer, args: stock.TrainingArgs, options: plugin.TrainerOptions
     ) -> None:
-        group = mx.distributed.init()
-        self._processes: plugin.NodeProcesses = (
-            MlxProcesses(adapter, group) if group.size() > 1 else plugin.SingleProcess(adapter)
-        )
+        self._group, self._adapter = mx.distributed.init(), adapter
         self.module: Module = adapter.module
         self._accumulate, self._steps = args.grad_accumulation_steps, args.iters // args.grad_accumulation_steps
         self.adapter, self.schedules = adapter, Schedules(optimizer)  # joining may restore the optimizer
         self.position = DataPosition()
         self.job: TrainerJob | None = None
         if options.remote_checkpoint_every is not None:
-            if self._processes.size > 1:
+            if self._group.size() > 1:
                 raise ConfigurationError(
                     "remote_checkpoint_every doesn't support nodes with several processes.",
                     "Save adapter files on disk instead.",
@@ -199,13 +219,17 @@ class MlxAccess(plugin.TrainerAccess):
             self.checkpoint = MlxCheckpoint(self.module, optimizer, position=self.position)
 
     def open_stage(self) -> plugin.NodeProcesses:
-        return self._processes
+        adapter, group = self._adapter, self._group
+        return MlxProcesses(adapter, group) if group.size() > 1 else plugin.SingleProcess(adapter)
 
     def sample_weights(self) -> plugin.Samples:
         return sample_weights(self.module)
 
     def count_steps(self) -> tuple[int, int]:
         return min(self.position.iterations // self._accumulate, self._steps), self._steps
+
+    def identify(self) -> plugin.Identity:
+        return self.identity
 
     def make_job(self) -> TrainerJob:
         assert self.job is not None
@@ -224,5 +248,5 @@ class MlxAccess(plugin.TrainerAccess):
         self.position.iterations = step * self._accumulate
 
     def tell(self, text: str) -> None:
-        if self._processes.is_leader:
+        if self._group.rank() == 0:
             print(f"GradientMail: {text}", flush=True)

@@ -1,6 +1,7 @@
 """Waits before the first step until enough nodes are there (``min_nodes``)."""
 
-from collections.abc import Collection
+import math
+from collections.abc import Callable, Collection
 
 from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.run_view import RunView
@@ -12,6 +13,8 @@ DEFAULT_MIN_NODES = 1
 """The first node trains at once, because others can join at any time."""
 REFUSED_WAIT_SECONDS = 20.0
 """How long others wait for a node that couldn't join. A launcher restarts it in that time; a person can join later."""
+FURTHER_WAIT_SECONDS = 20.0
+"""How long a further job waits. Machines end the one before together, but some of them may be gone for good."""
 
 
 def must_wait(min_nodes: int, *, run_has_commits: bool) -> bool:
@@ -20,7 +23,12 @@ def must_wait(min_nodes: int, *, run_has_commits: bool) -> bool:
 
 
 async def wait_for_nodes(
-    run_view: RunView, heartbeats: Heartbeats, count: int, earlier: frozenset[str] | None = None
+    run_view: RunView,
+    heartbeats: Heartbeats,
+    count: int,
+    earlier: frozenset[str] | None = None,
+    patience: float = math.inf,
+    is_needless: Callable[[], bool] = bool,
 ) -> None:
     """Wait until ``count`` nodes train, wait or pause, this one included; report who is there now and then.
 
@@ -28,7 +36,8 @@ async def wait_for_nodes(
     between two listings. With ``earlier``, all other incarnations than these count. This node then remains a
     joining one, so that those that still train don't wait for it.
 
-    A node that couldn't join since this one has started is named, and counts after ``REFUSED_WAIT_SECONDS``.
+    A node that couldn't join since this one has started is named, and counts after ``REFUSED_WAIT_SECONDS``. The wait
+    also ends after ``patience`` seconds, or when it ``is_needless``.
     """
     host, known_before = run_view.host, run_view.nodes.known.heartbeats
     state: NodeState = "w" if earlier is None else "j"
@@ -43,7 +52,10 @@ async def wait_for_nodes(
         if earlier is not None:
             known, left = run_view.nodes.known.heartbeats, set()
             nodes = [node for node, key in known.items() if key.incarnation not in earlier and key.state != "s"]
-        if len({*nodes, *left}) >= count:
+        if len({*nodes, *left}) >= count or is_needless():
+            return
+        if now - started_at >= patience:
+            host.emit(NodeWaiting(f"starting with fewer nodes, although min_nodes is {count}. Nodes can join later"))
             return
         accepted.update(nodes)
         refused = _find_refused(run_view, accepted)

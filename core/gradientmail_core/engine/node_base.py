@@ -7,6 +7,7 @@ end come :meth:`~NodeBase.prepare_to_leave` and :meth:`~NodeBase.leave`, or :met
 
 import asyncio
 import contextlib
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import Generic, Protocol, TypeVar
@@ -120,10 +121,10 @@ class NodeBase(ABC, Generic[L]):
         other settings.
         """
 
-    async def wait_for_nodes(self) -> None:
+    async def wait_for_nodes(self, patience: float = math.inf, is_needless: Callable[[], bool] = bool) -> None:
         """Wait until ``min_nodes`` nodes are there. A run that has already merged something doesn't wait."""
-        if must_wait(self._min_nodes, run_has_commits=self._run_has_commits):
-            await wait_for_nodes(self.run_view, self._heartbeats, self._min_nodes)
+        if patience and must_wait(self._min_nodes, run_has_commits=self._run_has_commits):
+            await wait_for_nodes(self.run_view, self._heartbeats, self._min_nodes, None, patience, is_needless)
         await self._heartbeats.send("t")
         if self.batch_share is not None:
             self._start_task(self._watch_joining_nodes())
@@ -131,7 +132,9 @@ class NodeBase(ABC, Generic[L]):
     async def wait_for_new_sessions(self, earlier: frozenset[str]) -> None:
         """Before a second training, wait until ``min_nodes`` nodes are there besides the ``earlier`` incarnations."""
         if self._min_nodes > 1:
-            await wait_for_nodes(self.run_view, self._heartbeats, self._min_nodes, earlier)
+            await wait_for_nodes(
+                self.run_view, self._heartbeats, self._min_nodes, earlier, self._host.timeouts.progress
+            )
 
     async def _watch_joining_nodes(self) -> None:
         """Nodes that start together train on the same samples of a global batch until they see each other."""

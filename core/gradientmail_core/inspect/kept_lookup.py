@@ -100,7 +100,7 @@ async def find_stored_model(stages: Sequence[tuple[Host, FoundRun]], step: int |
         model = kept.find(best[0].model) if best else next((one for one in kept.lasting if one.step == step), None)
         if model is not None:
             return StoredModel(host, found, model.step, model.versions)
-        if step is not None and (newest := await _find_newest(host, found)) is not None:
+        if step is not None and (newest := await find_newest_model(host, found)) is not None:
             if newest.step == step:
                 return newest
             steps |= {newest.step, *(one.step for one in kept.lasting)}
@@ -124,7 +124,8 @@ async def find_final_model(host: Host, found: FoundRun) -> StoredModel | None:
     return None if model is None else StoredModel(host, found, model.step, model.versions)
 
 
-async def _find_newest(host: Host, found: FoundRun) -> StoredModel | None:
+async def find_newest_model(host: Host, found: FoundRun) -> StoredModel | None:
+    """Return the model of the newest commits; None if the run has no job yet."""
     run, count = found.manifest.run, len(found.layouts)
     commits = await transfer_each(range(count), lambda number: find_latest_commit(host.mailbox, run, number, count, 0))
     job = await count_job_steps(host, found.manifest, (one.record if one else None for one in commits))

@@ -19,6 +19,7 @@ from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.plugin.attributes import do_nothing, replacing
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions, check_data_options
+from gradientmail_core.plugin.past import Download, Past, copy_numbers
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.plugin.step_hooks import StepHooks, overrides
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess, check_internals
@@ -29,6 +30,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOU
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.protocol.saved_state import Array
+from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.deprecated import accept_old_arguments, rename_flags
 from gradientmail_core.session.download_without_joining import CommittedModel, download_remote_checkpoint
 from gradientmail_core.session.environment_variables import (
@@ -48,6 +50,7 @@ from gradientmail_core.session.once import Once
 from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval
 from gradientmail_core.session.shared_evaluations import SharedEvaluations
 from gradientmail_core.session.stages.earlier_trainings import Recipe, Samples
+from gradientmail_core.session.stages.same_training import select_values
 from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.stopping.sigterm import TERMINATION
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode

@@ -134,8 +134,7 @@ class TrainerOptions:
             split_work=self.split_work,
             algorithm=self.algorithm,
             node=node,
-            # In the middle of a job, some of the nodes that began it may be gone.
-            min_nodes=1 if self.split_work and stage.first_step else self.min_nodes,
+            min_nodes=self.min_nodes,
             own_order=False,  # each integration changes the order of its trainer's batches
             syncer=self.syncer,
             role=stage.role(self.role),

@@ -22,6 +22,8 @@ class TrainerStages:
         """Whether the trainer counts steps again that it has made in this run. Then it doesn't follow the run."""
         self.is_further = False
         """Whether this process has trained in the run before."""
+        self.is_next: bool | None = None
+        """Whether it leaves the last training of this process behind; None if there is none."""
         self._earlier = None if mailbox is None else EarlierTrainings(mailbox, node, secret)
         self._last_step = 0
         self._recipe: Recipe | None = None
@@ -56,6 +58,7 @@ class TrainerStages:
         self._last_step = start.last_step if start is not None else self._last_step
         self.is_repeated, self._recipe = step < self._last_step, recipe
         self.is_further = start is not None and not start.is_new
+        self.is_next = None if start is None else start.is_next
         if start is None:
             return None
         return STARTING_OVER if start.is_new else EXTENDING if start.is_extended else None

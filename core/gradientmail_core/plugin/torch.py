@@ -1,6 +1,6 @@
 """What the core offers to plugins for PyTorch."""
 
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
@@ -33,7 +33,7 @@ from gradientmail_core.adapters.data_loading.torch_sampler_seeding import (
     shift_batches,
     with_own_sampler,
 )
-from gradientmail_core.adapters.description.torch_description import describe_held_out
+from gradientmail_core.adapters.description.torch_description import describe_held_out, describe_learning_rates
 from gradientmail_core.adapters.description.torch_fingerprint import sample_weights
 from gradientmail_core.adapters.file_claims import Claim, claim_file, is_lockable, taking_turns
 from gradientmail_core.adapters.optimizer_step_hooks import is_skipped, reports_steps
@@ -55,9 +55,13 @@ from gradientmail_core.adapters.torch_moving_averages import AverageWatch
 from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.options import TrainerOptions
+from gradientmail_core.plugin.past import copy_numbers
 from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
+from gradientmail_core.protocol.records import digest
+from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.stages.earlier_trainings import Samples
+from gradientmail_core.session.stages.same_training import select_values
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS
 
 
@@ -82,6 +86,31 @@ class TorchAccess(TrainerAccess):
 
     def sample_weights(self) -> Samples:
         return sample_weights(self.module)
+
+    def make_identity(
+        self,
+        settings: Mapping[str, object],
+        arguments: Mapping[str, object],
+        data: object,
+        held_out: object,
+        batch: int,
+    ) -> Identity:
+        """Return the identity of a training with these ``settings``, other ``arguments``, and samples in a step."""
+        rates = [one.defaults.get("lr") for one in self._optimizers]
+        own = {"model": type(self.module).__name__, "learning_rate": rates or None, **settings}
+        details = select_values({**(self._optimizers[0].defaults if self._optimizers else {}), **arguments, "lr": None})
+        circumstances = {"batch size": batch, "layers": digest(repr(self.module))[:16]}
+        if self._optimizers:
+            details["optimizer"] = type(self._optimizers[0]).__name__
+        if own["learning_rate"] and not self.count_steps()[0]:
+            details["learning rates"] = f"{describe_learning_rates(self._optimizers)!s:.80}"
+        for name, part in (("data", describe_held_out(data)), ("held-out data", describe_held_out(held_out))):
+            own[f"{name}'s samples"] = _count_rows(part) or None
+            circumstances |= {name: digest(repr(part))[:16]} if "digest" in repr(part) else {}
+        texts = [
+            {name: f"{one!s:.80}" for name, one in part.items() if one is not None} for part in (own, circumstances)
+        ]
+        return Identity(texts[0], details, texts[1])
 
     def find_newly_trainable(self) -> list[str]:
         return self.adapter.find_newly_trainable() if self.adapter is not None else []
@@ -123,6 +152,29 @@ class TorchAccess(TrainerAccess):
                 f"{len(names)} buffers (such as {names[0]}) are not merged. Each node keeps its own. To merge them, "
                 "set buffers='mean' on every node; to hide this warning, set buffers='statistics'."
             )
+
+
+def _count_rows(described: Mapping[str, Any]) -> int:
+    return sum(_count_rows(one) if isinstance(one, dict) else one for one in described.values() if type(one) is not str)
+
+
+_PLATEAU = ("best", "num_bad_epochs", "cooldown_counter")
+
+
+def describe_plateau(scheduler: Any) -> dict[str, float]:
+    """Return the state of a ``ReduceLROnPlateau`` with its learning rates; nothing for other schedulers."""
+    if not is_a(scheduler := getattr(scheduler, "scheduler", scheduler), "ReduceLROnPlateau"):
+        return {}
+    rates = {str(number): float(group["lr"]) for number, group in enumerate(scheduler.optimizer.param_groups)}
+    return rates | {name: getattr(scheduler, name) for name in _PLATEAU}
+
+
+def adopt_plateau(scheduler: Any, state: object) -> None:
+    """Continue from what :func:`describe_plateau` has returned on another machine."""
+    if describe_plateau(scheduler) and isinstance(state, dict):
+        copy_numbers(scheduler := getattr(scheduler, "scheduler", scheduler), state, _PLATEAU)
+        for number, group in enumerate(scheduler.optimizer.param_groups):
+            group["lr"] = rate if isinstance(rate := state.get(str(number)), float) else group["lr"]
 
 
 class TorchEvaluator(Evaluator):

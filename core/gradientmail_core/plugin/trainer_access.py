@@ -10,8 +10,10 @@ from gradientmail_core.adapters.data_loading.batch_source import BatchSource
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
+from gradientmail_core.plugin.past import Past
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.remote_checkpoint import Checkpointable
@@ -109,6 +111,14 @@ class TrainerAccess(ABC):
     @abstractmethod
     def tell(self, text: str) -> None:
         """Show a message, on the first process only."""
+
+    def identify(self) -> Identity:
+        """Return the settings, details and circumstances that tell this job from others. Only rank 0 is asked."""
+        return Identity()
+
+    def make_past(self) -> Past:
+        """Return what a job needs to continue this trainer's checkpoint on other machines."""
+        return Past()
 
     def find_run_step(self, node: NodeSession, stages: TrainerStages) -> int:
         """Return the step for :meth:`skip_to`, or 0 to stay."""

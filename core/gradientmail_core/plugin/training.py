@@ -1,20 +1,23 @@
 """Takes a trainer through a run: joining, stages, its share of a job, and leaving."""
 
+import math
 import os
 from contextlib import AbstractContextManager, nullcontext
 
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import join_names
-from gradientmail_core.plugin.options import TrainerOptions
+from gradientmail_core.plugin.job_route import JobRoute
+from gradientmail_core.plugin.options import SessionOptions, TrainerOptions
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session import once
-from gradientmail_core.session.environment_variables import resolve_min_nodes
+from gradientmail_core.session.environment_variables import LAUNCHED, resolve_min_nodes
 from gradientmail_core.session.joining import check_steps_left
-from gradientmail_core.session.node_session import NodeSession
+from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.shared_job import SharedJob
+from gradientmail_core.session.stages.arrival import Arrival
 from gradientmail_core.session.stages.earlier_trainings import Recipe
 from gradientmail_core.session.stages.stage import Stage, describe_next_stage
 from gradientmail_core.session.stopping import sigterm
@@ -46,6 +49,7 @@ class Training:
         self._name: str | None = None
         self.node: NodeSession | None = None
         self.job: JobLoop | None = None
+        self._route: JobRoute | None = None
         self._resumed_at: int | None = None
         self._has_hooks, self._is_late, self._steps = False, False, 0
 
@@ -61,45 +65,64 @@ class Training:
     ) -> NodeSession:
         """Join the run as the node with this ``name``, and move the trainer to where the run is.
 
-        ``stage`` and ``saved``, the session's state, come from a checkpoint. It is a new run in the same mailbox if
-        this training doesn't continue the last one of the process. Raises what :meth:`Session.join` raises.
+        ``stage`` and ``saved``, the session's state, come from a checkpoint. Each training has its own run in the
+        mailbox. Raises what :meth:`Session.join` raises.
         """
         self._trainer, self._name, is_job = trainer, name, self._options.split_work
         weights, (step, _) = trainer.sample_weights(), trainer.count_steps()
         notice = self._stages.choose(
             stage, trainer.module, weights, step, from_checkpoint=from_checkpoint, is_job=is_job, recipe=recipe
         )
-        if notice is not None:
+        if notice is not None and not is_job:
             trainer.tell(notice)
         if not trainer.handles_sigterm:
             sigterm.exit_on_sigterm()
-        node = self._join_stage(trainer, saved)
+        has_route = is_job and not isinstance(self._options, SessionOptions)
+        self._route = route = JobRoute(self._options, trainer) if has_route else None
+        node = self._join_stage(trainer, saved, route)
         self._stages.begin(trainer.sample_weights())
         if is_job:
             job = trainer.make_job()
             plan = job.describe()
+            earlier = StepSet.between(0, route.count_earlier(plan.position) if route else plan.position)
             with trainer.waiting():
-                job.shared, self.job = self._share(node, plan, StepSet.between(0, plan.position)), job
+                job.shared, self.job = self._share(node, plan, earlier), job
+                if route is not None:
+                    route.confirm(node)
                 is_founder = resolve_min_nodes(self._options.min_nodes, os.environ) > 1
                 job.shared.follow(plan.position, has_trained=False, is_founder=is_founder)
                 self._resumed_at, self._has_hooks, self._steps = plan.position, bool(job.find_unknown()), 0
                 job.adopt()
                 self._share_evaluations(trainer, job)
                 shared = job.shared
-                if shared.stop_step is None and not (shared.evaluations and shared.evaluations.is_under_way):
+                may_pass = route.destination.may_pass if route else LAUNCHED in os.environ
+                if shared.stop_step is not None or (may_pass and shared.position >= shared.job.steps):
+                    if route is not None:
+                        trainer.tell(route.finder.describe_pass())
+                elif not (shared.evaluations and shared.evaluations.is_under_way):
                     self._check_steps_left(shared.position, plan.position or plan.is_restored, shared.job.steps)
                 job.begin()
         return node
 
+    def pass_by(self, trainer: TrainerAccess) -> None:
+        """On rank 0, note a training that doesn't join, because it has resumed at its last step."""
+        if self._options.split_work:
+            JobRoute(self._options, trainer).finder.pass_by(trainer.identify())
+
     def open(self, trainer: TrainerAccess) -> NodeSession:
         """Set up the node without joining, which is enough for an :meth:`evaluation` of the merged model."""
+        return self._open(trainer, trainer.open_stage(), Arrival())
+
+    def _open(self, trainer: TrainerAccess, processes: NodeProcesses, arrival: Arrival) -> NodeSession:
         options, self._trainer = self._options, trainer
 
         def open_session(model: Model) -> Session:
             is_restorable = trainer.restores_later_stages or not self._stages.current.number
-            return options.make_session(model, self._name, trainer.checkpoint, is_restorable=is_restorable)
+            session = options.make_session(model, self._name, trainer.checkpoint, is_restorable=is_restorable)
+            if not isinstance(options, SessionOptions):
+                session._arrival, session._finder = arrival, None
+            return session
 
-        processes = trainer.open_stage()
         self.node = NodeSession(
             processes, open_session, mailbox=options.mailbox, secret=options._secret, is_stopping=trainer.is_stopping
         )
@@ -123,6 +146,8 @@ class Training:
         if job.shared.position == job.shared.job.steps and not self._trainer.is_stopping():
             self.follow_unfreezing()
             with self._trainer.waiting():
+                if self._is_replaced():
+                    self._move_to_checkpoint(self._trainer, job)
                 job.wait_at_end()
         return None
 
@@ -134,6 +159,8 @@ class Training:
         with trainer.waiting():
             if job.shared.evaluations is not None:
                 job.shared.evaluations.release()
+            if not job.shared.is_behind and job.shared.position < job.shared.job.steps and self._is_replaced():
+                self._move_to_checkpoint(trainer, job)
             if self._resumed_at is not None:
                 self._catch_up(trainer, job, self._resumed_at)
             elif self._is_late and job.shared.position % STAGE_CHECK_STEPS == 0:
@@ -141,6 +168,26 @@ class Training:
             if self._has_hooks or not job.shared.is_behind:  # it visits all parameters
                 self.follow_unfreezing()
             return job.shared.wait_for_step()
+
+    def _is_replaced(self) -> bool:
+        node = self.node
+        return node is not None and node.is_joined and node.run_on_leader(lambda one: one._arrival.is_replaced)
+
+    def _leave_replaced(self) -> None:
+        assert self.node is not None, "join comes first"
+        self.node.run_on_leader(lambda session: session.abort("the job moves to a checkpoint"))
+        self.node.close()
+
+    def _move_to_checkpoint(self, trainer: TrainerAccess, job: JobLoop) -> None:
+        """Give up what the job has trained, because a machine has come with a checkpoint that is further."""
+        assert self._route is not None, "only a route is replaced"
+        job.shared.close()
+        self._leave_replaced()
+        node = self._join_stage(trainer, None, self._route)
+        step = self._route.count_earlier(0)
+        if job.evaluator is not None:
+            job.evaluator.decided_step = step
+        self._continue_job(trainer, node, job, StepSet.between(0, step))
 
     def _follow_stages(self, trainer: TrainerAccess, job: JobLoop) -> None:
         """Go through the stages that the job has left behind."""
@@ -188,7 +235,9 @@ class Training:
                 job.shared.evaluations.wait_for_results(job.shared.position)
             if job.shared.stop_step is not None:
                 return False
-        self.conclude()
+            with trainer.waiting():
+                if not trainer.is_stopping():
+                    job.shared.evaluations.conclude()
         done = StepSet()
         with trainer.waiting():
             if job is not None:
@@ -203,12 +252,15 @@ class Training:
             trainer.tell(describe_next_stage(unfrozen))
         node = self._join_stage(trainer, None)
         if job is not None:
-            plan, has_trained = job.describe(), job.shared.has_trained
-            plan.source.continue_after(job.shared.source)
-            job.shared = self._share(node, plan, done)
-            job.shared.follow(plan.position, has_trained=has_trained, is_founder=False)
-            self._share_evaluations(trainer, job)
+            self._continue_job(trainer, node, job, done)
         return True
+
+    def _continue_job(self, trainer: TrainerAccess, node: NodeSession, job: JobLoop, done: StepSet) -> None:
+        plan, has_trained = job.describe(), job.shared.has_trained
+        plan.source.continue_after(job.shared.source)
+        job.shared = self._share(node, plan, done)
+        job.shared.follow(plan.position, has_trained=has_trained, is_founder=False)
+        self._share_evaluations(trainer, job)
 
     def evaluation(self) -> AbstractContextManager[object]:
         """Within this context no node waits for this one, and the model is the one that ``evaluate`` asks for."""
@@ -222,6 +274,8 @@ class Training:
         if trainer is not None and evaluations is not None and not trainer.is_stopping():
             with trainer.waiting():
                 evaluations.conclude()
+                if self._route is not None and self.node is not None:
+                    self._route.restore_best(self.node)
 
     def step_noise(self) -> AbstractContextManager[object]:
         """Use this around the forward pass: Python and NumPy then draw other numbers in each step of a job."""
@@ -258,6 +312,9 @@ class Training:
     def finish(self, trainer: TrainerAccess) -> None:
         """Leave, and remember the result for later trainings of this process."""
         self.leave()
+        route, self._route = self._route, None
+        if route is not None:
+            route.finder.finish()
         self._stages.finish(trainer.count_steps()[0], trainer.module, trainer.sample_weights())
 
     def abort(self, reason: str | BaseException) -> None:
@@ -270,12 +327,25 @@ class Training:
                 if self.node.was_alone and self._options.remote_checkpoint_every is None:
                     self._stages.interrupt(self._trainer.module)
         finally:
+            self._route = None
             self._forget_run()
 
-    def _join_stage(self, trainer: TrainerAccess, saved: object) -> NodeSession:
-        node = self.open(trainer)
+    def _join_stage(self, trainer: TrainerAccess, saved: object, route: JobRoute | None = None) -> NodeSession:
+        """Join the current stage, or the one that ``route`` finds."""
+        processes = trainer.open_stage()
         with trainer.waiting():
+            if route is not None:
+                route.find(processes, saved)
+                patience = route.destination.patience
+            elif self._route is not None:  # in the middle of a job, some of the nodes that began it may be gone
+                patience = 0.0
+            else:
+                patience = self._options.progress_timeout if self.stage_number else math.inf
+            node = self._open(trainer, processes, Arrival(patience, can_move=self._route is not None))
             node.join(saved if isinstance(saved, dict) else None)
+        if route is not None and self._is_replaced():
+            self._leave_replaced()
+            return self._join_stage(trainer, None, route)
         if not self._options.split_work:
             self._follow_run(trainer, node)
         return node

@@ -12,7 +12,16 @@ from typing import Final
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.strict_json import Fields, Rejected, parse_object, parse_or_reject
 
-FORMATS: Final[Mapping[int, str]] = {1: "0.1.0", 2: "0.1.0", 3: "0.1.0", 4: "0.2.0", 5: "0.3.0", 6: "0.4.0", 7: "0.5.0"}
+FORMATS: Final[Mapping[int, str]] = {
+    1: "0.1.0",
+    2: "0.1.0",
+    3: "0.1.0",
+    4: "0.2.0",
+    5: "0.3.0",
+    6: "0.4.0",
+    7: "0.5.0",
+    8: "0.5.0",
+}
 """The formats that this version reads, each with the first version of the library that does."""
 
 READABLE_SINCE: Final = "readable_since"

@@ -21,6 +21,7 @@ from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, parse_live
 from gradientmail_core.session.environment_variables import read_switch
 from gradientmail_core.session.pattern_requests import SessionPatterns
 from gradientmail_core.session.resuming import Resuming
+from gradientmail_core.session.stages.arrival import Arrival
 from gradientmail_core.session.stages.notebook_reruns import find_finished
 from gradientmail_core.session.training_thread import Waiting
 from gradientmail_core.session.wiring import Parts
@@ -41,7 +42,11 @@ class Joined:
 
 
 def join_run(
-    parts: Parts, waiting: Waiting, resuming: Resuming, pause_and_wait: Callable[[], AbstractContextManager[None]]
+    parts: Parts,
+    waiting: Waiting,
+    resuming: Resuming,
+    pause_and_wait: Callable[[], AbstractContextManager[None]],
+    arrival: Arrival,
 ) -> Joined:
     """Join the run, wait for ``min_nodes``, resume, and write the run's parameters into the model."""
     model, host, engine = parts.model, parts.host, parts.engine
@@ -50,7 +55,8 @@ def join_run(
     _enter_run(parts, waiting, is_resumed=resuming.has_own_checkpoint)
     if (processes := find_finished(model, engine.run_id)) is not None:
         waiting.run(engine.wait_for_new_sessions(processes))
-    waiting.run(engine.wait_for_nodes())
+    waiting.loop.call(lambda: engine.add_background_task(arrival.watch(host)))
+    waiting.run(engine.wait_for_nodes(arrival.patience, lambda: arrival.is_replaced))
     first_processes = frozenset(key.incarnation for key in engine.run_view.nodes.known.heartbeats.values())
     resuming.resume(waiting)
     learner = engine.start_training(model, waiting.loop, waiting.wake)
@@ -152,5 +158,5 @@ def check_steps_left(
         f"Nothing is left to train: the run at {url} is at step {run_step:,}, and this training ends at step "
         f"{last_step:,}.",
         f"For a new run, use another mailbox, for example {suggest_url(url)}. To continue this one, train for more "
-        "steps in total.",
+        "steps in total. `gradientmail export` gives its model.",
     )

@@ -11,8 +11,10 @@ import math
 import os
 import sys
 import time
+import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from types import TracebackType
 from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
 
@@ -43,6 +45,7 @@ from gradientmail_core.session.background_thread import BackgroundLoop, make_for
 from gradientmail_core.session.deprecated import rename_variables
 from gradientmail_core.session.download_without_joining import resolve_mailbox
 from gradientmail_core.session.environment_variables import (
+    LAUNCHED,
     find_ignored_variables,
     find_overridden_run,
     read_switch,
@@ -60,8 +63,11 @@ from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.same_batches_warning import SameBatches
 from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.split_data import SplitData
+from gradientmail_core.session.stages.arrival import Arrival
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
 from gradientmail_core.session.stages.notebook_reruns import note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.stages.run_finder import Request, RunFinder, identify_loop
+from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.stopping.leaving import Exit, choose_close_timeout
 from gradientmail_core.session.stopping.program_end import call_after_fork, call_at_exit
@@ -137,6 +143,7 @@ class Session:
     _for_several_processes: ClassVar["type[Session]"]
     """The subclass for a node of several processes, which enters itself here."""
     _process_count = 1
+    _optimizer: Callable[[], object] = staticmethod(lambda: None)
 
     def __new__(cls, model: object, **options: object) -> Self:
         """A session for this process, or one that all processes of the node share."""
@@ -193,7 +200,12 @@ class Session:
         self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
         algorithm = with_budget(algorithm or DiLoCo(), max_cost)
         algorithm = choose_algorithm(algorithm, self._model.schema)
-        meter, statistics = MeteredMailbox(resolve_mailbox(mailbox)), SessionStatistics(self.node)
+        self._store = store = resolve_mailbox(mailbox)
+        meter, statistics = MeteredMailbox(store), SessionStatistics(self.node)
+        self._arrival, self._finder = Arrival(), None
+        if split_work and LAUNCHED in os.environ:
+            tell = partial(logger.warning, "GradientMail: %s")
+            self._finder = RunFinder(mailbox, node, secret, lease_timeout, tell, encrypt=encrypt)
         for sentence in find_overridden_run(os.environ, mailbox, secret):
             logger.warning("%s", sentence)
         self._secret, self._encrypt = resolve_secret(secret, os.environ), encrypt
@@ -206,7 +218,7 @@ class Session:
             (statistics.add_event, *((Reporter(),) if callbacks is None else callbacks), self._note_merge),
             secret=secret,
             encrypt=encrypt,
-            outer=mailbox.outer if isinstance(mailbox, NestedMailbox) else None,
+            outer=mailbox.outer if isinstance(mailbox, NestedMailbox) else store if self._finder else None,
             framework=framework_of(self._model),
             splits_work=split_work,
             trains_on_cpu=is_on_processor(self._model),
@@ -257,6 +269,8 @@ class Session:
         if self._state.has_ended or self._state.joined is not None:
             raise SessionClosed("This session was already used.", "Make a new Session.")
         replace_earlier_sessions(self, self._model)
+        if self._finder is not None:
+            self._find_run(self._finder)
         started_at = time.monotonic()
         self._state.waiting = Waiting(self._parts, BackgroundLoop(), self._exit.raise_failure)
         call_at_exit(self._exit.leave_at_exit)
@@ -265,7 +279,7 @@ class Session:
                 self._exit.watch_signals(self._grace)
             self._new_model.before_join()
             self._state.joined = joined = join_run(
-                self._parts, self._state.waiting, self._resuming, self._pause_and_wait
+                self._parts, self._state.waiting, self._resuming, self._pause_and_wait, self._arrival
             )
             is_resumed = self._parts.statistics.has_resumed
             self._new_model.after_join(self._engine.run_id, self.mailbox_url, is_resumed=is_resumed)
@@ -284,6 +298,23 @@ class Session:
             raise
         return self
 
+    def _find_run(self, finder: RunFinder) -> None:
+        """Under ``gradientmail run``, a loop has no other mailbox for each of its trainings."""
+        optimizer = self._optimizer()
+        has_checkpoint = self._resuming.has_own_checkpoint or bool(getattr(optimizer, "state", None))
+        own = identify_loop(self._model, optimizer, has_checkpoint=has_checkpoint)
+        found = finder.find(Request(own, Stage(), can_move=False))
+        self._parts.meter._inner = resolve_mailbox(found.stage.mailbox(self._store, self._model.schema))
+        self._arrival = Arrival(found.patience)
+
+    def _note_split(self, *, is_over: bool) -> bool:
+        """Note that the job has accepted the loop. Return whether that may pass through a job that ``is_over``."""
+        if self._finder is not None:
+            self._finder.confirm(self._state.require_joined().waiting.loop)
+            if is_over:
+                logger.warning("GradientMail: %s", self._finder.describe_pass())
+        return self._finder is not None
+
     def attach(self, optimizer: object, samples: int = 1) -> Self:
         """Join the run, and count each step of ``optimizer`` from now on. Then don't call :meth:`step`.
 
@@ -295,6 +326,7 @@ class Session:
         samples = parse_sample_count(samples)
         call_after_steps(optimizer, lambda: self.step(samples) if self.is_joined else None)
         note_optimizer(self, optimizer)
+        self._run_on_leader(lambda session: setattr(session, "_optimizer", weakref.ref(optimizer)))
         if framework_of(self.model) == "torch":  # it may train copies of the parameters
             cast(Any, getattr(self.model, "mirrored", self.model))._optimizers.attached.add(optimizer)
         return self.join()
@@ -316,6 +348,8 @@ class Session:
         self._exit.close(check_limit("within", within))
         if job is not None:
             job.model.write_final(is_last=True)
+            if self._finder is not None and job.share.is_open and within is None and not TERMINATION.is_requested:
+                self._finder.finish()
 
     def abort(self, reason: str = "aborted") -> None:
         """Leave the run at once and publish nothing more. The model keeps this node's own parameters.
@@ -479,7 +513,7 @@ class Session:
 
         PyTorch's learning rate schedulers follow the steps of all nodes. After the loop, the model holds the result of
         the whole job. Raises :class:`RunMismatch` if the run shares another job, and :class:`RunFinished` if it has
-        finished this one.
+        finished this one. Under ``gradientmail run``, the loop then gets the final model and no batches.
         """
         if not self.is_joined:
             raise SessionClosed("The session is not joined.", "Use this between join() and close().")
@@ -494,6 +528,7 @@ class Session:
             use_own_seeds=self._use_own_seeds,
             url=self.mailbox_url,
             abort=self.abort,
+            note_split=lambda is_over: self._run_on_leader(lambda session: session._note_split(is_over=is_over)),
             adapter=getattr(self.model, "mirrored", self.model),
         )
 

@@ -49,6 +49,7 @@ class SplitData(Generic[T]):
         use_own_seeds: Callable[[], None],
         url: str,
         abort: Callable[[str], None],
+        note_split: Callable[[bool], bool],
         adapter: Any,
     ) -> None:
         self._data, self._module, self._adapter = data, find_module(adapter), adapter
@@ -64,12 +65,13 @@ class SplitData(Generic[T]):
         job = Job(steps, epoch_steps, samples)
         try:
             self._shared = SharedJob(on_leader, job, source, own_order=own_order, intervals=[awaited], adapter=adapter)
-            if self._shared.stop_step is not None:
+            may_pass = note_split(self._shared.stop_step is not None or self._shared.position >= self.steps)
+            if self._shared.stop_step is not None and not may_pass:
                 raise RunFinished(
                     f"Nothing is left to train: the run at {url} stopped early, at step {self._shared.stop_step:,}.",
                     "Get its model with `gradientmail export`. For a new run, use another mailbox.",
                 )
-            check_steps_left(url, run_step=self._shared.position, trained_steps=0, last_step=self.steps)
+            check_steps_left(url, run_step=self._shared.position, trained_steps=may_pass, last_step=self.steps)
         except (RunMismatch, RunFinished) as error:
             abort(f"{type(error).__name__} while joining")  # otherwise the run's rounds would wait for this node
             raise

@@ -23,7 +23,6 @@ from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.user_text import ENV_PREFIX
 
 VARIABLES: Final = {
-    LAUNCHED: "",
     ENV_PREFIX + "SPLIT_WORK": "1",
     ENV_PREFIX + "PREFER": "speed",  # in a short job, the second machine would rest
     **dict.fromkeys(["TORCHDYNAMO_DISABLE", "MLX_DISABLE_COMPILE"], "1"),  # compiled steps can't be observed
@@ -121,6 +120,7 @@ class Machine:
             **VARIABLES,
             **dict.fromkeys(["MASTER_PORT", "PET_MASTER_PORT"], port),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(STARTUP), given.get("PYTHONPATH")])),
+            LAUNCHED: str(self._folder / "command"),
             "PWD": str(self.disk.cwd),
             "TMPDIR": str(self._folder / "tmp"),
             ENV_PREFIX + "MAILBOX": str(self._folder.parent / "runs"),

@@ -56,13 +56,15 @@ def is_reset(first: Samples, last: Samples, now: Samples) -> bool:
 class Start:
     """Where a training begins. Unless it ``is_new``, it may continue one that ended at ``last_step``.
 
-    If it ``is_extended``, a new model continues the run because of its :class:`Recipe`.
+    If it ``is_extended``, a new model continues the run because of its :class:`Recipe`. If it ``is_next``, it
+    has a stage of its own.
     """
 
     stage: Stage
     last_step: int = 0
     is_new: bool = False
     is_extended: bool = False
+    is_next: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +99,12 @@ _FIRST_STAGES: dict[tuple[str, str | None], Stage] = {}
 """Where the last training began, also if it never ended."""
 
 
+def name_mailbox(mailbox: str | os.PathLike[str] | Mailbox) -> str:
+    """Return what tells a mailbox from the others of this process."""
+    url = os.fspath(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox.url
+    return f"{url}#{id(mailbox)}" if isinstance(mailbox, MemoryMailbox) else url  # names may repeat
+
+
 class EarlierTrainings:
     """The trainings of a callback or a strategy, and of others with the same ``mailbox`` and fixed ``node`` name."""
 
@@ -104,8 +112,7 @@ class EarlierTrainings:
         self, mailbox: str | os.PathLike[str] | Mailbox, node: str | None, secret: str | os.PathLike[str] | None
     ) -> None:
         self._mailbox, self._secret = mailbox, secret
-        url = os.fspath(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox.url
-        self._key = f"{url}#{id(mailbox)}" if isinstance(mailbox, MemoryMailbox) else url, node  # names may repeat
+        self._key = name_mailbox(mailbox), node
         self._own: _Training | None = None
         self._first: Samples = {}
 
@@ -142,7 +149,7 @@ class EarlierTrainings:
         is_continued = end.is_continued(step, from_checkpoint=from_checkpoint, is_same_model=is_same_model)
         if is_continued and not is_job:
             return Start(stage or end.stage, end.step)
-        return Start(end.stage.next(step), is_new=not is_continued)
+        return Start(end.stage.next(step), is_new=not is_continued, is_next=True)
 
     def find_interrupted_stage(self) -> Stage:
         """Return where the last training began. If :meth:`choose_start` knows no end of it, it continues there."""

@@ -46,22 +46,23 @@ class Stage:
     """A part of a training with the same trainable parameters.
 
     ``number`` counts from 0, which is the run at the mailbox itself. ``first_step`` is the training's step at which the
-    stage began.
+    stage began. The ``tag`` is that of a further shared job; other folders are named after their tensors.
     """
 
     number: int = 0
     first_step: int = 0
+    tag: str = ""
 
     def next(self, step: int) -> "Stage":
         """The stage after this one, if it begins at ``step``."""
-        return Stage(self.number + 1, step)
+        return Stage(self.number + 1, step, self.tag)
 
     def mailbox(self, mailbox: str | os.PathLike[str] | Mailbox, schema: Schema) -> str | os.PathLike[str] | Mailbox:
         """Where nodes that train ``schema`` in this stage meet, if their training began at ``mailbox``."""
         if not self.number:
             return mailbox
         outer = open_mailbox(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox
-        return NestedMailbox(outer, f"{_PREFIX}{self.number}-{schema.inside_model().digest[:8]}")
+        return NestedMailbox(outer, f"{_PREFIX}{self.number}-{self.tag or schema.inside_model().digest[:8]}")
 
     def role(self, role: str) -> str:
         """The role of a node in this stage: a separate syncer stays in the first one, so learners aggregate later."""

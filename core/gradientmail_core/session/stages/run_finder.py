@@ -1,0 +1,278 @@
+"""Finds the run of a shared job among the trainings of a mailbox, or makes room for it."""
+
+import itertools
+import math
+import os
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from gradientmail_core.engine.min_nodes import FURTHER_WAIT_SECONDS
+from gradientmail_core.engine.run_lookup import find_run
+from gradientmail_core.engine.same_model import JOIN_ANYWAY
+from gradientmail_core.errors import RunMismatch
+from gradientmail_core.events import join_names
+from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.polling import LISTING
+from gradientmail_core.protocol.kept_records import FORK_NODE
+from gradientmail_core.protocol.training_records import REPLACED, Beginning, Identity, TrainingRecord, best_key
+from gradientmail_core.session.background_thread import BackgroundLoop
+from gradientmail_core.session.environment_variables import LAUNCHED, read_switch
+from gradientmail_core.session.stages.command_history import Visit, digest_command, read_visits, rewind, write_visits
+from gradientmail_core.session.stages.earlier_trainings import name_mailbox
+from gradientmail_core.session.stages.same_training import KnownTrainings, compare_rest, compare_settings, select_values
+from gradientmail_core.session.stages.stage import Stage
+from gradientmail_core.session.stages.training_log import TrainingLog, open_log
+from gradientmail_core.tensors.model import Model
+
+PART_BYTES: Final = 64 << 20
+"""A model is transferred in parts, so that it needn't fit into memory twice."""
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A training that begins. Its checkpoint has ``decisions``, and may be from the ``saved_run``.
+
+    By its checkpoint and its process alone, it belongs to ``stage``. The process knows whether it ``is_further`` or
+    continues the last training; None if it has finished none.
+    """
+
+    identity: Identity
+    stage: Stage
+    is_further: bool | None = None
+    saved_run: object = None
+    decisions: str = ""
+    can_move: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Destination:
+    """The ``stage`` to join. If that is finished, the node ``may_pass``: it gets the model, and no error."""
+
+    stage: Stage
+    beginning: Beginning | None = None
+    may_pass: bool = False
+
+    @property
+    def patience(self) -> float:
+        return FURTHER_WAIT_SECONDS if self.stage.number else math.inf
+
+
+class RunFinder:
+    """Takes a node through the trainings of a ``mailbox``. Only rank 0 uses it."""
+
+    def __init__(
+        self,
+        mailbox: str | os.PathLike[str] | Mailbox,
+        node: str | None,
+        secret: str | os.PathLike[str] | None,
+        lease: float,
+        tell: Callable[[str], None],
+        *,
+        encrypt: bool,
+    ) -> None:
+        encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
+        self._open = partial(open_log, mailbox, secret, encrypt, lease)
+        self._key, self._tell, self._is_launched = f"{name_mailbox(mailbox)} {node}", tell, LAUNCHED in os.environ
+        self._visits: list[Visit] = []
+        self._differences: list[str] = []
+        self._is_unrecorded = False
+
+    def find(self, request: Request) -> Destination:
+        """Return where to train."""
+        request = replace(request, identity=replace(request.identity, command=digest_command()))
+        with self._open() as log:
+            log.read()
+            if log.first_run is not None and not log.first_run.manifest.splits_work:
+                return Destination(request.stage)
+            while (record := self._choose(log, request)) is None:
+                log.read()
+            self._visit(record)
+            self._is_unrecorded = log.first_run is not None and not log.records
+            if self._is_unrecorded:  # a fork, or an older job: its own checks decide
+                return Destination(request.stage, may_pass=self._is_launched)
+            return self._enter(log, request, record)
+
+    def confirm(self, loop: BackgroundLoop) -> None:
+        """Note that the run has accepted the session with this ``loop``. If it had no record, it gets this node's."""
+        if self._is_unrecorded:
+            with self._open(loop) as log:
+                log.append(record := self._visits.pop().record)
+                log.read()
+                self._visit(replace(record, training=(log.records or [record])[0].training))
+
+    def follow(self, request: Request) -> Destination:
+        """Return where the training continues, after its run was replaced."""
+        with self._open() as log:
+            return self._enter(log, replace(request, stage=Stage()), self._visits[-1].record)
+
+    def pass_by(self, identity: Identity) -> None:
+        """Note that a training needn't join, because its checkpoint is that of the last step."""
+        request = Request(replace(identity, command=digest_command(), is_resumed=True), Stage(), is_further=True)
+        with self._open() as log:
+            log.read()
+            found = self._look_up(log, request)
+            if found is not None and not compare_settings(request.identity, found.identity):
+                self._visit(replace(found, identity=request.identity))
+                self.finish()
+
+    def finish(self) -> None:
+        """Note that the training has ended, so that the command's next one is another."""
+        if self._visits:
+            write_visits(self._key, [*self._visits[:-1], replace(self._visits[-1], has_ended=True)])
+
+    def describe_pass(self) -> str:
+        """Tell the user that there is nothing to train."""
+        text = "this training has finished before, so this machine gets its model, and trains no step."
+        if self._differences:
+            text += f" It differs in: {join_names(self._differences)}."
+        return f"{text} To train it again, use another mailbox."
+
+    def _visit(self, record: TrainingRecord) -> None:
+        self._visits = [*self._visits, Visit(record, os.getpid())]
+        write_visits(self._key, self._visits)
+
+    # -- which training ------------------------------------------------------------------------------------
+
+    @property
+    def _after(self) -> str | None:
+        return self._visits[-1].record.training if self._visits else None
+
+    def _look_up(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
+        own, stored = request.identity, {one.training for one in log.records}
+        visits = [one for one in read_visits(self._key) if one.record.training in stored]  # it may have been emptied
+        if self._is_launched:
+            visits = rewind(visits, own, os.getpid())
+        elif visits and not request.is_further:
+            last = visits[-1].record.identity
+            is_same = last.circumstances.get("data") == own.circumstances.get("data")
+            is_same = is_same and not compare_settings(own, last, may_extend=True)
+            if not visits[-1].has_ended or (is_same and request.is_further is not None):
+                visits.pop()
+        self._visits, passed = visits, {one.record.training for one in visits}
+        known = KnownTrainings(log.records, log.find_progress, self._is_launched)
+        found = known.find_same(own, self._after, passed, joins_anyway=read_switch(JOIN_ANYWAY, os.environ))
+        if found is None:
+            rivals = [one for one in log.records if one.after == self._after and one.training not in passed]
+            self._differences = known.find_differences(own, rivals[-1]) if rivals else []
+        else:
+            self._differences = compare_settings(own, found.identity) + compare_rest(own, found.identity)
+        return found
+
+    def _choose(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
+        """Return this node's record of its training; None if another node has appended one meanwhile."""
+        own, found = request.identity, self._look_up(log, request)
+        if found is not None:
+            record = replace(found, identity=own, beginning=log.find_beginning(found.training))
+            if not (names := compare_settings(own, found.identity)):
+                return record
+            is_followed = any(one.after == found.training for one in log.records)
+            is_other = (is_followed and "command" in self._differences) or (self._is_launched and "trainer" in names)
+            if is_other and not read_switch(JOIN_ANYWAY, os.environ):
+                raise RunMismatch(
+                    f"The machines at {log.host.mailbox.url} share a training that differs from this one in: "
+                    f"{join_names(names)}.",
+                    "Start the same command on every machine. For another training, use another mailbox.",
+                )
+            if log.find_progress(found.training).is_active:
+                self._tell(f"this machine joins the training that is under way, but differs in: {join_names(names)}.")
+                return record
+            return record if log.append(record) else None  # a restart finds it by these settings, too
+        record = TrainingRecord(log.host.new_nonce(), self._after, own, Beginning())
+        if log.first_run is not None and not log.records:
+            return record
+        if self._is_older_stage(log, request):
+            return record if log.append(record := replace(record, beginning=Beginning(request.stage.number))) else None
+        record = replace(record, beginning=log.make_beginning(_begin_with(request)))
+        if not log.append(record):
+            return None
+        if record.beginning.stage:
+            text = "this is another training, so it gets a run of its own in the same mailbox."
+            if self._differences:
+                text += f" It differs from the last one in: {join_names(self._differences)}."
+            self._tell(text)
+        return record
+
+    def _is_older_stage(self, log: TrainingLog, request: Request) -> bool:
+        """Whether an earlier version has begun this further training, which then has no record."""
+        if not request.is_further or request.stage.tag or not (log.first_run and log.first_run.manifest.origin):
+            return False
+        return bool(log.find_stages(Beginning(request.stage.number)))
+
+    # -- which run -----------------------------------------------------------------------------------------
+
+    def _enter(self, log: TrainingLog, request: Request, record: TrainingRecord) -> Destination:
+        """Wait for the run, unless this node can create it. Move the training if this node's checkpoint is ahead."""
+        own, clock, has_told = _begin_with(request), log.host.clock, False
+        started_at = clock.now()
+        while True:
+            log.read()
+            first, waited = log.find_beginning(record.training), clock.now() - started_at
+            stages = log.find_stages(first)
+            if stages and self._is_ahead(log, request, record.training):
+                log.append(replace(record, beginning=log.make_beginning(own)))
+            elif stages or (first.step, first.is_resumed) == (own.step, own.is_resumed):
+                break
+            elif waited >= log.host.timeouts.lease:
+                self._tell(f"the machine that began this training is gone, so it starts at step {own.step:,}.")
+                log.append(replace(record, beginning=replace(own, stage=first.stage, tag=first.tag)))
+            else:
+                if first.is_resumed and not has_told:
+                    self._tell("waiting for the machine that has the checkpoint.")
+                has_told = True
+                log.run(clock.sleep(LISTING.pause(waited, log.host.timeouts.heartbeat_interval)))
+        replaced = {one.beginning for one in log.records if one.training == record.training and not stages}
+        for old in itertools.chain.from_iterable(log.find_stages(one) for one in replaced):
+            log.run(old.host.mailbox.put(REPLACED, b"1"))
+        is_saved = request.identity.is_resumed and request.stage.number in (one.number for one in stages[:-1])
+        stage = replace(request.stage, tag=first.tag) if is_saved and not request.is_further else None
+        is_passed = any(one.beginning.stage > first.stage for one in log.records)
+        return Destination(stage or Stage(first.stage, tag=first.tag), first, self._is_launched or is_passed)
+
+    def _is_ahead(self, log: TrainingLog, request: Request, training: str) -> bool:
+        """Whether the node's checkpoint is from elsewhere, and further than the training."""
+        own, first = request.identity, log.find_beginning(training)
+        if not request.can_move or (own.step, own.is_resumed) <= (first.step, first.is_resumed):
+            return False
+        runs = [found.manifest for one in log.find_stages(first) if (found := log.run(find_run(one.host)))]
+        progress = log.find_progress(training)
+        if progress.is_over or any(one.run == request.saved_run or one.node == FORK_NODE for one in runs):
+            return False
+        if not (is_ahead := own.step > progress.reached or not progress.reached):
+            self._tell("the job has begun without this machine's checkpoint, so the weights come from the run.")
+        return is_ahead
+
+    # -- the best model from before the checkpoint -----------------------------------------------------------
+
+    def upload(self, loop: BackgroundLoop, stage: int, number: int, find_file: Callable[[], Path]) -> None:
+        """Store the ``number``-th file, unless another node has. Its first part comes last, and marks it as whole."""
+        with self._open(loop) as log:
+            if log.get(best_key(stage, number, 0), 0) is None:
+                with (path := find_file()).open("rb") as file:
+                    for part in reversed(range(-(-path.stat().st_size // PART_BYTES) + 1)):
+                        file.seek(part * PART_BYTES)
+                        log.run(log.host.mailbox.put(best_key(stage, number, part), file.read(PART_BYTES)))
+
+    def download(self, loop: BackgroundLoop, stage: int, number: int, path: Path) -> bool:
+        """Write the ``number``-th file to ``path``. Return False if the store doesn't have all of it."""
+        with self._open(loop) as log, path.open("wb") as file:
+            parts = (log.get(best_key(stage, number, part), PART_BYTES) for part in itertools.count())
+            while body := next(parts):
+                file.write(body)
+        return body is not None
+
+
+def _begin_with(request: Request) -> Beginning:
+    own = request.identity
+    is_resumed = own.is_resumed and request.can_move
+    return Beginning(step=own.step, is_resumed=is_resumed, decisions=request.decisions)
+
+
+def identify_loop(model: Model, optimizer: object, *, has_checkpoint: bool) -> Identity:
+    """Return the identity of a plain loop, which shows its data and its length only after it has joined."""
+    details = select_values(getattr(optimizer, "defaults", {}))
+    settings = {"trainer": "loop", "model": model.schema.inside_model().digest[:16]}
+    settings |= {"learning_rate": details.pop("lr")} if "lr" in details else {}
+    return Identity(settings, details, processes=int(os.environ.get("WORLD_SIZE") or 1), is_resumed=has_checkpoint)
