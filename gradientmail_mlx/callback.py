@@ -79,6 +79,11 @@ class NodeCallback(TrainingCallback):
         if job is not None:
             job.follow = self._repeat_report
 
+    @property
+    def _node(self) -> plugin.NodeSession:
+        """A job may move to another run."""
+        return (self._job._training.node if self._job is not None else None) or self._first_node
+
     # -- called by mlx-lm ----------------------------------------------------------------------------------
 
     def iterate_batches(

@@ -19,10 +19,11 @@ import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.algorithms import default_codec
 from gradientmail_core.job.ending import Ending
-from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records
+from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records, training_records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.session.once import Once
 from gradientmail_core.session.shared_evaluations import RATES
 from gradientmail_core.tensors.codecs import get_codec
@@ -237,7 +238,17 @@ def write_format_7():
         yield from list_fields("manifest.json.origin", json.loads((mailbox / keys.MANIFEST).read_bytes())["origin"])
         log = [json.loads(path.read_bytes()) for path in sorted((mailbox / keys.JOB / "assignments").iterdir())]
         yield from list_fields("fence", next(fields for fields in log if "fence" in fields))
-        yield f"assignment has format {log[-1]['format']}"
+        yield "assignment has format 7"
+        manifest = records.parse_manifest((mailbox / keys.MANIFEST).read_bytes())
+        yield from _list_content(keys.MANIFEST, replace(manifest, format=7).encode())
+
+
+def write_format_8():
+    yield from ("fence.fence_8", f"assignment has format {records.JOB_FORMAT}")
+    paths = training_records.training_key(1), training_records.best_key(1, 2, 3), training_records.REPLACED
+    yield from (f"key {key}" for key in paths)
+    record = training_records.TrainingRecord("0", None, training_records.Identity(), training_records.Beginning())
+    yield from list_fields("training", json.loads(canonical_json(record)))
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()).join().close()
         yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
@@ -251,6 +262,7 @@ WRITERS = {
     5: write_format_5,
     6: write_format_6,
     7: write_format_7,
+    8: write_format_8,
 }
 
 

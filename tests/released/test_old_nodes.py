@@ -34,7 +34,15 @@ def train(mailbox, node, kind, on_step=lambda: None):
     return model[0].detach()
 
 
-@pytest.mark.parametrize(("commit", "kind"), [("387cbfd", "list"), ("387cbfd", "stream"), ("be0e48f", "list")])
+@pytest.mark.parametrize(
+    ("commit", "kind"),
+    [
+        ("387cbfd", "list"),
+        ("387cbfd", "stream"),
+        ("be0e48f", "list"),
+        pytest.param("e51214f", "list", marks=pytest.mark.soak),
+    ],
+)
 def test_old_node_is_kept_out(commit, kind, tmp_path):
     from scripts.store_runs import check_out  # the old nodes import this module, too
 
@@ -66,7 +74,7 @@ def test_old_node_is_kept_out(commit, kind, tmp_path):
     gm.Session(torch.nn.Linear(1, 1), mailbox=tmp_path / "new", split_work=True, **OPTIONS).join().close()
     for run in (mailbox, tmp_path / "new"):
         again = subprocess.run([sys.executable, __file__, run, "old", kind], check=False, **options)
-        assert again.returncode and "has format 7" in again.stdout and "0.5.0 or newer" in again.stdout
+        assert again.returncode and "has format 8" in again.stdout and "0.6.0 or newer" in again.stdout
 
 
 if __name__ == "__main__":

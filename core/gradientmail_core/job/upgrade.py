@@ -30,6 +30,8 @@ from gradientmail_core.protocol.strict_json import canonical_json
 
 LAST_JSON_FORMAT: Final = 5
 """Up to this format, an epoch's order is JSON, and no stream is divided."""
+SKIPS_FENCES: Final = 7
+"""Nodes of this format skip the fences of their own upgrades, so theirs has another mark."""
 
 
 async def upgrade_job(host: Host, found: FoundRun) -> None:
@@ -49,7 +51,7 @@ async def upgrade_job(host: Host, found: FoundRun) -> None:
     if not host.can_commit(host.node):
         raise RunMismatch(f"{needed}, which an invitation doesn't allow.", "Start a machine with the secret first.")
     host.emit(NodeWaiting(f"upgrading the job to format {JOB_FORMAT}: earlier versions can't open it any more"))
-    if (assignment := await _write_fence(host, manifest.run)) is not None:
+    if (assignment := await _write_fence(host, manifest)) is not None:
         async for key, body in convert_orders(host, manifest, assignment.job):
             await host.mailbox.put(key, body)
     origin = manifest.origin or Origin(manifest.format, found.digest)
@@ -80,13 +82,14 @@ async def _find_running_nodes(host: Host) -> list[str]:
         await host.clock.sleep(PAID.pause(waited, host.timeouts.heartbeat_interval))
 
 
-async def _write_fence(host: Host, run: str) -> Assignment | None:
+async def _write_fence(host: Host, manifest: Manifest) -> Assignment | None:
     """Stop old nodes that have read the manifest already, such as suspended ones. Return the last assignment.
 
     They take the fence for an assignment of another job, and can't read later ones. New nodes skip it.
     """
+    run, mark = manifest.run, "fence" if manifest.format < SKIPS_FENCES else "fence_8"
     other_job = Assignment(run, "0", Job(MAX_WHOLE, samples=1), NO_STEPS, NO_STEPS)
-    fence = canonical_json(json.loads(other_job.encode()) | {"format": STEPS_FORMAT, "fence": True})
+    fence = canonical_json(json.loads(other_job.encode()) | {"format": STEPS_FORMAT, mark: True})
     while True:
         count, assignment = await find_newer_assignment(host.mailbox, run, 0)
         if isinstance(await create_once(host.mailbox, host.clock, assignment_key(count), fence), Created):
