@@ -24,7 +24,6 @@ class SessionHooks:
     def __init__(self, strategy: GradientMailMixin) -> None:
         self._strategy = strategy
         self._directories = CheckpointDirectories()
-        self._has_begun = False
 
     @property
     def state_key(self) -> str:
@@ -45,16 +44,10 @@ class SessionHooks:
     def on_fit_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Use other directories for checkpoints than the nodes that share this disk."""
         self._directories.separate(trainer, self._strategy.node)
-        self._has_begun = False
-
-    def on_fit_end(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
-        """Count a training that had nothing left to do, so that the next one isn't taken for it."""
-        if not self._has_begun:
-            self._strategy.pass_by(trainer)
+        self._strategy._awaits_training = self._strategy.split_work
 
     def on_train_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Join the run."""
-        self._has_begun = True
         self._strategy.begin_training(trainer)
 
     def on_train_epoch_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:

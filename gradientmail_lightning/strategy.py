@@ -151,7 +151,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         self._steps = 0
         self._step_hooks: list[RemovableHandle] = []
         self._optimizer_stepped = False
-        self._batch_counted = False
+        self._batch_counted = self._awaits_training = False
 
     # -- methods of a Lightning strategy -------------------------------------------------------------------
 
@@ -265,6 +265,12 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
 
     def teardown(self) -> None:
         """Leave the run if that hasn't happened yet, then the stock teardown."""
+        if self._awaits_training and self.lightning_module is not None:
+            trainer = self.lightning_module.trainer
+            if trainer.ckpt_path is not None and trainer.global_step and trainer.num_training_batches:
+                # Lightning has skipped a finished training. Other machines may lack its model, and must count it.
+                self.begin_training(trainer)
+                self.end_training(trainer)
         self.abort_run("the strategy was torn down")
         for hook in self._step_hooks:
             hook.remove()
@@ -410,11 +416,6 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             for path, saved in last_files.items():
                 trainer.save_checkpoint(path, weights_only=saved.weights_only)
 
-    def pass_by(self, trainer: "Trainer") -> None:
-        """Note that training has never begun, because the checkpoint is that of its last step."""
-        if self.is_global_zero and trainer.ckpt_path is not None:
-            self._training.pass_by(LightningAccess(trainer, self))
-
     def leave_run(self, within: float | None = None) -> None:
         """See :meth:`Training.leave`. It takes at most ``within`` seconds if given, and a failure then only ends it."""
         session = self.session
@@ -428,7 +429,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
 
     def abort_run(self, reason: str | BaseException) -> None:
         """See :meth:`Training.abort`."""
-        session = self.session
+        session, self._awaits_training = self.session, False
         self._training.abort(reason)
         self._forget_run(session)
 

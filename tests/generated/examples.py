@@ -3,7 +3,7 @@
 import functools
 import itertools
 import tempfile
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
 from hypothesis import HealthCheck, Phase, given, seed, settings
@@ -22,6 +22,17 @@ FEATURES["lightning"] = (*FEATURES["hf"], "average", "swa")
 SCHEDULES = {"mlx": ("constant", "linear", "cosine")}
 SCHEDULES["hf"] = (*SCHEDULES["mlx"], "cycle", "plateau")
 SCHEDULES["lightning"] = (*SCHEDULES["hf"], "by_epoch")
+CRASH = """
+import itertools, os, torch
+steps = itertools.count()
+from torch.optim.optimizer import register_optimizer_step_post_hook as after_step
+after_step(lambda *_: next(steps) == {} and os._exit(0))
+"""
+EMPTY_OTHER_DISKS = """
+import os, re, shutil
+if re.search("/disk-(partner|late)", os.getcwd()):
+    shutil.rmtree("out-a")
+"""
 
 
 def fork_command(program, folder, ranks=1):
@@ -52,6 +63,10 @@ class Example:
         """Return "agreed", "partly judged", "refused" or "differing", and the rows that don't agree."""
         (cwd := folder.resolve() / "project").mkdir(parents=True)
         program = f"from tests.generated.script import Script; {self.script!r}.run()"
+        if self.script.has_checkpoint:
+            with (folder / "crashed.txt").open("w") as log:
+                ForkedPython(["-c", CRASH.format(EPOCH_STEPS) + program], cwd=cwd, stdout=log, stderr=log).wait(300)
+            program = EMPTY_OTHER_DISKS + program
         command = fork_command(program, cwd, self.script.ranks)
         stock = run_stock(command, cwd.with_name("stock"), timeout=300)
         shared = run_shared(command, cwd.with_name("shared"), self.fleet, stock)
@@ -95,7 +110,12 @@ def examples(draw):
         ranks=ranks,
     )
     signal = pick("SIGTERM", None, "SIGKILL")
-    return Example(script, Fleet(pick(False, True), signal, not signal or pick(True, False), pick(0.4, 0.2, 0.5)))
+    fleet = Fleet(pick(False, True), signal, not signal or pick(True, False), pick(0.4, 0.2, 0.5))
+    fleet = replace(fleet, training=pick(*range(script.trainings)), has_latecomer=pick(False, False, True))
+    # A stock run that resumes doesn't unfreeze again.
+    if "resume" in features and "unfreeze" not in features and data != "stream" and ranks == 1 and pick(False, True):
+        script = replace(script, save=EPOCH_STEPS, has_checkpoint=True)
+    return Example(script, fleet)
 
 
 def check_seed(number, check):

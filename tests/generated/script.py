@@ -25,6 +25,8 @@ class Script:
     features: tuple[str, ...] = ()
     trainings: int = 1
     ranks: int = 1
+    has_checkpoint: bool = False
+    """Whether a stock run has crashed in its second epoch, on the disk of the machine ``first`` only."""
 
     @property
     def steps(self) -> int:

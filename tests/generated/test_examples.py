@@ -47,6 +47,14 @@ def test_generated_script_shows_no_difference(seed):
     check_seed(seed, assert_no_difference)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("trainer", ["hf", "lightning"])
+def test_checkpoint_on_one_machine_replacement_in_second_training_and_latecomer(trainer, tmp_path):
+    script = Script(trainer, evaluate=10, save=10, features=("best", "resume"), trainings=2, has_checkpoint=True)
+    fleet = Fleet(signal="SIGTERM", keeps_disk=False, training=1, has_latecomer=True)
+    assert Example(script, fleet).compare(tmp_path) == ("agreed", [])
+
+
 def test_seed_gives_one_example_that_can_be_repeated():
     drawn = []
     for seed in (1, 1, 2):

@@ -64,13 +64,15 @@ def test_shell_script_has_a_run_for_each_training_and_a_late_machine_gets_their_
         assert got == pytest.approx(own, rel=0.02, abs=0.02)  # a lone machine's best model lacks a merge's rounding
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("trainer", TRAINERS)
 @pytest.mark.parametrize(("disk", "command"), [("new", "command"), ("old", "another"), ("old", "command")])
 def test_replacement_or_retry_continues_the_second_training(tmp_path, trainer, disk, command):
     folds, secret = [{"fold": fold} for fold in range(3)], {"GRADIENTMAIL_SECRET": "the secret of a test"}
     assert count_steps(Process(tmp_path / "old", trainer, *folds, END="1 15", **secret).finish(fails=True)) == [STEPS]
     again = Process(tmp_path / disk, trainer, *folds, command=command, **secret).finish()
-    assert count_steps(again) == [0, STEPS - 15, STEPS]
+    published = 15 - (trainer == "lightning")  # it drops the step that the signal has hit
+    assert count_steps(again) == [0, STEPS - published, STEPS]
 
 
 @pytest.mark.soak

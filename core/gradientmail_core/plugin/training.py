@@ -104,11 +104,6 @@ class Training:
                 job.begin()
         return node
 
-    def pass_by(self, trainer: TrainerAccess) -> None:
-        """On rank 0, note a training that doesn't join, because it has resumed at its last step."""
-        if self._options.split_work:
-            JobRoute(self._options, trainer).finder.pass_by(trainer.identify())
-
     def open(self, trainer: TrainerAccess) -> NodeSession:
         """Set up the node without joining, which is enough for an :meth:`evaluation` of the merged model."""
         return self._open(trainer, trainer.open_stage(), Arrival())

@@ -65,6 +65,7 @@ def _check_trainings(stock: Record, shared: Sequence[Record]) -> Row:
 
 
 def _check_sharing(shared: Sequence[Record]) -> Row:
+    shared = [one for one in shared if one.name != "latecomer"]
     count = sum(bool(one.find("batch")) for one in shared)
     row = Row("machines that trained", "1", str(count))
     if count < len(shared) or shared[-1].name != "late":

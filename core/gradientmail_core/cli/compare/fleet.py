@@ -31,15 +31,18 @@ SHORTEN: Final = "Shorten the training to about 60 steps, or raise --timeout."
 
 @dataclass(frozen=True, slots=True)
 class Fleet:
-    """Machine ``first`` begins, with a ``partner`` or alone. After a ``share`` of its first training, ``late`` starts.
+    """Machine ``first`` begins, with a ``partner`` or alone. After a ``share`` of a ``training``, ``late`` starts.
 
-    With a ``signal``, that replaces ``first``, on the same disk if it ``keeps_disk``.
+    With a ``signal``, that replaces ``first``, on the same disk if it ``keeps_disk``. If it ``has_latecomer``, one
+    more starts after the end.
     """
 
     has_partner: bool = True
     signal: Literal["SIGKILL", "SIGTERM"] | None = "SIGKILL"
     keeps_disk: bool = True
     share: float = 0.4
+    training: int = 0
+    has_latecomer: bool = False
 
 
 TURNS: Final = Fleet(has_partner=False, signal="SIGTERM")
@@ -71,7 +74,9 @@ def run_shared(
     command: Command, folder: Path, fleet: Fleet, stock: Record, show: Show = lambda _: None
 ) -> list[Record]:
     """Share the command until all machines have ended, one has failed, or nothing happens any more."""
-    steps = [one.step for one in stock.find("batch") if one.training == stock.find("batch")[0].training]
+    steps = [
+        one.step for one in stock.find("batch") if one.training == stock.find("batch")[0].training + fleet.training
+    ]
     nodes = (1 + fleet.has_partner, 1 + fleet.has_partner + (not fleet.signal))
     common = {"is_shared": True, "pause": min(PAUSE, ALL_PAUSES / len({*steps})), "nodes": nodes}
     patience = LEASE_TIMEOUT + 2 * (time.time() - stock.events[0].time)
@@ -86,7 +91,12 @@ def run_shared(
     with ExitStack() as stack:
         if fleet.has_partner:
             start("partner")
-        first = start("first", calls_at=steps[int(fleet.share * len(steps))], is_replaced=bool(fleet.signal))
+        first = start(
+            "first",
+            calls_in=fleet.training,
+            calls_at=steps[int(fleet.share * len(steps))],
+            is_replaced=bool(fleet.signal),
+        )
         late, is_called, started = None, False, time.time()
         while time.time() < patience + max([started, *(one.events[-1].time for one in machines if one.events)]):
             codes = {machine: machine.poll() for machine in machines}
@@ -101,6 +111,8 @@ def run_shared(
                 del codes[first]
             if late is None and is_called and (is_gone or not fleet.signal):
                 late = start("late", first.disk if is_gone and fleet.keeps_disk else None, is_late=True)
+            elif fleet.has_latecomer and machines[-1] is late and {*codes.values()} == {0}:
+                start("latecomer")
             elif any(codes.values()) or None not in codes.values():
                 break
     return [machine.end() for machine in machines]

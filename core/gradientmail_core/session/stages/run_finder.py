@@ -108,16 +108,6 @@ class RunFinder:
         with self._open() as log:
             return self._enter(log, replace(request, stage=Stage()), self._visits[-1].record)
 
-    def pass_by(self, identity: Identity) -> None:
-        """Note that a training needn't join, because its checkpoint is that of the last step."""
-        request = Request(replace(identity, command=digest_command(), is_resumed=True), Stage(), is_further=True)
-        with self._open() as log:
-            log.read()
-            found = self._look_up(log, request)
-            if found is not None and not compare_settings(request.identity, found.identity):
-                self._visit(replace(found, identity=request.identity))
-                self.finish()
-
     def finish(self) -> None:
         """Note that the training has ended, so that the command's next one is another."""
         if self._visits:

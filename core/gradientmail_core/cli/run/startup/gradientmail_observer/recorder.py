@@ -38,6 +38,8 @@ class Orders(NamedTuple):
     """``min_nodes`` before and after the late machine is called."""
     calls_at: int = 0
     """The step at which this machine has the late one started."""
+    calls_in: int = 0
+    """The trainings that its process ends before that."""
     is_replaced: bool = False
     is_late: bool = False
 
@@ -49,7 +51,7 @@ class Recorder:
         self.orders, self.fleet, self._on_begin = orders, Path(orders.folder).parent, on_begin
         self.model: Any = None
         self.find_step: Callable[[], int] = int
-        self._paused_at = 0
+        self._paused_at = self._ended = 0
         self._file = os.open(Path(orders.folder, EVENTS), os.O_WRONLY | os.O_APPEND)
         self.note("process", group=os.getpgrp())
 
@@ -93,12 +95,14 @@ class Recorder:
         scores, cwd = _find_numbers(best or {}), self.orders.disk + self.orders.original
         scores = {path and os.path.relpath(path, cwd): score for path, score in scores.items()}
         weights, self.model = digest_weights(self.model), None
+        self._ended += 1
         self.note("end", step=step, is_early=is_early, best=scores, weights=weights, memory=_measure_memory())
 
     def _wait_for_late_machine(self, step: int) -> None:
         if self.orders.is_late:
             (self.fleet / STEPPED).touch()
-        if 0 < self.orders.calls_at <= step and not (self.fleet / CALLED).exists():
+        is_due = 0 < self.orders.calls_at <= step and self._ended >= self.orders.calls_in
+        if is_due and not (self.fleet / CALLED).exists():
             self.note("call")
             self._wait_for(CALLED)
         if (self.fleet / CALLED).exists() and not self.orders.is_replaced and not self.orders.is_late:
