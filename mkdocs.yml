@@ -101,6 +101,7 @@ nav:
           - how-to/launch.md
       - The job:
           - split-work.md
+          - trainings.md
           - contract.md
           - how-to/data.md
           - how-to/evaluation.md

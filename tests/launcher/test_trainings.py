@@ -117,3 +117,19 @@ def test_job_of_mlx_begins_with_the_adapter_of_one_machine(tmp_path):
     results = Process(tmp_path / "owner", "mlx", nodes=2, PAUSE="0.05").finish() + added.finish()
     assert sum(count_steps(results)) == STEPS and results[0]["weights"] == results[1]["weights"]
     assert sum(results[0]["weights"]) > 1.4 * sum(stock["weights"])
+
+
+@pytest.mark.parametrize("steps", [(0, 24), pytest.param((24, 0), marks=pytest.mark.soak)])
+def test_job_of_loops_continues_after_the_furthest_start_step(tmp_path, steps):
+    options = {"command": None, "nodes": 2, "PAUSE": "0.05"}
+    first = Process(tmp_path / "a", "plain", START_STEP=str(steps[0]), **options).wait_for("min_nodes")
+    one, other = Process(tmp_path / "b", "plain", START_STEP=str(steps[1]), **options).finish() + first.finish()
+    assert Counter(one["samples"] + other["samples"]) == dict.fromkeys(range(SAMPLES), 2)
+    assert one["weights"] == other["weights"] and one["weights"][-1] == 24
+
+
+@pytest.mark.soak
+def test_further_training_starts_without_a_machine_that_is_gone(tmp_path):
+    gone = Process(tmp_path / "gone", "plain", nodes=2)
+    assert count_steps(Process(tmp_path / "left", "plain", {}, {"fold": 1}, nodes=2).finish())[1] == STEPS
+    gone.finish()

@@ -65,9 +65,11 @@ def train_plain(model, rows, rate, epochs, out):
     from gradientmail_core import Session
 
     optimizer = torch.optim.SGD(model.parameters(), rate)
-    with Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"]).attach(optimizer) as session:
+    start = json.loads(os.environ.get("START_STEP", "null"))
+    model.table.data[-1] = start or 0  # stands for the checkpoint's weights
+    with Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"], start_step=start).attach(optimizer) as session:
         loader = session.split(torch.utils.data.DataLoader(rows), epochs=epochs)
-        for _ in range(epochs):
+        for _ in range((start or 0) // SAMPLES, epochs):
             for batch in loader:
                 model(**batch)["loss"].backward()
                 optimizer.step()

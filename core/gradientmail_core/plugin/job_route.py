@@ -41,10 +41,7 @@ class JobRoute:
         stage, first, may_pass = processes.run(lambda: astuple(find()))
         self.destination = Destination(Stage(*stage), first and Beginning(*first), may_pass)
         self._stages.current = self.destination.stage
-        if (beginning := self.destination.beginning) is None:
-            return
-        if self._step < beginning.step:
-            self._trainer.tell(f"the job continues after step {beginning.step:,}, from another machine's checkpoint.")
+        if (beginning := self.destination.beginning) is not None and self._step < beginning.step:
             self._past.adopt(parse_decisions(beginning))
 
     def _make_request(self, processes: int, saved: object) -> Request:

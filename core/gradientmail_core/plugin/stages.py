@@ -58,7 +58,7 @@ class TrainerStages:
         self._last_step = start.last_step if start is not None else self._last_step
         self.is_repeated, self._recipe = step < self._last_step, recipe
         self.is_further = start is not None and not start.is_new
-        self.is_next = None if start is None else start.is_next
+        self.is_next = None if start is None else start.is_new or start.is_next_job
         if start is None:
             return None
         return STARTING_OVER if start.is_new else EXTENDING if start.is_extended else None

@@ -28,10 +28,10 @@ from gradientmail_core.clock import SystemClock
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
-from gradientmail_core.errors import ConfigurationError, SessionClosed
+from gradientmail_core.errors import ConfigurationError, RunMismatch, SessionClosed
 from gradientmail_core.events import Callback, Event
 from gradientmail_core.job.checks import SplitWorkHint, check_splitting
-from gradientmail_core.limits import check_limit
+from gradientmail_core.limits import MAX_WHOLE, check_limit
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.secret import resolve_secret
@@ -66,7 +66,7 @@ from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.stages.arrival import Arrival
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
 from gradientmail_core.session.stages.notebook_reruns import note_optimizer, replace_earlier_sessions
-from gradientmail_core.session.stages.run_finder import Request, RunFinder, identify_loop
+from gradientmail_core.session.stages.run_finder import Destination, Request, RunFinder, identify_loop
 from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.stopping.leaving import Exit, choose_close_timeout
@@ -138,11 +138,14 @@ class Session:
     * ``secret``: text, or a file with text, that all nodes of the run share. Objects that were written without it are
       ignored. By default ``GRADIENTMAIL_SECRET``, if that is set.
     * ``encrypt``: also encrypt everything in the mailbox. Needs a secret.
+    * ``start_step``: with ``split_work``, the optimizer steps in the checkpoint that your loop has loaded, and 0 on a
+      machine without one. The job continues after the furthest. Begin your loop with the epoch of that step.
     """
 
     _for_several_processes: ClassVar["type[Session]"]
     """The subclass for a node of several processes, which enters itself here."""
     _process_count = 1
+    _saved_run: object = None
     _optimizer: Callable[[], object] = staticmethod(lambda: None)
 
     def __new__(cls, model: object, **options: object) -> Self:
@@ -175,7 +178,11 @@ class Session:
         grace: float | str | None = None,
         secret: str | os.PathLike[str] | None = None,
         encrypt: bool = False,
+        start_step: int | None = None,
     ) -> None:
+        self._options = {name: value for name, value in locals().items() if name not in ("self", "model")}
+        if start_step is not None and (type(start_step) is not int or not 0 <= start_step <= MAX_WHOLE):
+            raise ConfigurationError(f"start_step is {start_step!r}.", "Use your checkpoint's optimizer steps, or 0.")
         check_numbers(min_nodes, lease_timeout, progress_timeout, close_timeout=close_timeout, ranks=ranks)
         min_nodes = resolve_min_nodes(min_nodes, os.environ)
         encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
@@ -203,7 +210,8 @@ class Session:
         self._store = store = resolve_mailbox(mailbox)
         meter, statistics = MeteredMailbox(store), SessionStatistics(self.node)
         self._arrival, self._finder = Arrival(), None
-        if split_work and LAUNCHED in os.environ:
+        self._start_step, self._destination = start_step, Destination(Stage())
+        if split_work and (LAUNCHED in os.environ or start_step is not None):
             tell = partial(logger.warning, "GradientMail: %s")
             self._finder = RunFinder(mailbox, node, secret, lease_timeout, tell, encrypt=encrypt)
         for sentence in find_overridden_run(os.environ, mailbox, secret):
@@ -296,24 +304,34 @@ class Session:
         except BaseException as error:
             self.abort(f"{type(error).__name__} while joining")
             raise
+        if self._finder is not None and self._arrival.is_replaced:
+            self.abort("the job moves to a checkpoint")
+            Session.__init__(self, self._model, **self._options)
+            return self.join()
         return self
 
     def _find_run(self, finder: RunFinder) -> None:
-        """Under ``gradientmail run``, a loop has no other mailbox for each of its trainings."""
+        """Turn to the run of this training, before the first request."""
         optimizer = self._optimizer()
         has_checkpoint = self._resuming.has_own_checkpoint or bool(getattr(optimizer, "state", None))
-        own = identify_loop(self._model, optimizer, has_checkpoint=has_checkpoint)
-        found = finder.find(Request(own, Stage(), can_move=False))
+        own = identify_loop(self._model, optimizer, self._start_step, has_checkpoint=has_checkpoint)
+        can_move = self._start_step is not None
+        self._destination = found = finder.find(Request(own, Stage(), saved_run=self._saved_run, can_move=can_move))
         self._parts.meter._inner = resolve_mailbox(found.stage.mailbox(self._store, self._model.schema))
-        self._arrival = Arrival(found.patience)
+        self._arrival = Arrival(found.patience, can_move=can_move)
+
+    def _count_start(self) -> tuple[int, int]:
+        """Return the steps in this loop's checkpoint, and those before the run."""
+        own, first = self._start_step or 0, self._destination.beginning
+        return own, own if first is None else first.step
 
     def _note_split(self, *, is_over: bool) -> bool:
         """Note that the job has accepted the loop. Return whether that may pass through a job that ``is_over``."""
         if self._finder is not None:
             self._finder.confirm(self._state.require_joined().waiting.loop)
-            if is_over:
+            if is_over and self._destination.may_pass:
                 logger.warning("GradientMail: %s", self._finder.describe_pass())
-        return self._finder is not None
+        return self._destination.may_pass
 
     def attach(self, optimizer: object, samples: int = 1) -> Self:
         """Join the run, and count each step of ``optimizer`` from now on. Then don't call :meth:`step`.
@@ -386,7 +404,12 @@ class Session:
         try:
             self._new_model.check_step()
             self._check_step()
-        except ConfigurationError as error:
+            if self._finder is not None and self._arrival.is_replaced:
+                raise RunMismatch(
+                    "The job has moved to another machine's checkpoint, which is further than this loop.",
+                    "Start this machine again, with the same command.",
+                )
+        except (ConfigurationError, RunMismatch) as error:
             waiting.is_model_torn = True  # so nothing is published, even after SIGTERM
             self.abort(error.cause)
             raise
@@ -495,6 +518,7 @@ class Session:
         if self._state.joined is not None or self._state.has_ended:
             raise SessionClosed("load_state_dict() after join().", "Load the state first, then join.")
         self._resuming.load_own_checkpoint(state)
+        self._saved_run = state.get("run")
 
     # -- shared work ---------------------------------------------------------------------------------------
 
@@ -528,6 +552,7 @@ class Session:
             use_own_seeds=self._use_own_seeds,
             url=self.mailbox_url,
             abort=self.abort,
+            start=self._run_on_leader(Session._count_start),
             note_split=lambda is_over: self._run_on_leader(lambda session: session._note_split(is_over=is_over)),
             adapter=getattr(self.model, "mirrored", self.model),
         )

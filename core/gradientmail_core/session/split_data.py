@@ -17,6 +17,7 @@ from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatc
 from gradientmail_core.events import logger
 from gradientmail_core.job.position import AwaitedSteps
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.loop_evaluator import Evaluate, LoopEvaluator, OnResult
 from gradientmail_core.session.session_job import OnLeader
@@ -49,6 +50,7 @@ class SplitData(Generic[T]):
         use_own_seeds: Callable[[], None],
         url: str,
         abort: Callable[[str], None],
+        start: tuple[int, int],
         note_split: Callable[[bool], bool],
         adapter: Any,
     ) -> None:
@@ -64,18 +66,29 @@ class SplitData(Generic[T]):
         awaited = AwaitedSteps(is_awaited=lambda position: self._loop.is_awaited(position))
         job = Job(steps, epoch_steps, samples)
         try:
-            self._shared = SharedJob(on_leader, job, source, own_order=own_order, intervals=[awaited], adapter=adapter)
+            self._shared = SharedJob(
+                on_leader,
+                job,
+                source,
+                earlier=StepSet.between(0, start[1]),
+                own_order=own_order,
+                intervals=[awaited],
+                adapter=adapter,
+            )
             may_pass = note_split(self._shared.stop_step is not None or self._shared.position >= self.steps)
             if self._shared.stop_step is not None and not may_pass:
                 raise RunFinished(
                     f"Nothing is left to train: the run at {url} stopped early, at step {self._shared.stop_step:,}.",
                     "Get its model with `gradientmail export`. For a new run, use another mailbox.",
                 )
-            check_steps_left(url, run_step=self._shared.position, trained_steps=may_pass, last_step=self.steps)
+            check_steps_left(
+                url, run_step=self._shared.position, trained_steps=may_pass or start[0], last_step=self.steps
+            )
         except (RunMismatch, RunFinished) as error:
             abort(f"{type(error).__name__} while joining")  # otherwise the run's rounds would wait for this node
             raise
         self._epochs, self._epoch = epochs or 1, 0
+        self._first_epoch = min(start[0] // (self._shared.job.epoch_steps or steps), self._epochs - 1)
         self._schedules: ScriptSchedules | None = None
         self._unfinished: Iterator[object] | None = None
         # A loop over step numbers draws its data itself, and nodes with the same seed would draw the same.
@@ -158,6 +171,7 @@ class SplitData(Generic[T]):
             )
         if self._epoch == 0:
             self._begin()
+            self._epoch = self._first_epoch
         self._epoch += 1
         shared, is_last = self._shared, self._epoch == self._epochs
         if self._unfinished is not None:  # the loop has left the last epoch early

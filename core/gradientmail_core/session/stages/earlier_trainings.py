@@ -56,15 +56,15 @@ def is_reset(first: Samples, last: Samples, now: Samples) -> bool:
 class Start:
     """Where a training begins. Unless it ``is_new``, it may continue one that ended at ``last_step``.
 
-    If it ``is_extended``, a new model continues the run because of its :class:`Recipe`. If it ``is_next``, it
-    has a stage of its own.
+    If it ``is_extended``, a new model continues the run because of its :class:`Recipe`. If it ``is_next_job``,
+    the same model continues in a new stage.
     """
 
     stage: Stage
     last_step: int = 0
     is_new: bool = False
     is_extended: bool = False
-    is_next: bool = False
+    is_next_job: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +149,7 @@ class EarlierTrainings:
         is_continued = end.is_continued(step, from_checkpoint=from_checkpoint, is_same_model=is_same_model)
         if is_continued and not is_job:
             return Start(stage or end.stage, end.step)
-        return Start(end.stage.next(step), is_new=not is_continued, is_next=True)
+        return Start(end.stage.next(step), is_new=not is_continued, is_next_job=is_continued)
 
     def find_interrupted_stage(self) -> Stage:
         """Return where the last training began. If :meth:`choose_start` knows no end of it, it continues there."""

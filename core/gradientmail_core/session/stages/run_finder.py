@@ -219,6 +219,8 @@ class RunFinder:
         is_saved = request.identity.is_resumed and request.stage.number in (one.number for one in stages[:-1])
         stage = replace(request.stage, tag=first.tag) if is_saved and not request.is_further else None
         is_passed = any(one.beginning.stage > first.stage for one in log.records)
+        if request.identity.step < first.step:
+            self._tell(f"the job continues after step {first.step:,}, from another machine's checkpoint.")
         return Destination(stage or Stage(first.stage, tag=first.tag), first, self._is_launched or is_passed)
 
     def _is_ahead(self, log: TrainingLog, request: Request, training: str) -> bool:
@@ -260,9 +262,15 @@ def _begin_with(request: Request) -> Beginning:
     return Beginning(step=own.step, is_resumed=is_resumed, decisions=request.decisions)
 
 
-def identify_loop(model: Model, optimizer: object, *, has_checkpoint: bool) -> Identity:
+def identify_loop(model: Model, optimizer: object, step: int | None, *, has_checkpoint: bool) -> Identity:
     """Return the identity of a plain loop, which shows its data and its length only after it has joined."""
     details = select_values(getattr(optimizer, "defaults", {}))
     settings = {"trainer": "loop", "model": model.schema.inside_model().digest[:16]}
     settings |= {"learning_rate": details.pop("lr")} if "lr" in details else {}
-    return Identity(settings, details, processes=int(os.environ.get("WORLD_SIZE") or 1), is_resumed=has_checkpoint)
+    return Identity(
+        settings,
+        details,
+        processes=int(os.environ.get("WORLD_SIZE") or 1),
+        step=step or 0,
+        is_resumed=has_checkpoint if step is None else step > 0,
+    )
