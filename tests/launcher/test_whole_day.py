@@ -69,6 +69,7 @@ def test_sft_and_dpo_from_a_checkpoint_with_unequal_machines_a_replacement_and_n
         command += ["--prefer=speed", "--", "sh", "-ec", SHELL, SCRIPT]
         assert start("owner", SCRIPT, "SFT", str(ROWS["SFT"]), CRASH_AT="10").wait() == 0, read("owner")
         start("owner", *command)
+        wait_until(lambda: "min_nodes" in read("owner"))
         start("double", *command, START=TWO_PROCESSES)
         wait_until(lambda: all(read(name, "DPO.txt").count("\n") >= 6 for name in machines))
         end(machines.pop("owner"))

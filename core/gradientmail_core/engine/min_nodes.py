@@ -1,6 +1,7 @@
 """Waits before the first step until enough nodes are there (``min_nodes``)."""
 
 import math
+import re
 from collections.abc import Callable, Collection
 
 from gradientmail_core.engine.presence import Heartbeats
@@ -44,6 +45,7 @@ async def wait_for_nodes(
     await heartbeats.send(state)
     started_at = report_at = host.clock.now()
     send_at = host.clock.now() + host.timeouts.heartbeat_interval
+    url = re.sub(r"/stage-\d+-[0-9a-f]{8}(?=\?|$)", "", host.mailbox.url)  # a script finds that folder itself
     accepted, refused_at = set[str](), dict[HeartbeatKey, float]()
     while True:
         await heartbeats.list_nodes()
@@ -73,7 +75,7 @@ async def wait_for_nodes(
             host.emit(
                 NodeWaiting(
                     f"waiting for {missing}, because min_nodes is {count}; here: {here}. Start the same script on "
-                    f"another machine with the mailbox {host.mailbox.url}{_describe_refused(refused)}"
+                    f"another machine with the mailbox {url}{_describe_refused(refused)}"
                 )
             )
             report_at = now + REPORTS.pause(now - started_at)

@@ -15,6 +15,7 @@ from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import join_names
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.polling import LISTING
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.training_records import REPLACED, Beginning, Identity, TrainingRecord, best_key
@@ -168,7 +169,8 @@ class RunFinder:
                 )
             if log.find_progress(found.training).is_active:
                 self._tell(f"this machine joins the training that is under way, but differs in: {join_names(names)}.")
-                return record
+                if log.find_stages(record.beginning):
+                    return record
             return record if log.append(record) else None  # a restart finds it by these settings, too
         record = TrainingRecord(log.host.new_nonce(), self._after, own, Beginning())
         if log.first_run is not None and not log.records:
@@ -241,7 +243,7 @@ class RunFinder:
     def upload(self, loop: BackgroundLoop, stage: int, number: int, find_file: Callable[[], Path]) -> None:
         """Store the ``number``-th file, unless another node has. Its first part comes last, and marks it as whole."""
         with self._open(loop) as log:
-            if log.get(best_key(stage, number, 0), 0) is None:
+            if not log.run(list_all(log.host.mailbox, best_key(stage, number, 0))):
                 with (path := find_file()).open("rb") as file:
                     for part in reversed(range(-(-path.stat().st_size // PART_BYTES) + 1)):
                         file.seek(part * PART_BYTES)
