@@ -133,3 +133,11 @@ def test_further_training_starts_without_a_machine_that_is_gone(tmp_path):
     gone = Process(tmp_path / "gone", "plain", nodes=2)
     assert count_steps(Process(tmp_path / "left", "plain", {}, {"fold": 1}, nodes=2).finish())[1] == STEPS
     gone.finish()
+
+
+@pytest.mark.soak
+def test_checkpoint_is_refused_if_other_processes_have_defined_the_step(tmp_path):
+    first = Process(tmp_path / "a", "plain", nodes=2, START_STEP="0", WORLD_SIZE="2").wait_for("min_nodes")
+    (owner := Process(tmp_path / "b", "plain", START_STEP="24")).finish(fails=True)
+    first.process.kill()
+    assert "with the checkpoint first" in owner.log.read_text()

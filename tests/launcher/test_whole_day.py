@@ -29,7 +29,7 @@ def test_sft_and_dpo_from_a_checkpoint_with_unequal_machines_a_replacement_and_n
     machines, stack = {}, ExitStack()
 
     def accept_key(key):
-        user = {"name": key, "credentials": [{"accessKey": key, "secretKey": "test"}], "actions": ["Admin"]}
+        user = {"name": "user", "credentials": [{"accessKey": key, "secretKey": "test"}], "actions": ["Admin"]}
         (tmp_path / "users.json").write_text(json.dumps({"identities": [user]}))
 
     def hand_out_key(key):

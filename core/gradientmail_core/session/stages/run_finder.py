@@ -236,6 +236,13 @@ class RunFinder:
             return False
         if not (is_ahead := own.step > progress.reached or not progress.reached):
             self._tell("the job has begun without this machine's checkpoint, so the weights come from the run.")
+        founder = next(one.identity for one in log.records if one.training == training)
+        if is_ahead and own.step and founder.processes != own.processes:
+            raise RunMismatch(
+                f"The job has begun without this checkpoint, with the steps of {founder.processes} processes instead "
+                f"of {own.processes}. So step {own.step:,} may stand for other samples there.",
+                "Use another mailbox, and start the machine with the checkpoint first.",
+            )
         return is_ahead
 
     # -- the best model from before the checkpoint -----------------------------------------------------------
