@@ -14,7 +14,7 @@ from tests.launcher.trainings_program import EPOCHS, SAMPLES
 
 pytestmark = pytest.mark.slow
 STEPS = EPOCHS * SAMPLES
-TRAINERS = ["plain", *(pytest.param(name, marks=pytest.mark.soak) for name in ("hf", "lightning", "mlx"))]
+TRAINERS = ["plain", "hf", "lightning", "mlx"]
 
 
 class Process:
@@ -52,6 +52,7 @@ def get_weights(results):
     return [one["weights"] for one in results]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("trainer", TRAINERS)
 def test_shell_script_has_a_run_for_each_training_and_a_late_machine_gets_their_models(tmp_path, trainer):
     Process(tmp_path / "trial", trainer, {"epochs": 1}).finish()
@@ -141,3 +142,8 @@ def test_checkpoint_is_refused_if_other_processes_have_defined_the_step(tmp_path
     (owner := Process(tmp_path / "b", "plain", START_STEP="24")).finish(fails=True)
     first.process.kill()
     assert "with the checkpoint first" in owner.log.read_text()
+
+
+def test_equal_trainings_of_one_command_are_two_and_a_restart_trains_none(tmp_path):
+    results = [Process(tmp_path / name, "plain", {"epochs": 1}).finish()[0] for name in "aab"]
+    assert count_steps(results) == [SAMPLES, SAMPLES, 0]

@@ -45,6 +45,7 @@ def test_training_without_a_step_left_is_an_error() -> None:
         "Nothing is left to train: the run at s3://bucket/run-2 is at step 300, and this training ends at step 300. "
         "For a new run, use another mailbox, for example s3://bucket/run-3. To continue this one, train for more steps "
         "in total."
+        " `gradientmail export` gives its model."
     )
 
 

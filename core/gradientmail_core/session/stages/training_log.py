@@ -12,6 +12,7 @@ from gradientmail_core.engine.run_lookup import FoundRun, find_run
 from gradientmail_core.events import log_event
 from gradientmail_core.inspect.kept_lookup import find_newest_model
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.decision_log import READ_ATTEMPTS, read_decisions
@@ -32,7 +33,7 @@ class TrainingLog:
 
     def __init__(self, loop: BackgroundLoop, host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> None:
         self.run, self.host, self._secret = loop.run, host, secret
-        self._outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy())
+        self._outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(), find_access(store.url))
         self.records: list[TrainingRecord] = []
         self.first_run: FoundRun | None = None
         self._count, self._progress = 0, dict[str, Progress]()
