@@ -29,6 +29,7 @@ from gradientmail_hf.older_loop import OlderLoop
 from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
 from gradientmail_hf.side_effects import HubPushes, OutputDirectory, save_in_turns
 from gradientmail_hf.split_work import TrainerJob
+from gradientmail_hf.step_fit import fit_steps
 from gradientmail_hf.trainer_access import (
     HfAccess,
     check_not_searching,
@@ -87,6 +88,9 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._trainer: Trainer | None = None
         self._directory = OutputDirectory()
         self._has_trained = self._awaits_summary = False
+        if self.split_work and isinstance(self.mailbox, str | os.PathLike):  # TRL applies templates before any event
+            key = os.fspath(secret) if secret else None
+            internals.set_template_clock(plugin.make_clock(os.fspath(self.mailbox), key, encrypt=encrypt))
 
         # of the current training
         self._node_name = self.node or ""
@@ -128,6 +132,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         if self.split_work:
             internals.wrap_method(trainer, internals.EVALUATE, self._wrap_due_evaluation)
             internals.wrap_method(trainer, internals.DETERMINE_BEST, skip_without_metrics)
+            fit_steps(trainer, self)
             HubPushes(trainer, self._training)
             save_in_turns(trainer)
 
@@ -360,6 +365,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._awaits_summary = False
         if self._job is not None:
             self._job.show_stop()
+            internals.set_template_clock(None)
         self._directory.release()
 
     # -- one training --------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import datetime
 from types import FrameType, FunctionType
 from typing import Final, TypeAlias, cast
 
@@ -20,14 +21,19 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_callback import DefaultFlowCallback
+from transformers.utils import chat_template_utils
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.plugin import check_internals
+from gradientmail_core.plugin import LAUNCHED, check_internals
 from gradientmail_core.plugin.torch import is_a
 
 Method: TypeAlias = Callable[..., object]
 
 RUN_EPOCH: Final = "_run_epoch"
+TRAINING_LOOP: Final = "_inner_training_loop"
+BATCH_SIZE: Final = "_train_batch_size"
+COMPLETIONS: Final = "_buffered_inputs"
+"""Those of TRL's trainers that generate once for several batches."""
 SAVE_CHECKPOINT: Final = "_save_checkpoint"
 EVALUATE: Final = "_evaluate"
 FINISH_STEP: Final = "_maybe_log_save_evaluate"
@@ -140,6 +146,12 @@ def wrap_method(trainer: object, name: str, wrap: Callable[[Method], Method]) ->
     stock = getattr(trainer, name, None)
     if stock is not None:
         setattr(trainer, name, functools.wraps(stock)(wrap(stock)))
+
+
+def set_template_clock(clock: type[datetime] | None) -> None:
+    """Let chat templates take their date from ``clock``, or with None from the system. The launcher's clock stays."""
+    if LAUNCHED not in os.environ:
+        vars(chat_template_utils)["datetime"] = clock or datetime
 
 
 def start_averages_at(trainer: Trainer, step: int) -> None:

@@ -17,4 +17,7 @@ def train(stock: Method, trainer: Trainer, /, *args: object, **kwargs: object) -
         callback = GradientMailCallback()
         callback.attach(trainer)
         stock = callback._abort_on_exception(stock)  # attaching covers only later calls
+    for one in list(trainer.callback_handler.callbacks):
+        if isinstance(one, GradientMailCallback):
+            one.attach(trainer)  # after add_callback, it would do that too late to adapt the accumulation
     return stock(trainer, *args, **kwargs)

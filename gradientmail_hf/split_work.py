@@ -5,20 +5,28 @@ each step of this node, as if that were a whole epoch. For the steps of other no
 hooks, the evaluations and the saves run.
 """
 
-from collections.abc import Iterable, Mapping, Sized
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import cast
 
 from torch import Tensor
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan, Saving, Training
-from gradientmail_core.plugin.torch import TorchAccess, TrainerSchedules, count_dataset, find_ranks, open_loader
-from gradientmail_hf.data import steps_per_epoch
+from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan, Saving, Training, replacing
+from gradientmail_core.plugin.torch import (
+    TorchAccess,
+    TrainerSchedules,
+    check_schedules,
+    count_dataset,
+    find_ranks,
+    open_loader,
+)
 from gradientmail_hf.evaluations import TrainerEvaluator
 from gradientmail_hf.internals import Method, evaluate_and_save, get_loss_sum, load_random_state, start_averages_at
 from gradientmail_hf.late_join import find_stepped_schedulers, skip_schedules
 from gradientmail_hf.script_hooks import ScriptHooks, find_unknown
+from gradientmail_hf.step_fit import find_shapes
 
 
 class TrainerJob(JobLoop):
@@ -30,8 +38,9 @@ class TrainerJob(JobLoop):
         self._loader = loader = cast("Iterable[object]", parts["train_dataloader"])
         self._trainer, self._parts, self._access, self._training = trainer, parts, access, training
         state, stepped = trainer.state, partial(find_stepped_schedulers, trainer)
-        epoch_steps = steps_per_epoch(loader, trainer.args.gradient_accumulation_steps)
-        self._job = Job(state.max_steps, epoch_steps or 0, count_dataset(loader))
+        self._shape, self._first = find_shapes(trainer, loader)
+        self._job = Job(state.max_steps, self._shape.epoch_steps, count_dataset(loader))
+        self._long_step = ExitStack()
         self._schedules = TrainerSchedules(stepped, partial(skip_schedules, trainer), state.global_step)
         self.hooks = ScriptHooks(trainer, access.tell)
         self.is_following = False
@@ -43,10 +52,11 @@ class TrainerJob(JobLoop):
         args, state = self._trainer.args, self._trainer.state
         source = open_loader(
             self._loader,
-            batches=len(cast(Sized, self._loader)) if self._job.epoch_steps else None,
+            batches=self._shape.epoch_batches or None,
             accumulate=args.gradient_accumulation_steps,
             steps=self._job.steps,
             ranks=find_ranks(args.world_size),
+            shapes=(self._shape, self._first),
         )
         intervals = [*_find_intervals(args, state), AwaitedSteps(is_awaited=self.hooks.missed.is_awaited)]
         every = {"steps": state.save_steps, "epoch": self._job.epoch_steps}.get(args.save_strategy, 0)
@@ -56,6 +66,8 @@ class TrainerJob(JobLoop):
     def adopt(self) -> None:
         self._job = self.shared.job  # with packing, the first node may have a few steps more or fewer
         self._trainer.state.max_steps = self._job.steps
+        self._first = self.shared.data.shape or self._first
+        check_schedules(self.shared, self._shape, find_stepped_schedulers(self._trainer))
         self.evaluator = TrainerEvaluator(self._trainer, self, self._access)
 
     def begin(self) -> None:
@@ -73,6 +85,7 @@ class TrainerJob(JobLoop):
         return find_unknown(self._trainer)
 
     def close(self) -> None:
+        self._long_step.close()
         self.hooks.release()
         super().close()
 
@@ -131,7 +144,9 @@ class TrainerJob(JobLoop):
             self.hooks.throw_switches(self._parts)
         while self._training.wait_for_step():
             if not self.shared.is_behind:
-                return self._begin_step()
+                if batches := self._begin_step():
+                    return batches
+                continue
             self._follow_step()
             if self.is_at_epoch_end:
                 return []
@@ -142,6 +157,10 @@ class TrainerJob(JobLoop):
 
     def _begin_step(self) -> list[object]:
         self._before, batches = self.shared.position, list(self.shared.begin_step().batches)
+        if not batches:
+            return []
+        if len(batches) > self._shape.accumulate:  # it has the batches that a short epoch has left over
+            self._long_step.enter_context(replacing(self._trainer.args, gradient_accumulation_steps=len(batches)))
         self._schedules.begin_step(self.shared.position)
         self._move_counters(self.shared.position - 1)
         self.is_following, self._loss = False, -get_loss_sum(self._trainer)
@@ -161,6 +180,7 @@ class TrainerJob(JobLoop):
         evaluate_and_save(trainer, self.evaluator.ignored_keys)
 
     def finish_step(self) -> None:
+        self._long_step.close()
         self._loss = self._loss + get_loss_sum(self._trainer)
         self._move_counters(self.shared.position)  # the Trainer has taken the step for a whole epoch
         if self.shared.position == self._before:
@@ -194,8 +214,8 @@ class TrainerJob(JobLoop):
 
     def _move_counters(self, position: int) -> None:
         state, length = self._trainer.state, self._job.epoch_steps or self._job.steps
-        accumulate, (epoch, steps) = self._trainer.args.gradient_accumulation_steps, divmod(position, length)
-        lacking = -len(cast(Sized, self._loader)) % accumulate if self._job.epoch_steps else 0  # in its last step
+        accumulate, (epoch, steps) = self._first.accumulate, divmod(position, length)
+        lacking = -self._first.epoch_batches % accumulate  # in its last step
         state.global_step, state.epoch = position, epoch + steps * accumulate / (length * accumulate - lacking)
 
 

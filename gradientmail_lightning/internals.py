@@ -34,6 +34,7 @@ _NAMES: Final = (
     "fit_loop._combined_loader",
     "fit_loop._data_fetcher",
     "fit_loop.epoch_loop._batches_that_stepped",
+    "fit_loop.epoch_loop._should_check_val_fx",
     "fit_loop.epoch_loop._should_accumulate",
     "fit_loop.epoch_loop.automatic_optimization._make_zero_grad_fn",
     "fit_loop.epoch_loop.automatic_optimization._on_before_zero_grad",
@@ -146,6 +147,17 @@ def check_workers(trainer: "Trainer", loader: object) -> None:
 def takes_iterator(trainer: "Trainer") -> bool:
     """Return whether ``training_step`` fetches its batches itself."""
     return is_a(_get_fetcher(trainer), "_DataLoaderIterDataFetcher")
+
+
+def validating_if(trainer: "Trainer", is_due: Callable[[], bool]) -> AbstractContextManager[None]:
+    """Return a context in which ``is_due`` stands for ``val_check_interval``."""
+    stock = trainer.fit_loop.epoch_loop._should_check_val_fx
+
+    def should_validate(fetcher: Any) -> bool:
+        with replacing(trainer, val_check_batch=1 if is_due() else sys.maxsize):
+            return stock(fetcher)
+
+    return replacing(trainer.fit_loop.epoch_loop, _should_check_val_fx=should_validate)
 
 
 def set_accumulation(trainer: "Trainer", is_first: Callable[[], bool], has_more: Callable[[], bool]) -> None:

@@ -16,6 +16,7 @@ from gradientmail_core.plugin.torch import (
     ScriptSchedules,
     TorchAccess,
     TrainerSchedules,
+    check_schedules,
     count_dataset,
     find_ranks,
     is_a,
@@ -26,6 +27,7 @@ from gradientmail_lightning.decisions import TrainerDecisions
 from gradientmail_lightning.evaluations import TrainerEvaluator
 from gradientmail_lightning.late_join import step_scheduler
 from gradientmail_lightning.script_hooks import START, ScriptHooks, find_own, find_unknown
+from gradientmail_lightning.step_fit import TrainerFit
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -37,9 +39,9 @@ class JobLoader:
     It always has a length, because Lightning would otherwise fetch a batch before the run is joined.
     """
 
-    def __init__(self, loader: Iterable[object], trainer: "Trainer") -> None:
+    def __init__(self, loader: Iterable[object], trainer: "Trainer", fit: TrainerFit | None) -> None:
         internals.check_workers(trainer, loader)
-        self.loader = loader
+        self.loader, self.fit = loader, fit
         self.job_batches: Iterator[object] | None = None
         if hasattr(loader, "state_dict") and not is_a(loader, "DataLoader"):  # of that, only a copy may be read
             self.state_dict, self.load_state_dict = loader.state_dict, lambda _: None
@@ -54,6 +56,8 @@ class JobLoader:
                 ) from None
             whole = trainer.max_steps * trainer.accumulate_grad_batches
             self.length = int(trainer.limit_train_batches) if self.has_epochs else whole
+        if fit is not None:
+            self.length = fit.adapt(loader, self.length if self.has_epochs else None)
 
     def __getattr__(self, name: str) -> object:
         # The run knows which batches are left, so the loader's own position isn't restored.
@@ -92,6 +96,9 @@ class TrainerJob(JobLoop):
         self._access, self._training, self._validation_state = access, training, validation_state
         self.hooks = ScriptHooks(trainer, access.tell)
         self._trainer, self._loop, self._loader = trainer, trainer.fit_loop.epoch_loop, _find_loader(trainer)
+        self._shapes = (fit.own, fit.job) if (fit := self._loader.fit) else None
+        if fit is not None:
+            fit.until_loaded.close()
         self._is_automatic = trainer.lightning_module.automatic_optimization
         self._optimizer_steps = internals.count_optimizers(trainer)
         self._batches, self._accumulate = int(trainer.num_training_batches), trainer.accumulate_grad_batches
@@ -126,6 +133,7 @@ class TrainerJob(JobLoop):
             steps=self._job.steps,
             ranks=find_ranks(self._trainer.world_size),
             reads_ahead=False,
+            shapes=self._shapes,
         )
         return JobPlan(self._job, source, self._find_intervals(), self._position, saving=self._find_saving())
 
@@ -135,8 +143,26 @@ class TrainerJob(JobLoop):
             self._batches = self._loader.length = self._epoch_steps * self._accumulate
             internals.set_epoch_length(self._trainer, self._batches)
         self.decisions.steps, every = self._job.steps, self._trainer.val_check_batch
-        self._validation_batches = int(every or 0) if self._trainer.enable_validation and every != math.inf else 0
+        every = int(every or 0) if self._trainer.enable_validation and every != math.inf else 0
+        self._validation = [every, self._accumulate, self._batches]
+        if (fit := self._loader.fit) is not None and (first := self.shared.data.shape) is not None:
+            self._shapes = fit.own, first
+            check_schedules(self.shared, fit.own, self._list_schedulers())
+            fit.adapt_schedulers()
+            if every and every != self._batches:
+                self._follow_validations(fit, is_first=fit.own == first)
         self.evaluator = TrainerEvaluator(self._trainer, self, self._access, self.decisions, self._find_validation)
+
+    def _follow_validations(self, fit: TrainerFit, *, is_first: bool) -> None:
+        """Validate in the same steps as the first machine. With other batches, Lightning would round differently."""
+        own = self._validation if fit.own == fit.job else fit.describe_validation()
+        match self.shared.data.agree(f"validation-{self._job.steps}", own):
+            case [int(every), int(accumulate), int(batches)] if min(every, accumulate) > 0 <= batches and not is_first:
+                self._validation = [every, accumulate, batches or self._epoch_steps * accumulate]
+                self._attached.enter_context(internals.validating_if(self._trainer, self._is_validation_due))
+
+    def _is_validation_due(self) -> bool:
+        return not self.batches_left and self._find_validation(self._position) == self._position
 
     def begin(self) -> None:
         """Move the trainer to where the job is. If other nodes hold all remaining steps, wait for them."""
@@ -249,7 +275,8 @@ class TrainerJob(JobLoop):
                 self.shared.position += 1
                 yield from self._follow_batches(self._begin_step(), 0)
                 continue
-            step = self.shared.begin_step()
+            if not (step := self.shared.begin_step()).count:
+                continue
             usual = self._begin_step()
             if self.shared.data.has_jumped and self._last_batch is not None:  # an epoch's short step can come anywhere
                 yield from self._follow_batches(usual, step.count)
@@ -328,17 +355,17 @@ class TrainerJob(JobLoop):
 
     def _find_validation(self, step: int) -> int:
         """Return the last step up to ``step`` in which the trainer validates; 0 if none, or if it goes by the clock."""
-        every, epochs = self._validation_batches, self._trainer.check_val_every_n_epoch
+        (every, accumulate, length), epochs = self._validation, self._trainer.check_val_every_n_epoch
         if not every:
             return 0
-        epoch, batches = step // self._epoch_steps, step % self._epoch_steps * self._accumulate
+        epoch, batches = step // self._epoch_steps, step % self._epoch_steps * accumulate
         if epochs is None:  # the batches are counted across epochs
-            epoch, batches = divmod((epoch * self._batches + batches) // every * every, self._batches)
+            epoch, batches = divmod((epoch * length + batches) // every * every, length)
         elif batches < every or (epoch + 1) % epochs:
-            epoch, batches = epoch // epochs * epochs - 1, self._batches // every * every
+            epoch, batches = epoch // epochs * epochs - 1, length // every * every
         else:
             batches -= batches % every
-        return max(epoch * self._epoch_steps + math.ceil(batches / self._accumulate), 0)
+        return max(epoch * self._epoch_steps + math.ceil(batches / accumulate), 0)
 
     def _find_saving(self) -> Saving:
         callbacks = self._trainer.checkpoint_callbacks

@@ -48,6 +48,7 @@ from gradientmail_lightning.remote_checkpoint_contents import RestoreMixin, Trai
 from gradientmail_lightning.script_hooks import watching_state
 from gradientmail_lightning.shared_datasets import SharedDatasets
 from gradientmail_lightning.split_work import JobLoader, TrainerJob
+from gradientmail_lightning.step_fit import TrainerFit
 
 if TYPE_CHECKING:
     from lightning.pytorch import LightningModule, Trainer
@@ -137,6 +138,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
 
         self._training = plugin.Training(self)
         self._adapter: TorchModel | None = None
+        self._fit: TrainerFit | None = None
         self._is_moved = False
         self._skipped_batches = 0
         self._searches_rate = self._joins_late = False
@@ -192,6 +194,14 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             self._optimizer_stepped = True  # can't tell whether it was skipped
         return result
 
+    def setup(self, trainer: "Trainer") -> None:
+        """The stock setup, which creates the schedulers. Before that, the trainer gets the steps of its job."""
+        has_hooks = any(isinstance(callback, self._hooks_class) for callback in trainer.callbacks)  # type: ignore[attr-defined]  # set later
+        if self.split_work and trainer.state.fn == "fit" and has_hooks and not trainer.fast_dev_run:  # type: ignore[attr-defined]  # set later
+            self._fit = TrainerFit(trainer, self, self.replica[1])
+            self._fit.load_early()
+        super().setup(trainer)
+
     def on_train_start(self) -> None:
         """The stock hook, which follows those of the callbacks and the module."""
         super().on_train_start()
@@ -216,7 +226,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         if trainer is None or not trainer.training:
             return loader
         if self.split_work:
-            return JobLoader(cast("Iterable[object]", loader), trainer)
+            return JobLoader(cast("Iterable[object]", loader), trainer, self._fit)
         is_shared = isinstance(getattr(loader, "dataset", None), SharedQueueDataset)
         if self.own_order and not is_shared and not trainer.overfit_batches:  # type: ignore[attr-defined]  # set later
             loader = self._shuffled_loaders.add(loader, trainer.current_epoch)
@@ -265,6 +275,9 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
     def teardown(self) -> None:
         """Leave the run if that hasn't happened yet, then the stock teardown."""
         self.abort_run("the strategy was torn down")
+        if self._fit is not None:
+            self._fit.undo.close()
+            self._fit = None
         for hook in self._step_hooks:
             hook.remove()
         super().teardown()
@@ -296,7 +309,8 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             )
         if self.split_work:
             internals.hide_stand_ins(trainer, JobLoader)
-            self._join_run(trainer)
+            with self._fit.joining() if self._fit is not None else ExitStack():
+                self._join_run(trainer)
             return self._warn_about_found_rate()
         if self._joins_late:
             if self._share_order(trainer):

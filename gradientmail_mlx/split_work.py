@@ -4,9 +4,10 @@ import itertools
 from collections.abc import Callable, Iterator, Sequence, Sized
 from typing import Any, cast
 
+import mlx.core as mx
 from mlx_lm.tuner import trainer as stock
 
-from gradientmail_core.plugin import Interval, Job, JobLoop, JobPlan, Ranks, Saving, StreamSource, Training
+from gradientmail_core.plugin import Interval, Job, JobLoop, JobPlan, Ranks, Saving, StepShape, StreamSource, Training
 from gradientmail_mlx.data import Batch
 from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Report, Schedules, copy_train
@@ -42,9 +43,16 @@ class TrainerJob(JobLoop):
     def describe(self) -> JobPlan:
         args, accumulate = self._args, self._accumulate
         intervals = args.steps_per_report, args.steps_per_eval, args.steps_per_save
+        # mlx-lm divides each batch among its processes, so their number changes only what one of them sees.
+        is_whole = mx.distributed.init().size() == 1
+        source = StreamSource(
+            self._open_pass, accumulate, Ranks(), span_passes=True, dataset=self._dataset, compares_batches=is_whole
+        )
+        shape = StepShape(1, args.batch_size, accumulate)
+        source.shapes = shape, shape
         return JobPlan(
             Job(args.iters // accumulate, 0, len(self._dataset)),
-            StreamSource(self._open_pass, accumulate, Ranks(), span_passes=True, dataset=self._dataset),
+            source,
             [Interval(every / accumulate) for every in intervals],
             is_restored=self.is_restored,
             saving=Saving((Interval(args.steps_per_save / accumulate),)),

@@ -102,9 +102,9 @@ def train(
             close_timeout=close_timeout is not None,
             callbacks=callbacks is not None,
         )
-    options = DataOptions(iterate_batches, tokens, max_batch_size, own_order, evaluate)
+    options = DataOptions(iterate_batches, tokens, max_batch_size, getattr(run, "own_order", own_order), evaluate)
     adapter = (
-        MlxModel(model, buffers=buffers or plugin.DEFAULT_BUFFERS) if session is None else model_of(session, model)
+        MlxModel(model, buffers=run.buffers or plugin.DEFAULT_BUFFERS) if session is None else model_of(session, model)
     )
     adapter.track_optimizer(optimizer)
     training, access, job = plugin.Training(run), MlxAccess(adapter, optimizer, args, run), None

@@ -478,6 +478,17 @@ class IdenticalData:
 
 
 @dataclass(frozen=True, slots=True)
+class StepAgreed:
+    """What a step of the shared ``job`` consists of, and this machine's ``own`` numbers if they are others."""
+
+    job: str
+    own: str
+
+    def __str__(self) -> str:
+        return f"a step of the job has {self.job}" + (f"; this machine makes it as {self.own}" if self.own else "")
+
+
+@dataclass(frozen=True, slots=True)
 class WorkRepeated:
     """Several nodes train, and each makes all the steps of its script. Emitted at the first merge that they share."""
 
@@ -990,6 +1001,7 @@ Event: TypeAlias = (
     | BudgetLimitsMerges
     | BudgetTooSmall
     | IdenticalData
+    | StepAgreed
     | WorkRepeated
     | NodeFaulty
     | UpdateUnchecked
@@ -1072,6 +1084,7 @@ def event_level(event: Event) -> int:
             | NodeGone()
             | SyncerRoleChanged()
             | BatchShareChanged()
+            | StepAgreed()
             | WorkRepeated()
             | JobStepsFreed()
             | JobStopped()

@@ -3,14 +3,26 @@
 import copy
 import math
 import warnings
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from fractions import Fraction
+from typing import Any
 
 from torch import GradScaler, Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from gradientmail_core.adapters.instances import find_instances
 from gradientmail_core.adapters.torch_deepspeed import EngineSchedule, Untyped, find_engines
+
+
+def describe_lengths(schedulers: Iterable[Any]) -> list[int]:
+    """Return the settings of PyTorch's and Hugging Face's schedulers that count steps."""
+    names = ("T_max", "T_0", "total_steps", "total_iters", "step_size", "num_training_steps", "num_warmup_steps")
+    lengths: list[int] = []
+    for one in schedulers:
+        settings = [vars(one), *(getattr(rule, "keywords", {}) for rule in getattr(one, "lr_lambdas", ())[:1])]
+        lengths += [part[name] for part in settings for name in names if type(part.get(name)) is int]
+        lengths += describe_lengths(getattr(one, "_schedulers", ()))
+    return lengths
 
 
 class SavedSchedule:

@@ -32,8 +32,8 @@ def check_continues(found: Job, job: Job, url: str, *, is_trained: bool) -> None
     if not is_longer or is_trained:
         raise RunMismatch(
             f"This script trains {job}, but the run at {url} shares {found}.",
-            "Use the same data, length of training and total batch size (with all GPUs and accumulation) on every "
-            f"machine. For a new run, use another mailbox, for example {suggest_url(url)}.",
+            "Use the same data, length of training and samples in a step on every machine."
+            f" For a new run, use another mailbox, for example {suggest_url(url)}.",
         )
 
 

@@ -20,6 +20,7 @@ from gradientmail_core.plugin.attributes import do_nothing, replacing
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions, check_data_options
 from gradientmail_core.plugin.stages import TrainerStages
+from gradientmail_core.plugin.step_fit import StepFit
 from gradientmail_core.plugin.step_hooks import StepHooks, overrides
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess, check_internals
 from gradientmail_core.plugin.training import Training
@@ -29,9 +30,11 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOU
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.protocol.saved_state import Array
+from gradientmail_core.protocol.step_shape import StepShape, refuse_step
 from gradientmail_core.session.deprecated import accept_old_arguments, rename_flags
 from gradientmail_core.session.download_without_joining import CommittedModel, download_remote_checkpoint
 from gradientmail_core.session.environment_variables import (
+    LAUNCHED,
     SettingValue,
     algorithm_from_env,
     algorithm_from_settings,
@@ -41,6 +44,7 @@ from gradientmail_core.session.environment_variables import (
 )
 from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.session.evaluator import Evaluator, Outcome, copy_metrics
+from gradientmail_core.session.first_day import make_clock
 from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
 from gradientmail_core.session.migration.translation import translate_progress
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken

@@ -3,7 +3,7 @@
 import logging
 import os
 from collections.abc import Mapping
-from typing import Any, get_args
+from typing import Any, cast, get_args
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.checks import check_splitting
@@ -18,6 +18,7 @@ from gradientmail_core.session.environment_variables import (
     mailbox_from_env,
     resolve_role,
     resolve_split_work,
+    resolve_switch,
 )
 from gradientmail_core.session.evaluation_weights import EvaluationMode
 from gradientmail_core.session.remote_checkpoint import Checkpointable, resolve_checkpoint_interval
@@ -102,10 +103,10 @@ class TrainerOptions:
             check_splitting(self.algorithm, self.role)
         every = given["remote_checkpoint_every"]
         self.remote_checkpoint_every = resolve_checkpoint_interval(every, self.fixed_name, os.environ)
-        self.buffers: BufferMode | None = given["buffers"]
-        self.own_order: bool = given["own_order"]
+        self.buffers: BufferMode | None = given["buffers"] or cast(Any, read_variable(ENV_PREFIX + "BUFFERS"))
+        self.own_order: bool = resolve_switch("own_order", given["own_order"], os.environ)
         self.max_batch_size: int | None = given["max_batch_size"]
-        self.follows_run: bool = given.get("follow_run", True)
+        self.follows_run: bool = resolve_switch("follow_run", given.get("follow_run", True), os.environ)
         self.evaluates_committed = self.evaluate == "global"
         self._secret, self._encrypt, self._callbacks = given["secret"], given["encrypt"], given["callbacks"]
         self._has_stopped_saving = False

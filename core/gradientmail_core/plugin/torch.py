@@ -1,19 +1,26 @@
 """What the core offers to plugins for PyTorch."""
 
-from collections.abc import Callable, Iterator, MutableMapping
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
+from gradientmail_core.adapters.data_loading.dealt_stream import WHOLE_DATASET
 from gradientmail_core.adapters.data_loading.shared_queue_dataset import (
     SharedQueueDataset,
     is_shuffled,
     slice_for_process,
     with_shared_samples,
 )
-from gradientmail_core.adapters.data_loading.split_work_loader_order import count_dataset, find_ranks, open_loader
+from gradientmail_core.adapters.data_loading.split_work_loader_order import (
+    PACKING_SPREAD,
+    count_dataset,
+    describe_loader,
+    find_ranks,
+    open_loader,
+)
 from gradientmail_core.adapters.data_loading.torch_batches import measure_batch
 from gradientmail_core.adapters.data_loading.torch_elastic_batches import (
     BatchSizeFn,
@@ -50,13 +57,16 @@ from gradientmail_core.adapters.torch_checkpoint import (
 )
 from gradientmail_core.adapters.torch_deepspeed import Untyped
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
-from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules
+from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules, describe_lengths
 from gradientmail_core.adapters.torch_moving_averages import AverageWatch
 from gradientmail_core.adapters.torch_parameter_names import is_a
+from gradientmail_core.errors import RunMismatch
 from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
+from gradientmail_core.protocol.step_shape import StepShape
 from gradientmail_core.session.evaluator import Evaluator
+from gradientmail_core.session.shared_job import SharedJob
 from gradientmail_core.session.stages.earlier_trainings import Samples
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS
 
@@ -153,3 +163,19 @@ class TorchEvaluator(Evaluator):
         with replacing(self, is_running=True), ExitStack() as stack:
             stack.enter_context(replacing(owner, **{step: first_step}))
             yield
+
+
+def check_schedules(shared: SharedJob, own: StepShape, schedulers: Iterable[object]) -> None:
+    """Raise :class:`RunMismatch` if the script has computed another schedule from this machine's devices."""
+    if shared.data.shape is None or not (lengths := describe_lengths(schedulers)):
+        return
+    match shared.data.agree(f"schedule-{shared.job.steps}", [own.processes, lengths]):
+        case [int(processes), list(first)] if processes != own.processes:
+            for here, there in zip(lengths, first, strict=False):
+                if isinstance(there, int) and abs(here - there) > 1 + PACKING_SPREAD * here:
+                    raise RunMismatch(
+                        f"The learning rate schedule counts {here:,} steps with this machine's {own.processes} "
+                        f"process(es), and {there:,} with the first machine's {processes}.",
+                        "Compute it without the number of GPUs: from Lightning's estimated_stepping_batches, or with a "
+                        f"ratio for the Trainer's warmup. Or start this machine with {own}.",
+                    )

@@ -1,6 +1,7 @@
 """One session for several processes that train replicas of a model."""
 
 import logging
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, NoReturn, Self, SupportsFloat, TypeVar, cast
@@ -10,6 +11,7 @@ from gradientmail_core.adapters.data_loading.order_per_node import OwnOrder
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, GradientMailError, SessionClosed, SessionFailed
 from gradientmail_core.session.argument_checks import parse_sample_count
+from gradientmail_core.session.environment_variables import resolve_switch
 from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.stages.notebook_reruns import replace_earlier_sessions
@@ -53,7 +55,7 @@ class DistributedSession(Session):
 
         self._processes = TorchProcesses.of(model)
         self._node = NodeSession(self._processes, lambda mirrored: Session(mirrored, own_order=False, **options))
-        self._own_order, self._order = own_order, OwnOrder()
+        self._own_order, self._order = resolve_switch("own_order", own_order, os.environ), OwnOrder()
         self._saved_state: Mapping[str, object] = {}
         self._shared: dict[str, Any] = {}
         self._was_joined = self._has_warned = False

@@ -187,10 +187,12 @@ def open_read_only(
     node: str,
     callbacks: Sequence[Callback] = (log_event,),
     secret: str | os.PathLike[str] | None = None,
+    *,
+    encrypt: bool = False,
 ) -> Iterator[tuple[BackgroundLoop, Host]]:
     """Provide an event loop, and a host that reads ``store`` under the name ``node``. Closes ``store`` at the end."""
     loop, clock, emit = BackgroundLoop(), SystemClock(), combine_callbacks(callbacks)
-    store = follow_conversion(protect_mailbox(store, secret, clock, emit))
+    store = follow_conversion(protect_mailbox(store, secret, clock, emit, encrypt=encrypt))
     mailbox = RetryingMailbox(
         store, clock, random.Random(0), emit, RetryPolicy(connect_timeout=CONNECT_SECONDS), find_access(store.url)
     )

@@ -18,6 +18,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.mailbox.urls import clean_address, find_scheme, parse_file_url
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.units import parse_budget, parse_count, parse_seconds
 from gradientmail_core.user_text import ENV_PREFIX, clean_text, read_variable
@@ -52,8 +53,15 @@ _ENV_ARGUMENTS: Final = (
     "min_nodes",
     "encrypt",
     "evaluate",
+    "own_order",
+    "buffers",
+    "follow_run",
+    "lease_timeout",
 )
-SHARED_VARIABLES: Final = tuple(ENV_PREFIX + name.upper() for name in (*_ENV_FIELDS, "syncer", "min_nodes", "evaluate"))
+SHARED_VARIABLES: Final = tuple(
+    ENV_PREFIX + name.upper()
+    for name in (*_ENV_FIELDS, "syncer", "min_nodes", "evaluate", "own_order", "buffers", "follow_run")
+)
 """What a further machine should set as this one does."""
 LAUNCHED: Final = "_GRADIENTMAIL_RUN"
 """Set in the processes under ``gradientmail run``."""
@@ -102,6 +110,28 @@ def read_switch(name: str, environment: Mapping[str, str]) -> bool:
     if word not in ("1", "true", "yes", "on", "0", "false", "no", "off", ""):
         raise ConfigurationError(f"{name} is {text!r}.", "Set it to 1 or 0.")
     return word in ("1", "true", "yes", "on")
+
+
+def resolve_switch(setting: str, is_on: bool, environment: Mapping[str, str]) -> bool:
+    """Return a ``setting`` that is on by default. Both the program and the environment can turn it off."""
+    name = ENV_PREFIX + setting.upper()
+    return is_on and (not read_variable(name, environment) or read_switch(name, environment))
+
+
+def resolve_lease_timeout(seconds: float, environment: Mapping[str, str]) -> float:
+    """Return ``seconds``, or the environment's time if that is the default."""
+    text = read_variable(name := ENV_PREFIX + "LEASE_TIMEOUT", environment)
+    return parse_seconds(text, name) if text and seconds == LEASE_TIMEOUT else seconds
+
+
+def add_launched_arguments(given: Mapping[str, object], environment: Mapping[str, str]) -> dict[str, object]:
+    """Return a session's arguments under ``gradientmail run``, whose flags set those that the script leaves out."""
+    flags: dict[str, object] = {
+        name: read_variable(ENV_PREFIX + name.upper(), environment) for name in ("node", "role", "syncer")
+    }
+    if "algorithm" not in given:
+        flags["algorithm"] = algorithm_from_env(environment)
+    return {**{name: value for name, value in flags.items() if value is not None}, **given}
 
 
 def algorithm_from_env(environment: Mapping[str, str]) -> DiLoCo:
@@ -201,6 +231,8 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
     """Return whether a session that has ``used`` as its ``setting`` follows the variable."""
     match setting:
         case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway" | "encrypt" | "evaluate":
+            return True
+        case "own_order" | "buffers" | "follow_run" | "lease_timeout":
             return True
         case "grace":  # an argument of the program replaces it
             return used is None

@@ -4,6 +4,7 @@ import itertools
 import json
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import asdict
 from typing import Any, cast
 
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource, Json, Progress, StepBatches
@@ -13,17 +14,28 @@ from gradientmail_core.adapters.data_loading.random_states import (
     list_python_generators,
 )
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch
+from gradientmail_core.events import StepAgreed
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.job.shard_division import Readers
 from gradientmail_core.job.shard_log import STEPS_AHEAD, ShardLog
 from gradientmail_core.job.share import JobShare
 from gradientmail_core.polling import PAID
-from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.create_once import bounded_get
+from gradientmail_core.protocol.job_records import Job, assignment_key
 from gradientmail_core.protocol.order_records import agree_on_bytes
+from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.protocol.shard_records import Dealt, Request, Span
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+from gradientmail_core.protocol.step_shape import STEP, StepShape, check_step
 from gradientmail_core.session.training_thread import Waiting
+
+
+async def has_older_job(host: Host) -> bool:
+    """Return whether the run's job began in a release that didn't store its step."""
+    has_job = await bounded_get(host.mailbox, assignment_key(0), MAX_RECORD_BYTES) is not None
+    return has_job and not await agree_on_bytes(host.mailbox, host.clock, STEP, b"")
 
 
 class NodeData:
@@ -45,6 +57,12 @@ class NodeData:
     def agree(self, name: str, proposal: bytes, *, compresses: bool = True) -> bytes:
         work = agree_on_bytes(self._host.mailbox, self._host.clock, name, proposal, compresses=compresses)
         return cast(bytes, self._wait_for(work))
+
+    def has_older_job(self) -> bool:
+        return bool(self._wait_for(has_older_job(self._host)))
+
+    def report_step(self, own: StepShape, first: StepShape) -> None:
+        self._host.emit(StepAgreed(str(first), "" if own == first else str(own)))
 
     def look_up(self, name: str, *, waits: bool) -> str:
         if waits:
@@ -102,6 +120,8 @@ class JobData:
     ) -> None:
         self._on_leader, self._source, self._upcoming, self._next_step = on_leader, source, upcoming, position
         self.compares_data = own_order
+        self.shape: StepShape | None = None
+        """The step of the job's first machine, if that is known."""
         self.has_jumped = self._has_caught_up = False
         self._model_noise = ExitStack()
         self.noise: AbstractContextManager[None] = nullcontext()
@@ -109,7 +129,18 @@ class JobData:
 
     def check(self, described: Job) -> Job:
         """Return the job to take part in. Raises :class:`RunMismatch` if the run has other data."""
+        if self._source.shapes is not None and not self._on_leader(NodeData.has_older_job):
+            own, proposed = self._source.shapes
+            first = StepShape.parse(self.agree(STEP, asdict(proposed)))
+            if self.compares_data or described.samples:
+                check_step(own, first)
+            self._source, self.shape = self._source.follow(first, self), first
+            self._on_leader(lambda node: node.report_step(own, first))
         return self._source.check(described, self)
+
+    @property
+    def depth(self) -> int:
+        return self._source.depth
 
     def catch_up(self) -> None:
         """Call this before the node claims steps."""
@@ -121,10 +152,13 @@ class JobData:
         self.finish_step()
         self.has_jumped |= step != self._next_step
         self._next_step = step + 1
-        read = self._source.read(step, self)
+        read = None if self._source.loads_in_step else self._source.read(step, self)
         if self.has_jumped and self.compares_data:
             self._model_noise.enter_context(OwnRandomState(list_model_generators(), step))
             self.noise = OwnRandomState(list_python_generators(), step)
+        if read is None:
+            with self.noise:
+                read = self._source.read(step, self)
         return StepBatches(read.count, (self._read_batch(read.batches) for _ in range(read.count)))
 
     def finish_step(self) -> None:

@@ -9,6 +9,7 @@ from gradientmail_core.job.position import Interval
 from gradientmail_core.protocol.decision_log import Monitor, Result
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session.evaluator import Evaluator, Outcome, copy_metrics
+from gradientmail_core.user_text import ENV_PREFIX, read_variable
 
 Evaluate: TypeAlias = Callable[[], SupportsFloat | Mapping[str, object]]
 OnResult: TypeAlias = Callable[[int, dict[str, Any]], object]
@@ -39,6 +40,7 @@ class LoopEvaluator(Evaluator):
         if mode not in ("min", "max"):
             raise ConfigurationError(f"mode is {mode!r}.", "Use 'min' or 'max'.")
         self._module, self._function, self._on_result = module, function, on_result
+        self.mode = (read_variable(ENV_PREFIX + "EVALUATE") or self.mode).lower()
         self._monitors = () if monitor is None else (Monitor(monitor, mode == "max"),)
         self.shown_step: int | None = None
         """The step whose model is being evaluated."""

@@ -46,8 +46,10 @@ from gradientmail_core.session.environment_variables import (
     find_ignored_variables,
     find_overridden_run,
     read_switch,
+    resolve_lease_timeout,
     resolve_min_nodes,
     resolve_split_work,
+    resolve_switch,
 )
 from gradientmail_core.session.evaluation_weights import hold_merged_model
 from gradientmail_core.session.event_counts import SessionStatistics
@@ -169,6 +171,7 @@ class Session:
         secret: str | os.PathLike[str] | None = None,
         encrypt: bool = False,
     ) -> None:
+        lease_timeout = resolve_lease_timeout(lease_timeout, os.environ)
         check_numbers(min_nodes, lease_timeout, progress_timeout, close_timeout=close_timeout, ranks=ranks)
         min_nodes = resolve_min_nodes(min_nodes, os.environ)
         encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
@@ -220,7 +223,7 @@ class Session:
         )
         self._parts = Parts(self._model, algorithm, self._host, self._engine, meter, statistics, is_invited)
         self._resuming = Resuming(self._parts, checkpointer, self.state_dict)
-        self._own_order, self._order = own_order, OwnOrder()
+        self._own_order, self._order = resolve_switch("own_order", own_order, os.environ), OwnOrder()
         self._new_model = NewModelGuard(self._model, node)
         self._same_batches: SameBatches | None = None
         self._ranks = ranks

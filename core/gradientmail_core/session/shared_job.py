@@ -67,7 +67,7 @@ class SharedJob:
         self.position = self._reached = 0
         self._follows = self.has_trained = False
         self._ask(lambda leader: leader.open(job, earlier, position, intervals))
-        on_leader(lambda leader: leader.share.expect_prefetching(source.depth))
+        on_leader(lambda leader: leader.share.expect_prefetching(self.data.depth))
 
     def follow(self, position: int, *, has_trained: bool, is_founder: bool) -> None:
         """From its first step on, let the trainer pass through all steps. Its counter is at ``position``."""
@@ -104,11 +104,21 @@ class SharedJob:
         return Work.FOLLOW
 
     def begin_step(self) -> StepBatches:
-        """Return the batches of the next step, and move ``position`` to its end."""
+        """Return the batches of the next step, and move ``position`` to its end.
+
+        A step without batches ends at once. For the trainer, it is like one of another node.
+        """
+        before = self.position, self.has_trained
         step = Step(*self._ask(SessionJob.begin_step))
         self.position, self.has_trained = step.position, True
         self.step_rates.begin_step(Scaling(*step.scaling))  # other processes get a list
-        return self.data.begin_step(step.number)
+        if not (batches := self.data.begin_step(step.number)).count:
+            self.finish_step()
+            if self.position == self.job.steps:  # a trainer leaves when it gets there
+                self.wait_for_step()
+            self.has_trained = before[1]
+            self.position = min(before[0], self.position) if self._follows and self.has_trained else self._reached
+        return batches
 
     def finish_step(self) -> None:
         """Note that the step has ended, and that the session has counted it unless the optimizer skipped it."""

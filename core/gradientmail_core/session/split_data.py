@@ -161,8 +161,13 @@ class SplitData(Generic[T]):
         if self._unfinished is not None:  # the loop has left the last epoch early
             self._finish_step()
         # Even an epoch that the other nodes have finished gets a step, because loops divide by their number of steps.
+        has_trained = False
         while shared.wait_for_step():
-            self._unfinished = shared.begin_step().batches
+            if not (step := shared.begin_step()).count:
+                if has_trained and not is_last and self._epoch * shared.job.epoch_steps <= shared.position < self.steps:
+                    return
+                continue
+            self._unfinished, has_trained = step.batches, True
             if self._schedules is not None:
                 self._schedules.begin_step(shared.position)
             try:

@@ -31,6 +31,7 @@ from gradientmail_core.events import (
     SessionSummary,
     SettingsAdopted,
     SnapshotRefused,
+    StepAgreed,
     SyncerRoleChanged,
     TooManyNodes,
     WorkRepeated,
@@ -125,6 +126,7 @@ class Reporter(Sink):
                 | NodeInterrupted()
                 | NodePreempted()
                 | HandoverTaken()
+                | StepAgreed()
                 | WorkRepeated()
                 | JobStepsFreed()
                 | JobStopped()

@@ -7,6 +7,7 @@ from typing import Protocol, TypeAlias, TypeVar
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.shard_records import Dealt, Request
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.step_shape import StepShape
 
 T = TypeVar("T")
 
@@ -30,7 +31,10 @@ class Ranks:
 
 @dataclass(frozen=True, slots=True)
 class StepBatches:
-    """The ``count`` batches of an optimizer step. They are loaded when they are read."""
+    """The ``count`` batches of an optimizer step. They are loaded when they are read.
+
+    There are none if a sampler has fewer batches than it has announced.
+    """
 
     count: int
     batches: Iterator[object]
@@ -88,6 +92,14 @@ class BatchSource:
 
     depth = 0
     """How many steps it draws beyond the one in training."""
+    shapes: tuple[StepShape, StepShape] | None = None
+    """This machine's step, and the one that it proposes for the job."""
+    loads_in_step = False
+    """Whether :meth:`read` loads only the step's own samples, and so needs the step's random numbers."""
+
+    def follow(self, first: StepShape, job: JobSteps) -> "BatchSource":
+        """Return the source that makes the steps of the job's ``first`` machine. Older jobs don't call this."""
+        return self
 
     def check(self, described: Job, job: JobSteps) -> Job:
         """Return the job to take part in. Raises :class:`RunMismatch` if the run has other data."""

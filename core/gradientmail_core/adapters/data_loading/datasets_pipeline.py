@@ -63,7 +63,7 @@ class Pipeline:
         self.shards = range(ranks.rank if ranks else 0, self.all_shards, ranks.world_size if ranks else 1)
         if len(self.shards) < 2:
             raise NotDivisible("it has only one shard")
-        self.has_fixed_shards = ranks is None
+        self.has_fixed_shards = ranks is None or ranks.world_size == 1
         """False if another epoch gives this process other shards."""
         self._reads_ahead = False
         self._has_tables = _name(self._source) == "ArrowExamplesIterable"
@@ -76,6 +76,11 @@ class Pipeline:
 
     def _check(self) -> None:
         if _name(self._source) not in _SOURCES:
+            version = sys.modules["datasets"].__version__
+            if version.startswith(("5.0.", "5.1.")) and _SHUFFLE in map(_name, self._steps):
+                raise NotDivisible(
+                    f"it combines several datasets, as shuffle() may do in datasets {version}. Install 5.2 or newer"
+                )
             raise NotDivisible("it combines several datasets")
         if self._dataset._starting_state_dict:
             raise NotDivisible("it continues from a state of its own")

@@ -40,7 +40,7 @@ class DividedStream:
         self._loader, self._pipeline, self._ranks, self._cut = loader, pipeline, ranks, cut
         self._repeat_cut, self._accumulate, self._joined = repeat_cut, accumulate, joined
         self._stock = cast("DataLoader[object]", unwrap(loader))
-        self._reading_ranks = 1 if is_a(loader, "DataLoaderDispatcher") else ranks.size
+        self._reading_ranks = 1 if is_a(loader, "DataLoaderDispatcher") or is_a(loader, "TurnLoader") else ranks.size
         self._size: int = self._stock.batch_size or 1
         self._readers = ShardReaders(self._open_part)
         if leftover is not None:

@@ -11,9 +11,8 @@ from numpy.typing import NDArray
 
 from gradientmail_core.adapters.data_loading.batch_source import Json
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.protocol.step_shape import MAX_STEP_BATCHES
 
-MAX_ACCUMULATE: Final = 2**20
-"""Far more batches than any step has. It bounds the work that a damaged order can cause."""
 _WORD: Final = np.dtype("<u4")
 _LIST, _NUMBER, _JSON = range(3)
 """The words of a batch are a list of indices, one index, or JSON with anything else, such as lists of lists."""
@@ -52,8 +51,7 @@ class EpochOrder:
         return len(self.marks)
 
     def get(self, place: int) -> object:
-        """Return a batch as the sampler gave it. After the last one, the first ones follow again."""
-        place %= len(self)
+        """Return a batch as the sampler gave it."""
         end, kind = divmod(int(self.marks[place]), 4)
         words = self.words[int(self.marks[place - 1]) // 4 if place else 0 : end]
         if kind == _JSON:
@@ -73,7 +71,7 @@ def decode_orders(body: bytes) -> tuple[int, int, list[EpochOrder]]:
     words = np.frombuffer(body, _WORD)
     accumulate, batches, count = words[:3].tolist()
     sizes, rest = words[3 : 3 + count], words[3 + count :]
-    is_sound = 0 < accumulate <= MAX_ACCUMULATE and batches and count
+    is_sound = 0 < accumulate <= MAX_STEP_BATCHES and batches and count
     if not (is_sound and len(sizes) == count and sizes[::2].all() and sizes.sum() == len(rest)):
         raise ValueError("its sizes don't fit")
     parts = np.split(rest, sizes.cumsum()[:-1].tolist())

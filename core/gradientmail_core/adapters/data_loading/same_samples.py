@@ -32,8 +32,11 @@ SEARCH_SECONDS: Final = 20.0
 """A node with other samples looks so long for the run's. It stays well below the timeouts of the other nodes."""
 EXPECTED_FINDS, COMMON_SHARE = 20, 0.1
 """The search ends when the same data would have shown so many probes. Separate data has a few duplicates, too."""
+CHANCE_FINDS: Final = 1
+"""A search that runs out of time needs more finds than this to show another order."""
 ROUNDING_SHARE: Final = 0.02
 """So many samples with fractions may differ, which is many times what rounding explains."""
+OWN_DATA: Final = "own_order=False (gradientmail run --no-own-order)"
 
 Run: TypeAlias = Callable[[Callable[[Sequence[object]], Any]], Any]
 """Calls a function with the dataset, in a process in which the script reads it."""
@@ -74,13 +77,14 @@ def check_samples(dataset: Sequence[object], job: JobSteps, ranks: Ranks, run: R
             f"such as number {min(changed):,}. The machines exchange only indices, so some samples would be trained "
             "twice, and others never.",
             "Build it in the same way everywhere: sort lists of files, and give shuffle() and train_test_split() a "
-            "seed. If each machine has its own data on purpose, pass own_order=False.",
+            f"seed. If each machine has its own data on purpose, pass {OWN_DATA}.",
         )
     if ranks.rank == 0:
         logger.warning(
-            "GradientMail: this node's dataset differs from the first node's in all samples. The nodes share the "
-            "steps, so each trains a part of its own data. If that is intended, hide this with own_order=False. "
-            "Otherwise stop this node, and give it the same files and preprocessing."
+            "GradientMail: this node's dataset differs from the first node's in all samples that were compared. That "
+            "is harmless if a chat template has written another date into them. With other files or preprocessing, "
+            "each node trains a part of its own data. If that is intended, hide this with %s.",
+            OWN_DATA,
         )
 
 
@@ -97,7 +101,7 @@ def take_probes(dataset: Sequence[object]) -> Probes:
 
 
 def _find_common_share(probes: Sequence[object], random: set[str], dataset: Sequence[object]) -> float | None:
-    """Return about which share of the ``probes`` is in ``dataset``; None if that can't be told in time."""
+    """Return about which share of the ``probes`` is in ``dataset``; None if none of them is unique."""
     missing = {probe for probe, count in Counter(probes).items() if count == 1}  # empty lines are in any text
     if not (wanted := len(missing)):
         return None
@@ -111,7 +115,9 @@ def _find_common_share(probes: Sequence[object], random: set[str], dataset: Sequ
             if wanted - len(missing) > COMMON_SHARE * wanted * limit / len(dataset):
                 break
             if time.monotonic() > end:
-                return None
+                if wanted - len(missing) <= CHANCE_FINDS:
+                    return 0.0
+                break
     return (1 - len(missing) / wanted) * len(dataset) / count if count else None
 
 

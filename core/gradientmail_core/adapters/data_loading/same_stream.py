@@ -5,6 +5,7 @@ from typing import Any
 from gradientmail_core.adapters.data_loading.batch_source import Json
 from gradientmail_core.adapters.data_loading.datasets_pipeline import NotDivisible, Pipeline
 from gradientmail_core.adapters.data_loading.random_states import find_own_generators, list_data_generators, preserved
+from gradientmail_core.adapters.data_loading.same_samples import OWN_DATA
 from gradientmail_core.adapters.data_loading.sample_digests import ROUNDED, Digests, find_changed
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.protocol.records import digest
@@ -45,7 +46,7 @@ def is_same_stream(own: Any, first: Any, *, may_refuse: bool) -> bool:
         raise RunMismatch(
             "The order of the stream's files differs from the run's, so some samples would be trained twice, and "
             "others never.",
-            "Sort the list of files. If each machine has its own order on purpose, pass own_order=False.",
+            f"Sort the list of files. If each machine has its own order on purpose, pass {OWN_DATA}.",
         )
     random = {*own["random"], *first["random"]}
     return (own["files"], own["order"], len(own["samples"])) == (

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from gradientmail_core.adapters.data_loading.batch_source import JobSteps, Json, Ranks, StepBatches
 from gradientmail_core.adapters.data_loading.datasets_pipeline import NotDivisible, Pipeline
+from gradientmail_core.adapters.data_loading.dealt_stream import TurnLoader
 from gradientmail_core.adapters.data_loading.divided_stream import DividedStream
 from gradientmail_core.adapters.data_loading.same_stream import describe_stream, is_same_stream
 from gradientmail_core.adapters.data_loading.shard_readers import Samples
@@ -43,6 +44,8 @@ class ShardedSource(StreamSource):
             vars(loader).get(one) for one in ("split_batches", "submesh_tp")
         )
         self._joined = ranks.size if reads_for_all else 1
+        if isinstance(loader, TurnLoader):
+            self._is_dispatched, self._joined = True, loader.joined
         self._pipeline: Pipeline | None = None
         self._undivided: UndividedStream | None = None
         self._divided: DividedStream | None = None

@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from typing import Final, cast
+from typing import Any, Final, cast
 
 import numpy as np
 
@@ -23,15 +23,20 @@ from gradientmail_core.adapters.data_loading.batch_source import (
 )
 from gradientmail_core.adapters.data_loading.kept_data import KeptData
 from gradientmail_core.adapters.data_loading.random_states import OwnRandomState, list_data_generators
-from gradientmail_core.adapters.data_loading.same_samples import check_samples
+from gradientmail_core.adapters.data_loading.same_samples import OWN_DATA, check_samples
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.step_shape import StepShape, refuse_step
 
 logger = logging.getLogger("gradientmail")
 
 CATCH_UP_SECONDS: Final = 1.0
 """A late node reads so long before it looks where the job is now. If it gets there sooner, it has caught up."""
+
+
+class Turn(dict[str, list[Any]]):
+    """The ``batches`` that the processes of a job's first machine train at once, and the ``samples`` of each."""
 
 
 class SequenceSource(BatchSource):
@@ -57,7 +62,8 @@ class StreamSource(BatchSource):
     state on all nodes. A step has ``accumulate`` batches; at the end of a pass fewer, unless steps ``span_passes``.
     If the batches are made of the samples of a ``dataset``, the nodes compare that.
 
-    If the first batch differs from that of the first node, nothing is skipped, because no step means the same on both.
+    If it ``compares_batches``, and the first one differs from that of the first node, nothing is skipped, because no
+    step means the same on both.
     """
 
     def __init__(
@@ -68,14 +74,27 @@ class StreamSource(BatchSource):
         *,
         span_passes: bool = False,
         dataset: Sequence[object] = (),
+        compares_batches: bool = True,
     ) -> None:
         self._open_pass, self._accumulate, self._ranks = open_pass, accumulate, ranks
-        self._span_passes, self._dataset = span_passes, dataset
+        self._span_passes, self._dataset, self._compares_batches = span_passes, dataset, compares_batches
         self._groups: Iterator[list[object]] | None = None
         self._next_step = 0
         self._is_common = True
         self._kept = KeptData[int]()
         self._random: OwnRandomState | None = None
+        self.deal: Callable[[StepShape], BatchSource | None] | None = None
+        """Returns a source of the same stream for a job with another shape, if there is one."""
+
+    def follow(self, first: StepShape, job: JobSteps) -> BatchSource:
+        own, proposed = self.shapes or (first, first)
+        if own == proposed and not job.compares_data:
+            return self
+        if self.deal is not None and (dealt := self.deal(first)) is not None:
+            return dealt
+        if own != first:
+            raise refuse_step(own, first, "Its data can only be read in order, in the script's own batches.")
+        return self
 
     def check(self, described: Job, job: JobSteps) -> Job:
         check_samples(self._dataset, job, self._ranks)
@@ -141,8 +160,8 @@ class StreamSource(BatchSource):
 
     def _read_pass(self, number: int, job: JobSteps) -> Iterator[object]:
         states = cast("list[Json]", job.agree(f"random-{number}", self._ranks.gather(_read_random_state())))
-        if self._is_common and self._ranks.rank < len(states):
-            _write_random_state(states[self._ranks.rank])
+        if self._is_common and states:
+            _write_random_state(states[self._ranks.rank if len(states) == self._ranks.size else 0])
         batches = self._open_pass(number)
         try:
             first = next(batches)
@@ -151,12 +170,15 @@ class StreamSource(BatchSource):
                 f"Pass {number + 1} over the data has no batch, but the job has more steps.",
                 "Use data that can be read again, such as a DataLoader and not a generator, or train fewer steps.",
             ) from None
-        self._compare_first(first, number, job)
+        if self._compares_batches:
+            self._compare_first(first, number, job)
         yield first
         yield from batches
 
     def _compare_first(self, batch: object, number: int, job: JobSteps) -> None:
-        own = self._ranks.gather(fingerprint(batch))
+        own = (
+            [*map(fingerprint, batch["batches"])] if isinstance(batch, Turn) else self._ranks.gather(fingerprint(batch))
+        )
         if job.agree(f"first-batch-{number}", own) != own and self._is_common:
             self._use_own_stream(job)
 
@@ -166,7 +188,8 @@ class StreamSource(BatchSource):
             logger.warning(
                 "GradientMail: this node's stream differs from that of the first one. They still share the steps, "
                 "but some samples may be trained twice, and others never. To avoid that, give the stream the same "
-                "files, seed, workers and batch size on every machine. If each has its own data, pass own_order=False."
+                "files, seed and workers on every machine. If each has its own data, pass %s.",
+                OWN_DATA,
             )
 
 

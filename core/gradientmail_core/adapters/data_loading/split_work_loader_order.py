@@ -4,19 +4,22 @@ The first node that reaches an epoch draws its order from the script's sampler, 
 any sampler, seeded or not, and a node alone reads its data as it would without a run.
 """
 
+import copy
 import itertools
 import logging
 import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence, Sized
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import torch.distributed as dist
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, RandomSampler
 
-from gradientmail_core.adapters.data_loading.batch_source import BatchSource, JobSteps, Ranks, StepBatches, find_batches
+from gradientmail_core.adapters.data_loading.batch_source import BatchSource, JobSteps, Ranks, StepBatches
+from gradientmail_core.adapters.data_loading.dealt_stream import DealtStream, TurnLoader, find_whole
 from gradientmail_core.adapters.data_loading.epoch_order import (
     EpochOrder,
     decode_orders,
@@ -26,7 +29,9 @@ from gradientmail_core.adapters.data_loading.same_samples import check_samples
 from gradientmail_core.adapters.data_loading.sharded_source import ShardedSource
 from gradientmail_core.adapters.data_loading.shared_queue_dataset import SharedQueueDataset
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource
+from gradientmail_core.adapters.data_loading.step_cutting import cut_step
 from gradientmail_core.adapters.data_loading.torch_loader_copies import (
+    resize_batches,
     rewrap,
     set_epoch,
     unwrap,
@@ -36,8 +41,9 @@ from gradientmail_core.adapters.data_loading.torch_loader_copies import (
 from gradientmail_core.adapters.data_loading.torch_worker_calls import call_in_worker
 from gradientmail_core.adapters.torch_distributed import find_node_group
 from gradientmail_core.adapters.torch_parameter_names import is_a
-from gradientmail_core.errors import ConfigurationError, GradientMailError, RunMismatch
+from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.step_shape import StepShape, refuse_step
 
 T = TypeVar("T")
 _Orders = tuple[int, int, list[EpochOrder]]
@@ -73,6 +79,19 @@ def count_dataset(loader: object) -> int:
     return len(indexed.dataset) if indexed is not None and isinstance(indexed.dataset, Sized) else 0
 
 
+def describe_loader(loader: object, batches: int, accumulate: int, processes: int, copies: int = 1) -> StepShape:
+    """Return the step that ``processes`` ranks make with ``loader``, whose epoch has ``batches``."""
+    outer = getattr(unwrap(loader), "batch_sampler", None)
+    sampler = _unshard_batches(outer)
+    size = sampler.batch_size if type(sampler) is BatchSampler else 0
+    is_split = any(getattr(one, "split_batches", False) for one in (loader, outer))
+    readers = processes // copies
+    if getattr(getattr(loader, "dataset", None), "split_batches", False):
+        is_split, size = True, size * readers
+    is_whole = find_whole(loader, processes) is not None
+    return StepShape(1 if is_split else readers, int(size), accumulate, batches, copies, is_whole=is_whole)
+
+
 def open_loader(
     loader: Iterable[object],
     *,
@@ -81,19 +100,51 @@ def open_loader(
     steps: int,
     ranks: Ranks,
     reads_ahead: bool = True,
+    shapes: tuple[StepShape, StepShape] | None = None,
 ) -> BatchSource:
     """Return the source for a job of ``steps`` steps, each of ``accumulate`` batches.
 
     An epoch has so many ``batches``, or None if that is unknown. ``reads_ahead`` says whether the script's own loop
-    asks for one more, which changes the state of a sampler's generator.
+    asks for one more, which changes the state of a sampler's generator. For ``shapes``, see :class:`BatchSource`.
     """
     if isinstance(getattr(loader, "dataset", None), SharedQueueDataset):
         raise ConfigurationError(
             "A SharedQueueDataset and split_work both divide the data among the nodes.",
             "With split_work, use the dataset itself.",
         )
+    # A plain loop may rely on its loader to move the batches to their device, so its stream isn't dealt out.
+    own, proposed = (
+        shapes or [replace(describe_loader(loader, batches or 0, accumulate, ranks.size), is_whole=False)] * 2
+    )
+
+    def deal(first: StepShape) -> BatchSource | None:
+        has_one_reader = ranks.size == 1 or is_a(loader, "DataLoaderDispatcher")
+        stock = describe_loader(loader, 0, accumulate, ranks.size)
+        if not (own.is_whole and first.is_whole and own.size == first.size):
+            fits = has_one_reader and (stock.batch, stock.size) == (first.batch, first.size)
+            return stream if fits and shapes is None and isinstance(stream, ShardedSource) else None
+        if has_one_reader and stock == first and stock.processes == ranks.size:
+            return stream
+        if unwrap(loader).batch_sampler is None and own.batches != first.batches:  # type: ignore[attr-defined]  # it is whole
+            return None
+        turns = _open_stream(
+            TurnLoader(loader, first, ranks), first.epoch_batches or None, first.accumulate, steps, ranks
+        )
+        return DealtStream(turns, loader, own, first, ranks)
+
+    source: BatchSource
     if batches is not None and _find_indexed(loader) is not None:
-        return LoaderSource(loader, batches, accumulate, steps, ranks, reads_ahead=reads_ahead)
+        source = LoaderSource(loader, replace(own, epoch_batches=batches), steps, ranks, reads_ahead=reads_ahead)
+    else:
+        source = stream = _open_stream(loader, batches, accumulate, steps, ranks)
+        stream.deal = deal
+    source.shapes = own, proposed
+    return source
+
+
+def _open_stream(
+    loader: Iterable[object], batches: int | None, accumulate: int, steps: int, ranks: Ranks
+) -> StreamSource:
     if _has_shards(loader) and (batches is None or steps * accumulate <= batches):
         return ShardedSource(loader, accumulate, ranks)
 
@@ -109,9 +160,14 @@ def open_loader(
 class LoaderSource(BatchSource):
     """Reads the steps of this node with a copy of the loader, so that its workers prefetch as usual."""
 
+    loads_in_step = True
+
     def __init__(
-        self, loader: Iterable[object], batches: int, accumulate: int, steps: int, ranks: Ranks, *, reads_ahead: bool
+        self, loader: Iterable[object], own: StepShape, steps: int, ranks: Ranks, *, reads_ahead: bool
     ) -> None:
+        batches, accumulate = own.epoch_batches, own.accumulate
+        self._own, self._first = own, replace(own, closes_gaps=False)
+        self._place, self._readers = ranks.rank // own.copies, ranks.size // own.copies
         self._stock = cast("DataLoader[object]", _find_indexed(loader))
         self._batches, self._accumulate, self._steps, self._ranks = batches, accumulate, steps, ranks
         self._epoch_steps = -(-batches // accumulate)
@@ -126,21 +182,37 @@ class LoaderSource(BatchSource):
         """The step of each batch that the loader has asked for and not yet delivered."""
         self._orders: dict[int, _Orders] = {}
         self._earlier_orders: dict[int, _Orders] = {}
-        self._has_warned = False
+        self._counts: dict[int, int] = {}
+        """The number of batches in the steps that the loader has asked for."""
+        self._lengths: dict[int, int] = {}
+        """The steps that each known epoch really has."""
+        self._has_warned, self._is_older = False, True
+
+    def follow(self, first: StepShape, job: JobSteps) -> BatchSource:
+        if self._stock.batch_sampler is None and self._own.batches != first.batches:
+            raise refuse_step(self._own, first, "Its dataset creates the batches itself.")
+        is_estimated = type(_unshard_batches(self._stock.batch_sampler)) is not BatchSampler and _packs(self._stock)
+        self._first = replace(first, closes_gaps=first.closes_gaps and is_estimated)
+        self._is_older = False
+        return self
 
     def check(self, described: Job, job: JobSteps) -> Job:
         if isinstance(dataset := self._stock.dataset, Sized):
             run = partial(call_in_worker, self._stock) if self._stock.num_workers else None
             check_samples(cast("Sequence[object]", dataset), job, self._ranks, run)
-        return self._agree_on_length(described, job) if _packs(self._stock) and described.steps else described
+        may_differ = _packs(self._stock) or not self._is_older
+        return self._agree_on_length(described, job) if may_differ and described.steps else described
 
     def continue_after(self, earlier: BatchSource) -> None:
         if isinstance(earlier, LoaderSource):
             self._earlier_orders = dict(earlier._orders or earlier._earlier_orders)
+            self._lengths = earlier._lengths
 
     def read(self, step: int, job: JobSteps) -> StepBatches:
-        count = len(find_batches(step, self._batches, self._accumulate))
-        return StepBatches(count, (self._read_batch(step, job) for _ in range(count)))
+        if (first := self._read_batch(step, job)) is self:
+            return StepBatches(0, iter(()))
+        count = self._counts.pop(step)
+        return StepBatches(count, itertools.chain([first], (self._read_batch(step, job) for _ in range(count - 1))))
 
     def close(self) -> None:
         self._iterator = iter(())
@@ -148,14 +220,16 @@ class LoaderSource(BatchSource):
         vars(self._copy)["_iterator"] = None  # it holds persistent workers
 
     def _agree_on_length(self, own: Job, job: JobSteps) -> Job:
-        """Take the first node's epochs, if this node's sampler has packed the samples into about as many batches."""
-
-        def is_near(first: int, second: int) -> bool:
-            return first > 0 and abs(first - second) <= max(PACKING_SPREAD * second, 1)
-
+        """Take the first node's epochs, if packing, padding or ``drop_last`` explain the difference."""
+        spread = max(PACKING_SPREAD * self._epoch_steps, 1) if _packs(self._stock) else self._own != self._first
         match job.agree(f"length-{own.samples}", [own.steps, self._batches, self._accumulate]):
-            case [int(steps), int(batches), self._accumulate] if is_near(batches, self._batches):
-                self._batches, self._epoch_steps = batches, -(-batches // self._accumulate)
+            case [int(steps), int(batches), int(accumulate)] if (
+                min(batches, accumulate) > 0 and abs(-(-batches // accumulate) - self._epoch_steps) <= spread
+            ):
+                self._batches, self._epoch_steps = (
+                    -(-batches * self._accumulate // accumulate),
+                    -(-batches // accumulate),
+                )
                 epochs, rest = divmod(own.steps, own.epoch_steps)
                 if self._epoch_steps != own.epoch_steps and steps != own.steps:
                     scaled = round(own.steps * self._epoch_steps / own.epoch_steps)
@@ -165,6 +239,7 @@ class LoaderSource(BatchSource):
         return replace(own, steps=self._steps, epoch_steps=self._epoch_steps)
 
     def _read_batch(self, step: int, job: JobSteps) -> object:
+        """Return the step's next batch, or ``self`` if it has none."""
         if not self._drawn or step in self._drawn:
             while (batch := next(self._iterator, self)) is not self:
                 if self._drawn.popleft() == step:  # another node has taken the steps before it
@@ -172,7 +247,9 @@ class LoaderSource(BatchSource):
                 if step not in self._drawn:
                     break
         # Another epoch begins, or the node didn't have this step when the loader asked.
-        epoch = step // self._epoch_steps
+        epoch, _ = self._locate(step, job)
+        if epoch * self._epoch_steps >= self._steps:
+            return self
         if hasattr(self._loader, "set_epoch"):
             self._loader.set_epoch(epoch)
         if job.has_jumped and job.compares_data:
@@ -180,78 +257,142 @@ class LoaderSource(BatchSource):
         self._drawn.clear()
         self._indices.items = self._list_indices(epoch, job)
         self._iterator = iter(self._loader)
-        batch = next(self._iterator)
-        self._drawn.popleft()
+        if (batch := next(self._iterator, self)) is not self:
+            self._drawn.popleft()
         return batch
 
+    def _locate(self, step: int, job: JobSteps) -> tuple[int, int]:
+        """Return the epoch of a step, and its number in that."""
+        if not self._first.closes_gaps:
+            return divmod(step, self._epoch_steps)
+        epoch = 0
+        while step and epoch * self._epoch_steps < self._steps:
+            if epoch not in self._lengths:
+                self._load_orders(epoch, job)
+            if step < self._lengths[epoch]:
+                break
+            epoch, step = epoch + 1, step - self._lengths[epoch]
+        return epoch, step
+
     def _list_indices(self, epoch: int, job: JobSteps) -> Iterator[object]:
-        for step in itertools.takewhile(lambda step: step // self._epoch_steps == epoch, job.upcoming()):
-            own = self._earlier_orders.pop(epoch, None)
-            if own is None and epoch not in self._orders:
-                own = self._accumulate, self._count_needed(epoch), self._ranks.gather(self._draw_order(epoch))
-            try:
-                if own is not None:
-                    self._orders = dict(list(self._orders.items())[1 - _ORDERS_KEPT :])
-                    self._orders[epoch], own = self._agree_on_order(epoch, own, job), None
-                batches = self._select(step, *self._orders[epoch])
-            except (ValueError, LookupError, TypeError, RecursionError) as error:
-                if isinstance(error, GradientMailError):
-                    raise
-                raise RunMismatch(
-                    f"The run's order of the data for epoch {epoch} can't be read.",
-                    "Start the same script on every machine. For a new run, use another mailbox.",
-                ) from error
+        for step in job.upcoming():
+            found, number = self._locate(step, job)
+            if found != epoch:
+                return
+            orders = self._load_orders(epoch, job)
+            with _reading_order(epoch):
+                batches = self._select(number, *orders, is_last=number + 1 == self._lengths[epoch])
+            if not batches:
+                return
             self._drawn += [step] * len(batches)
+            self._counts[step] = len(batches)
             yield from batches
 
-    def _agree_on_order(self, epoch: int, own: _Orders, job: JobSteps) -> _Orders:
-        """Return the orders of the first node."""
-        name = f"epoch-{epoch}"
+    def _load_orders(self, epoch: int, job: JobSteps) -> _Orders:
+        """Return the orders of the first node that has reached the epoch."""
+        if epoch in self._orders:
+            return self._orders[epoch]
+        closes_gaps = self._first.closes_gaps
+        left = self._steps - (
+            sum(map(self._lengths.__getitem__, range(epoch))) if closes_gaps else epoch * self._epoch_steps
+        )
+        own = encode_orders(*(self._earlier_orders.pop(epoch, None) or self._draw_orders(epoch, left)))
+        self._orders = dict(list(self._orders.items())[1 - _ORDERS_KEPT :])
         # A job that ends within an epoch stores only a part of it, which is too short if the job is continued.
-        name += f"-until-{self._steps}" if self._steps < (epoch + 1) * self._epoch_steps else ""
-        agreed = job.agree_on_bytes(name, encode_orders(*own))
-        return decode_orders(self._ranks.gather(agreed)[0])
+        name = f"epoch-{epoch}" + f"-until-{self._steps}" * (left < self._epoch_steps)
+        agreed = self._ranks.gather(job.agree_on_bytes(name, own))[0]
+        with _reading_order(epoch):
+            accumulate, batches, orders = self._orders[epoch] = decode_orders(agreed)
+        length = min(map(len, orders))
+        # The Trainer makes no step for the batches that are left over when an epoch ends too soon.
+        self._lengths[epoch] = max(length // accumulate, 1) if closes_gaps and length < batches else self._epoch_steps
+        return self._orders[epoch]
 
-    def _count_needed(self, epoch: int) -> int:
-        return min(self._batches, (self._steps - epoch * self._epoch_steps) * self._accumulate)
-
-    def _draw_order(self, epoch: int) -> EpochOrder:
-        stock, needed = self._stock, self._count_needed(epoch)
-        sampler = stock.sampler if stock.batch_sampler is None else stock.batch_sampler
+    def _draw_orders(self, epoch: int, steps: int) -> _Orders:
+        """Draw an epoch for at most ``steps`` steps."""
+        stock, own, first = self._stock, self._own, self._first
+        sampler: Any = stock.sampler if stock.batch_sampler is None else stock.batch_sampler
         set_epoch(sampler, epoch)
+        accumulate, batches, whole = self._accumulate, self._batches, None
+        if own != first and not own.rounds:
+            # This machine's own division would pad the epoch or drop samples, where the first one's doesn't.
+            whole = sampler if self._readers == 1 else _unshard(sampler)
+            if type(whole) is BatchSampler and own.size == first.size and first.batch:
+                sampler, accumulate = resize_batches(whole, first.batch), first.batches
+            elif whole is not None:
+                sampler, accumulate = whole, accumulate * self._readers
+            elif type(sampler) is BatchSampler:
+                sampler = resize_batches(sampler, own.batch)
+            length = first if first.epoch_steps == self._epoch_steps else replace(own, epoch_batches=batches)
+            batches = length.count_batches(accumulate)
+        needed = min(batches, steps * accumulate)
         order = _draw(sampler, needed + self._reads_ahead)
         if not order:
             raise ConfigurationError(
                 f"The sampler has no batch in epoch {epoch}.", "Use one that can be read again, and not a generator."
             )
-        if not needed <= len(order) <= self._batches and not self._has_warned:
+        if len(order) >= batches + (1 if own == first else first.processes) and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "GradientMail: the job's epochs have %d batches, but the sampler has %s in epoch %d. %s",
-                self._batches,
-                len(order) if len(order) < needed else "more",
+                "GradientMail: the job's epochs have %d batches, but the sampler has more in epoch %d. Its last ones "
+                "are left out.",
+                batches,
                 epoch,
-                "Its first ones are repeated." if len(order) < needed else "Its last ones are left out.",
             )
-        return order
+        return accumulate, needed, self._ranks.gather(order)[:: own.copies] if whole is None else [order]
 
-    def _select(self, step: int, accumulate: int, batches: int, orders: list[EpochOrder]) -> list[object]:
-        """Return this process's batches of a step. If the first node has other batch sizes, they are cut again."""
-        if (accumulate, len(orders)) == (self._accumulate, self._ranks.size):
-            return [orders[self._ranks.rank].get(place) for place in find_batches(step, self._batches, accumulate)]
-        if self._stock.batch_sampler is None:
-            raise RunMismatch(
-                "This machine has other numbers of processes or accumulated batches than the first one, and its "
-                "dataset creates the batches itself.",
-                "Use the same numbers on every machine.",
-            )
-        places = find_batches(step % self._epoch_steps, batches, accumulate)
-        samples = [one for order in orders for place in places for one in cast("list[object]", order.get(place))]
-        count = len(find_batches(step, self._batches, self._accumulate))
-        pieces = count * self._ranks.size
-        samples = list(itertools.islice(itertools.cycle(samples), max(len(samples), pieces)))  # no batch may be empty
-        own = range(self._ranks.rank * count, (self._ranks.rank + 1) * count)
-        return [samples[piece * len(samples) // pieces : (piece + 1) * len(samples) // pieces] for piece in own]
+    def _select(
+        self, step: int, accumulate: int, batches: int, orders: list[EpochOrder], *, is_last: bool
+    ) -> list[Any]:
+        """Return this process's batches of an epoch's step. If the orders have another shape, they are cut again."""
+        if self._is_older and len(orders) == self._ranks.size:
+            orders = orders[:: self._own.copies]
+        end = batches if is_last and self._first.closes_gaps else (step + 1) * accumulate
+        places = range(step * accumulate, min(end, batches, max(map(len, orders))))
+        if (rounds := self._own.rounds) and (accumulate, len(orders)) != (self._accumulate, self._readers):
+            turns = ([order.get(place) for order in orders] for place in places[:: accumulate // rounds])
+            return [one for turn in turns for one in self._cut(turn, 1) * (self._accumulate // rounds)]
+        given = [order.get(place) for place in places for order in orders if place < len(order)]
+        return self._cut(given, -(-len(given) * self._accumulate // (accumulate * len(orders))))
+
+    def _cut(self, given: list[Any], count: int) -> list[Any]:
+        """Return this process's part of the ``given`` batches, in up to ``count`` batches."""
+        if len(given) == count * self._readers:
+            pieces = given
+        elif not all(type(one) is list for one in given):  # the dataset makes the batches, so they can't be cut
+            pieces = given + given[-1:] * (-len(given) % self._readers)
+        elif _packs(self._stock) and all(len(one) == 1 and type(one[0]) is list for one in given):
+            pieces = [[pack] for pack in cut_step([one[0] for one in given], self._readers, count)]
+        else:
+            pieces = cut_step(given, self._readers, count)
+        return pieces[self._place :: self._readers]
+
+
+@contextmanager
+def _reading_order(epoch: int) -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, LookupError, TypeError, RecursionError) as error:
+        raise RunMismatch(
+            f"The run's order of the data for epoch {epoch} can't be read.",
+            "Start the same script on every machine. For a new run, use another mailbox.",
+        ) from error
+
+
+def _unshard_batches(sampler: Any) -> Any:
+    return sampler.batch_sampler if is_a(sampler, "BatchSamplerShard") else sampler
+
+
+def _unshard(sampler: Any) -> Any:
+    """Return a sampler with the batches of all processes; None if the script divides them in its own way."""
+    if (inner := _unshard_batches(sampler)) is not sampler:
+        return inner
+    indices: Any = sampler.sampler if type(sampler) is BatchSampler else None
+    if type(indices) is not DistributedSampler and type(indices).__name__ != "DistributedSamplerWrapper":
+        return None
+    whole, length = copy.copy(indices), len(cast(Sized, indices.dataset))
+    vars(whole).update(rank=0, num_replicas=1, num_samples=length, total_size=length)
+    return BatchSampler(whole, sampler.batch_size, sampler.drop_last)
 
 
 class _Indices:

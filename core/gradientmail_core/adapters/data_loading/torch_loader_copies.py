@@ -24,6 +24,13 @@ def with_batches(loader: DataLoader[T], batches: object) -> DataLoader[T]:
     return with_parts(loader, {"batch_sampler": batches})
 
 
+def resize_batches(batches: T, size: int) -> T:
+    """Return a copy of a ``BatchSampler`` with another batch size."""
+    resized = copy.copy(batches)
+    vars(resized)["batch_size"] = size
+    return resized
+
+
 def unwrap(loader: object) -> object:
     """Return the PyTorch loader inside Accelerate's or Fabric's."""
     return vars(loader)[name] if (name := _find_wrapped_name(loader)) else loader

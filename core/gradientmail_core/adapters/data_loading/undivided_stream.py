@@ -105,7 +105,7 @@ class StandIn:
 
 def collate(loader: "DataLoader[object]", samples: list[Any]) -> object:
     """Return the batch that ``loader`` makes of these samples."""
-    return loader.collate_fn(samples if loader.batch_size else samples[0])
+    return loader.collate_fn(samples[0] if loader.batch_sampler is None else samples)
 
 
 class _Gate:

@@ -16,10 +16,12 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.checks import check_splitting
 from gradientmail_core.limits import check_limit
 from gradientmail_core.mailbox.urls import clean_address, find_scheme, warn_of_bucket_name
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.session.environment_variables import (
     algorithm_from_env,
     read_switch,
+    resolve_lease_timeout,
     resolve_min_nodes,
     resolve_role,
     resolve_split_work,
@@ -48,6 +50,11 @@ def share_command(
     secret: Annotated[str | None, Parameter(metavar="FILE")] = None,
     encrypt: bool = False,
     split_work: Annotated[bool | None, Parameter(negative="--no-split-work")] = None,
+    own_order: Annotated[bool | None, Parameter(negative="--no-own-order")] = None,
+    follow_run: Annotated[bool | None, Parameter(negative="--no-follow-run")] = None,
+    buffers: Literal["statistics", "mean", "local"] | None = None,
+    syncer: Annotated[str | None, Parameter(metavar="NAME")] = None,
+    lease_timeout: Annotated[str | None, Parameter(metavar="TIME")] = None,
     command: Annotated[str, Parameter(show=False)] = "",
 ) -> int:
     """Share a training among machines, without changing it.
@@ -70,6 +77,11 @@ def share_command(
         secret: A file with the run's secret, or an invitation. Objects that were written without it are ignored.
         encrypt: Also encrypt everything in the mailbox. Needs a secret.
         split_work: By default the machines share the steps. With --no-split-work, each makes all of them.
+        own_order: With --no-own-order, each machine may have its own data, and samples aren't compared.
+        follow_run: With --no-split-work and --no-follow-run, a late machine counts its steps from 0.
+        buffers: Which buffers a trainer merges. By default the statistics of BatchNorm and similar layers.
+        syncer: With --no-split-work, the only node that merges, for stores without conditional writes.
+        lease_timeout: Time without a sign of life after which a machine counts as crashed.
     """
     words = shlex.split(command)
     if not words:
@@ -82,8 +94,10 @@ def share_command(
     split_work = resolve_split_work(split_work, {ENV_PREFIX + "SPLIT_WORK": "1", **_drop_empty(os.environ)})
     encrypt = encrypt or read_switch(ENV_PREFIX + "ENCRYPT", os.environ)
     shared = {"min_nodes": min_nodes, "max_cost": max_cost, "prefer": prefer, "evaluate": evaluate}
+    shared |= {"buffers": buffers, "syncer": syncer, "lease_timeout": lease_timeout}
     own = {"mailbox": mailbox, "node": node, "role": role, "grace": grace, "secret": secret}
     settings = {**shared, **own, "split_work": int(split_work), "encrypt": 1 if encrypt else None}
+    settings |= {"own_order": own_order, "follow_run": follow_run}
     environment = os.environ | {
         ENV_PREFIX + name.upper(): str(one) for name, one in settings.items() if one is not None
     }
@@ -123,6 +137,7 @@ def _check_settings(environment: Mapping[str, str], *, splits_work: bool) -> Non
     if node := read_variable(ENV_PREFIX + "NODE", environment):
         check_node_id(node)
     read_grace(environment)
+    resolve_lease_timeout(LEASE_TIMEOUT, environment)
     check_limit("min_nodes", resolve_min_nodes(1, environment))
 
 

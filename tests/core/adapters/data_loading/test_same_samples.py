@@ -119,3 +119,9 @@ def test_loader_with_workers_is_checked_in_one():
 def test_damaged_digests_are_a_clear_error(text):
     with pytest.raises(RunMismatch, match="can't be read"):
         join("ab", job=Steps([], {"samples-2": text}))
+
+
+def test_search_that_runs_out_of_time_only_warns(monkeypatch, caplog):
+    monkeypatch.setattr(same_samples, "SEARCH_SECONDS", -1)
+    join(Data(lambda n: f"Monday {n}"), Data(lambda n: f"Tuesday {n}"))
+    assert "another date" in caplog.text

@@ -90,10 +90,13 @@ def test_damaged_order_is_a_clear_error(words):
         Steps([0], {"epoch-0": np.array(words, "<u4").tobytes()}).read(open_order([[0]]))
 
 
-@pytest.mark.parametrize(("batches", "expected", "text"), [(4, [0, 1, 2, 0], "repeated"), (2, [0, 1], "left out")])
-def test_epoch_of_another_length_is_fitted_with_a_warning(batches, expected, text, caplog):
-    assert Steps(range(batches), {}).read(open_order([[0], [1], [2]], batches)) == [[[one]] for one in expected]
-    assert text in caplog.text
+def test_short_epoch_repeats_no_batch():
+    assert Steps(range(5), {}).read(open_order([[0], [1], [2]], 4)) == [[[0]], [[1]], [[2]], [], [[0]]]
+
+
+def test_long_epoch_is_cut_with_a_warning(caplog):
+    assert Steps(range(2), {}).read(open_order([[0], [1], [2]], 2)) == [[[0]], [[1]]]
+    assert "left out" in caplog.text
 
 
 @pytest.mark.parametrize("drop_last", [False, True])

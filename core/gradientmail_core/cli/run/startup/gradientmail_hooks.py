@@ -13,9 +13,10 @@ import itertools
 import os
 import sys
 import weakref
+import zlib
 from collections.abc import Callable
 from importlib.machinery import ModuleSpec
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
 VARIABLE = "_GRADIENTMAIL_RUN"
@@ -101,8 +102,14 @@ class Hooks(ImportHooks):
             "mlx.optimizers.optimizers": self._guard_mlx,
             "datasets.arrow_dataset": lambda module: _seed_numpy_in(module.Dataset, "train_test_split", "shuffle"),
             "sklearn.model_selection._split": lambda module: _seed_numpy_in(module, "train_test_split"),
+            "random": self._seed_python,
+            "numpy.random": lambda module: self._seed_shuffles(module, _seeding_numpy, "shuffle", "permutation"),
+            "pandas.core.generic": lambda module: self._seed_shuffles(module.NDFrame, _seeding_numpy, "sample"),
+            "sklearn.utils": lambda module: self._seed_shuffles(module, _seeding_numpy, "shuffle"),
+            "datasets.iterable_dataset": _seed_stream_shuffle,
+            "transformers.utils.chat_template_utils": self._keep_first_day,
             "torch.utils.data.dataset": _seed_random_split,
-            "gradientmail_core.session.session": lambda module: self._notice_join(module.Session),
+            "gradientmail_core.session.session": self._prepare_session,
             "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
             "gradientmail_core.session.distributed_session": lambda module: self._notice_join(
                 module.DistributedSession
@@ -114,8 +121,7 @@ class Hooks(ImportHooks):
 
     def _share(self, owner: object, name: str, integration: str) -> None:
         def train(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-            has_own_session = any(getattr(session, "is_joined", False) for session in self._sessions)
-            if has_own_session or not self.shares:
+            if self._is_joined() or not self.shares:
                 return stock(*args, **kwargs)
             try:
                 launched = importlib.import_module(f"{integration}.launched")
@@ -130,6 +136,17 @@ class Hooks(ImportHooks):
         _wrap(module.Trainer, "fit", self._allow_steps)
         self._share(module.Trainer, "fit", "gradientmail_lightning")
 
+    def _is_joined(self) -> bool:
+        return any(getattr(session, "is_joined", False) for session in self._sessions)
+
+    def _prepare_session(self, module: Any) -> None:
+        def create(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
+            variables = importlib.import_module("gradientmail_core.session.environment_variables")
+            return stock(*args, **variables.add_launched_arguments(kwargs, os.environ))
+
+        _wrap(module.Session, "__init__", create)
+        self._notice_join(module.Session)
+
     def _notice_join(self, kind: type) -> None:
         def join(stock: Callable[..., object], session: object, *args: object, **kwargs: object) -> object:
             _dismiss_watcher()
@@ -139,6 +156,53 @@ class Hooks(ImportHooks):
             return joined
 
         _wrap(kind, "join", join)
+
+    # -- the same data on all machines ---------------------------------------------------------------------
+
+    def _keep_first_day(self, module: Any) -> None:
+        stock = getattr(module, "datetime", None)
+
+        def now() -> object:
+            module.datetime = stock
+            if self.shares and _splits_work():
+                with contextlib.suppress(ImportError, SyntaxError):  # the trainer says how to install it
+                    first_day = importlib.import_module("gradientmail_core.session.first_day")
+                    module.datetime = first_day.make_clock(os.environ["GRADIENTMAIL_MAILBOX"])
+            return module.datetime.now()
+
+        module.datetime = SimpleNamespace(now=now)
+
+    def _seed_python(self, module: Any) -> None:
+        seeds: list[object] = []
+
+        def note_seed(stock: Callable[..., object], a: object = None, version: int = 2) -> None:
+            seeds[:] = [a] * (a is not None)
+            stock(a, version)
+
+        def seeding(undo: contextlib.ExitStack, seed: int) -> None:
+            if not seeds:
+                undo.callback(module.setstate, module.getstate())
+                module.setstate(module.Random(seed).getstate())
+
+        _wrap(module, "seed", note_seed)
+        self._seed_shuffles(module, seeding, "shuffle", "sample")
+
+    def _seed_shuffles(self, owner: object, seeding: Callable[[contextlib.ExitStack, int], None], *names: str) -> None:
+        """Outside of a training, give each call a seed from its line, which calls elsewhere don't change."""
+        calls: dict[str, int] = {}
+
+        def draw(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
+            if self._is_joined() or not _splits_work():
+                return stock(*args, **kwargs)
+            caller = sys._getframe(2)
+            line = f"{caller.f_code.co_name}:{caller.f_lineno}"
+            calls[line] = calls.get(line, 0) + 1
+            with contextlib.ExitStack() as undo:
+                seeding(undo, zlib.crc32(f"{line}:{calls[line]}".encode()))
+                return stock(*args, **kwargs)
+
+        for name in names:
+            _wrap(owner, name, draw)
 
     # -- steps outside of the run --------------------------------------------------------------------------
 
@@ -207,6 +271,30 @@ def _seed_numpy_in(owner: object, *names: str) -> None:
         _wrap(owner, name, draw)
 
 
+def _splits_work() -> bool:
+    return os.environ.get("GRADIENTMAIL_SPLIT_WORK") == "1"
+
+
+def _seeding_numpy(undo: contextlib.ExitStack, seed: int) -> None:
+    random = importlib.import_module("numpy.random")
+    own = random.get_bit_generator() if hasattr(random, "get_bit_generator") else None
+    # The system's entropy has 128 bits, and a seed of ours at most 32.
+    if getattr(getattr(own, "seed_seq", None), "entropy", 0) >= 2**32:
+        undo.callback(random.set_bit_generator, own)
+        random.set_bit_generator(random.MT19937(seed))
+
+
+def _seed_stream_shuffle(module: Any) -> None:
+    """A stream's ``shuffle`` without a seed ignores the global generators."""
+
+    def shuffle(
+        stock: Callable[..., object], stream: object, seed: object = None, *args: object, **kwargs: object
+    ) -> object:
+        return stock(stream, 0 if seed is None and _splits_work() else seed, *args, **kwargs)
+
+    _wrap(module.IterableDataset, "shuffle", shuffle)
+
+
 def _seed_random_split(module: Any) -> None:
     """The same for PyTorch's ``random_split``."""
     torch = sys.modules["torch"]  # it is still being imported, and can't make a generator yet
@@ -221,7 +309,12 @@ def _seed_random_split(module: Any) -> None:
 
 
 def _wrap(owner: object, name: str, around: Callable[..., object]) -> None:
-    setattr(owner, name, wrapped(getattr(owner, name), around))
+    wrapper = wrapped(stock := getattr(owner, name), around)
+    if isinstance(owner, ModuleType) and hasattr(
+        stock, "__self__"
+    ):  # so that worker_init_fn=random.seed can be pickled
+        wrapper.__module__, wrapper.__qualname__ = owner.__name__, name
+    setattr(owner, name, wrapper)
 
 
 def wrapped(stock: Callable[..., object], around: Callable[..., object]) -> Callable[..., object]:
