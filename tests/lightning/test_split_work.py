@@ -153,4 +153,4 @@ class Endless(IterableDataset):
 def test_job_of_unknown_steps_is_refused_before_it_joins(ns, loader, options, message, tmp_path):
     with pytest.raises(ConfigurationError, match=message):
         ns.fit(ns.Module(), share(ns, tmp_path), loader, **options)
-    assert not (tmp_path / "run").exists()
+    assert {path.parent.name for path in (tmp_path / "run").rglob("*") if path.is_file()} == {"orders"}

@@ -166,7 +166,7 @@ def test_finished_job_continues_only_with_more_epochs(plugin, tmp_path):
     with pytest.raises(RunFinished, match="Nothing is left to train"):
         start("again")
     if plugin != "mlx":
-        with pytest.raises(RunMismatch, match=r"trains 20 steps in epochs of 20 on 40 samples, but .* shares 10 steps"):
+        with pytest.raises(RunMismatch, match=r"this job has 4 samples .* this machine's has 2 samples"):
             start("other", batch=2)
     with pytest.raises(RunMismatch, match="split_work is False here, and True in the run"):
         start("whole", split_work=False)

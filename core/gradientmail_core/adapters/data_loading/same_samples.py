@@ -83,7 +83,7 @@ def check_samples(dataset: Sequence[object], job: JobSteps, ranks: Ranks, run: R
         logger.warning(
             "GradientMail: this node's dataset differs from the first node's in all samples that were compared. That "
             "is harmless if a chat template has written another date into them. With other files or preprocessing, "
-            "each node trains a part of its own data. If that is intended, hide this with %s.",
+            "each trains a part of its own data. If that is intended, hide this with %s.",
             OWN_DATA,
         )
 
