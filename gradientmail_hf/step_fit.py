@@ -17,7 +17,7 @@ from gradientmail_core.plugin.torch import PACKING_SPREAD, WHOLE_DATASET, count_
 from gradientmail_hf.internals import BATCH_SIZE, COMPLETIONS, TRAINING_LOOP, Method, wrap_method
 
 _COUNTS: Final = ("max_steps", "warmup_steps", "eval_steps", "save_steps", "logging_steps")
-_FIT: Final = "_gradientmail_step_fit"
+_FIT: Final = "gradientmail_step_fit"
 
 
 def fit_steps(trainer: Trainer, options: TrainerOptions) -> None:
@@ -58,7 +58,7 @@ def _ask_first(trainer: Trainer, work: Callable[[], object]) -> object:
 
 def _describe(trainer: Trainer, loader: Any) -> StepShape:
     args = trainer.args
-    copies = math.prod(getattr(trainer, f"get_{kind}_size", lambda: 1)() for kind in ("tp", "cp", "sp"))
+    copies = math.prod(getattr(trainer, name, lambda: 1)() for name in ("get_tp_size", "get_cp_size", "get_sp_size"))
     batches, accumulate = len(loader) if has_length(loader) else 0, args.gradient_accumulation_steps
     shape = describe_loader(loader, batches, accumulate, args.world_size, min(copies, args.world_size))
     if hasattr(trainer, COMPLETIONS):
@@ -88,10 +88,10 @@ def _make_loader(trainer: Trainer, stock: Callable[[], Any], fit: StepFit, undo:
         if is_ignored and not describe_loader(loader, 0, 1, 1).batch:
             raise refuse_step(given, fit.job, "Its sampler doesn't follow per_device_train_batch_size.")
     if has_length(loader) and len(loader) != fit.own.epoch_batches and hasattr(trainer, "set_initial_training_values"):
-        count: Method = trainer.set_initial_training_values
+        count_stock: Method = trainer.set_initial_training_values
 
         def count_steps(args: object, loader: object, *more: object) -> object:
-            return count(args, _WithLength(loader, fit.own.epoch_batches), *more)
+            return count_stock(args, _WithLength(loader, fit.own.epoch_batches), *more)
 
         undo.enter_context(replacing(trainer, set_initial_training_values=count_steps))
     return loader

@@ -93,6 +93,13 @@ def forget_restart(trainer: "Trainer") -> None:
         vars(counters).update(dict.fromkeys(vars(counters), epoch))
 
 
+def mark_step_saved(trainer: "Trainer") -> None:
+    """Keep periodic checkpoints from saving the current step again while the next one accumulates."""
+    for one in trainer.checkpoint_callbacks:
+        if getattr(one, "_every_n_train_steps", 0):
+            vars(one)["_last_global_step_saved"] = trainer.global_step
+
+
 def skip_batches(trainer: "Trainer", batches: int) -> None:
     """Count ``batches`` of the epoch as trained, so that it ends earlier. Call it when its first batch starts."""
     _add(trainer.fit_loop.epoch_loop.batch_progress.total, batches)

@@ -308,11 +308,16 @@ class TrainerJob(JobLoop):
 
     def _skip_to_job(self) -> None:
         """Before the first step, move the trainer to the job's position, unless it has stopped just there."""
-        if self.shared.position != self._position:
+        # A checkpoint from a machine with another accumulation counts other batches.
+        batches, step = self._loop.batch_progress.current.ready, (self._position - 1) % self._epoch_steps + 1
+        is_foreign = self._is_automatic and batches > 0 and abs(batches / self._accumulate - step) >= 1
+        if self.shared.position != self._position or (is_foreign and 0 < self._position < self._job.steps):
             internals.forget_restart(self._trainer)
             self._move_to(self.shared.position)
             self._move_epochs(self._position // self._epoch_steps)
             internals.fill_empty_averages(self._trainer)
+        if (fit := self._loader.fit) is not None and fit.own.accumulate > fit.given.accumulate:
+            internals.mark_step_saved(self._trainer)
         if self._position % self._epoch_steps:  # Lightning doesn't start an epoch that it resumes
             internals.switch_to_swa_schedule(self._trainer, self._position, self._position // self._epoch_steps)
 

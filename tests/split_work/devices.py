@@ -14,7 +14,7 @@ import tokenizers
 import torch
 import transformers
 from datasets.distributed import split_dataset_by_node
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 import gradientmail_lightning
 from gradientmail_hf import GradientMailCallback
@@ -167,7 +167,8 @@ class Command:
 
             def validation_step(self, batch):
                 if not trainer.should_stop:
-                    note(self.global_step, "validation", [])
+                    step = trainer.fit_loop.epoch_loop.batch_idx // trainer.accumulate_grad_batches
+                    note(step, f"validation in epoch {self.current_epoch}", [])
 
             def on_train_batch_end(self, *_):
                 trainer.should_stop |= 0 < until == self.global_step
@@ -178,10 +179,10 @@ class Command:
                 self.model.describe_step = lambda: (self.global_step, round(scheduler.get_last_lr()[0], 9))
                 return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
-        module, data = Module(), self.make_data()
+        module, data, rank = Module(), self.make_data(), int(os.environ.get("RANK", 0))
         module.model = Model(1, 4)
         if self.data == "shards":
-            data = split_dataset_by_node(data, int(os.environ.get("RANK", 0)), processes)
+            data = split_dataset_by_node(data, rank, processes)
         kind = getattr(gradientmail_lightning, f"GradientMail{'DDP' * (processes > 1)}Strategy")
         trainer = lightning.Trainer(
             strategy=kind(mailbox="run", split_work=True) if is_shared else "auto",
@@ -194,7 +195,9 @@ class Command:
             devices=processes,
             **dict.fromkeys(["logger", "enable_checkpointing", "enable_progress_bar"], False),
         )
-        loader = DataLoader(data, self.batch, drop_last=self.drop_last)
+        # On several processes, Lightning would shuffle.
+        order = DistributedSampler(data, processes, rank, shuffle=False) if self.data == "rows" else None
+        loader = DataLoader(data, self.batch, sampler=order, drop_last=self.drop_last)
         if self.data == "packs":
             loader = DataLoader(data, batch_sampler=Packs(range(self.samples), 1, True))
         trainer.fit(module, loader, DataLoader(range(4), 4))

@@ -86,7 +86,7 @@ def test_node_with_another_number_of_packs_takes_the_runs(plugin, packs, tmp_pat
     train(Training(plugin, str(tmp_path), "second", packs=packs, epochs=3))
 
     lines = read_lines(tmp_path, "second")
-    assert len(select(lines, "batch")) == 20
+    assert len(select(lines, "batch")) == 2 * min(packs, 10)
     assert select(lines, "end")[0]["step"] == 30
 
 

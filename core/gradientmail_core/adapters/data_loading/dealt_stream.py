@@ -57,7 +57,7 @@ class TurnLoader:
             set_epoch(self.base_dataloader.dataset, epoch)
 
     def __iter__(self) -> Iterator[Turn]:
-        batches = iter(() if self._ranks.rank else self.base_dataloader)
+        batches: Iterator[Any] = iter(() if self._ranks.rank else self.base_dataloader)
         least = self.joined if self.base_dataloader.drop_last else 1
         while len(turn := self._ranks.ask_first(lambda: list(itertools.islice(batches, self.joined)))) >= least:
             yield Turn(batches=[batch for batch, _ in turn], samples=[samples for _, samples in turn])
