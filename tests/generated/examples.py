@@ -3,6 +3,7 @@
 import functools
 import itertools
 import tempfile
+import time
 from dataclasses import dataclass, fields
 from pathlib import Path
 
@@ -24,12 +25,16 @@ SCHEDULES["hf"] = (*SCHEDULES["mlx"], "cycle", "plateau")
 SCHEDULES["lightning"] = (*SCHEDULES["hf"], "by_epoch")
 
 
-def fork_command(program, folder, ranks=1):
+def fork_command(program, folder, ranks=1, late_ranks=0):
     """Return a command that runs the text ``program`` as a new process would, with the frameworks imported already."""
-    prologue = "import os, tempfile; os.setsid(); tempfile.tempdir = None\n" + START
+    prologue = "import os, tempfile, time; time.tzset(); os.setsid(); tempfile.tempdir = None\n" + START
+    noon = (time.gmtime().tm_hour + 12) % 24  # in this zone, no run crosses midnight
 
     def start(words, start_new_session, **options):
-        return ForkedPython(["-c", prologue + program], ranks=ranks if ranks > 1 else None, **options)
+        is_late = Path(options["env"]["TMPDIR"]).parent.name == "late"
+        count = (is_late and late_ranks) or ranks
+        options["env"]["TZ"] = f"ZONE{noon - 24 * is_late:+}"
+        return ForkedPython(["-c", prologue + program], ranks=count if count > 1 else None, **options)
 
     return Command(["python"], folder, make_environment(GRADIENTMAIL_THREADS="1"), start)
 
@@ -52,7 +57,7 @@ class Example:
         """Return "agreed", "partly judged", "refused" or "differing", and the rows that don't agree."""
         (cwd := folder.resolve() / "project").mkdir(parents=True)
         program = f"from tests.generated.script import Script; {self.script!r}.run()"
-        command = fork_command(program, cwd, self.script.ranks)
+        command = fork_command(program, cwd, self.script.ranks, self.script.late_ranks)
         stock = run_stock(command, cwd.with_name("stock"), timeout=300)
         shared = run_shared(command, cwd.with_name("shared"), self.fleet, stock)
         rows = [row for row in judge(stock, shared) if row.reason]
@@ -80,7 +85,9 @@ def examples(draw):
     # The stock trainers don't support these combinations.
     features -= {*WITH_EVALUATION} if not evaluate else set()
     features -= {"swa"} if data == "stream" or "average" in features else set()
-    features -= {"unfreeze"} if ranks > 1 else set()
+    is_opaque = (trainer, data) == ("lightning", "stream")  # its processes all read the same samples
+    late_ranks = pick(0, 0, 0, 3 - ranks) if is_torch and not is_opaque else 0
+    features -= {"unfreeze"} if max(ranks, late_ranks) > 1 else set()
     script = Script(
         trainer,
         data,
@@ -93,6 +100,10 @@ def examples(draw):
         features=tuple(sorted(features)),
         trainings=pick(1, 1, 1, 2),
         ranks=ranks,
+        late_ranks=late_ranks,
+        # A stock run on two processes pads its epochs with samples that one process doesn't repeat.
+        drop_last=is_torch and (pick(False, True) or late_ranks == 1),
+        dated=is_torch and pick(False, False, True),
     )
     signal = pick("SIGTERM", None, "SIGKILL")
     return Example(script, Fleet(pick(False, True), signal, not signal or pick(True, False), pick(0.4, 0.2, 0.5)))

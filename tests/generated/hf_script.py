@@ -36,6 +36,8 @@ def train(script, out, seed):
         max_steps=script.steps if script.data == "stream" else -1,
         per_device_train_batch_size=script.batch_size,
         gradient_accumulation_steps=script.accumulate,
+        dataloader_drop_last=script.drop_last,
+        per_device_eval_batch_size=4 if script.drop_last else 8,
         eval_strategy=strategies.get(script.evaluate, "steps"),
         eval_steps=script.evaluate,
         eval_on_start="evaluate_first" in features,

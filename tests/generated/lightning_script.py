@@ -45,7 +45,7 @@ def train(script, out, seed):
 
     class OnStep(Callback):
         def on_train_batch_end(self, trainer, module, outputs, batch, index):
-            if (index + 1) % script.accumulate == 0:
+            if (index + 1) % trainer.accumulate_grad_batches == 0:
                 own.end_step(trainer.global_step)
 
     class KeepBest(Callback):
@@ -74,7 +74,7 @@ def train(script, out, seed):
         callbacks=callbacks,
         enable_checkpointing=any(isinstance(one, ModelCheckpoint) for one in callbacks),
         accelerator="cpu",
-        devices=script.ranks,
+        devices=int(os.environ.get("WORLD_SIZE", 1)),
         logger=False,
         enable_progress_bar=False,
         enable_model_summary=False,

@@ -25,6 +25,11 @@ class Script:
     features: tuple[str, ...] = ()
     trainings: int = 1
     ranks: int = 1
+    late_ranks: int = 0
+    """The processes of the late machine, if they differ."""
+    drop_last: bool = False
+    dated: bool = False
+    """Whether the samples contain the date of a chat template. The late machine lives on the next day."""
 
     @property
     def steps(self) -> int:
@@ -36,7 +41,7 @@ class Script:
 
     @property
     def samples(self) -> int:
-        return (EPOCH_STEPS * STEP_SAMPLES - (self.data == "ragged")) * self.ranks
+        return (EPOCH_STEPS * STEP_SAMPLES + (self.data == "ragged") * (1 if self.drop_last else -1)) * self.ranks
 
     def run(self) -> None:
         for number in range(self.trainings):

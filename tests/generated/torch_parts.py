@@ -3,6 +3,7 @@
 import os
 
 import torch
+from transformers.utils.chat_template_utils import _compile_jinja_template
 
 from tests.generated.script import NEVER_BETTER, SAVE_EVERY, SWITCH_STEP
 
@@ -31,13 +32,17 @@ def make_rows(count, seed=9):
 
 
 def make_data(script, seed):
+    if script.dated:
+        seed += int(_compile_jinja_template("{{ strftime_now('%j') }}").render())
     if script.data == "stream":
         return Stream(make_rows(script.samples * script.epochs, seed))
     return make_rows(script.samples, seed)
 
 
 def make_loader(script, seed):
-    return torch.utils.data.DataLoader(make_data(script, seed), script.batch_size, shuffle=script.data != "stream")
+    return torch.utils.data.DataLoader(
+        make_data(script, seed), script.batch_size, shuffle=script.data != "stream", drop_last=script.drop_last
+    )
 
 
 def make_optimizer(script, model):
