@@ -27,6 +27,11 @@ class Script:
     ranks: int = 1
     has_checkpoint: bool = False
     """Whether a stock run has crashed in its second epoch, on the disk of the machine ``first`` only."""
+    late_ranks: int = 0
+    """The processes of the late machine, if they differ."""
+    drop_last: bool = False
+    dated: bool = False
+    """Whether the samples contain the date of a chat template. The late machine lives on the next day."""
 
     @property
     def steps(self) -> int:
@@ -38,7 +43,7 @@ class Script:
 
     @property
     def samples(self) -> int:
-        return (EPOCH_STEPS * STEP_SAMPLES - (self.data == "ragged")) * self.ranks
+        return (EPOCH_STEPS * STEP_SAMPLES + (self.data == "ragged") * (1 if self.drop_last else -1)) * self.ranks
 
     def run(self) -> None:
         for number in range(self.trainings):
