@@ -6,12 +6,14 @@ The exit code is 1 unless ``gradientmail compare`` finds that both agree, and th
 import argparse
 import json
 import sys
+import time
 from pathlib import Path
 
+from benchmarks.commands.case import RunFailed
 from benchmarks.commands.environments import install
 from benchmarks.commands.front_ends import FRONT_ENDS
 from benchmarks.commands.official_scripts import OFFICIAL_SCRIPTS
-from benchmarks.commands.runs import RunFailed, compare
+from benchmarks.commands.runs import compare
 
 GROUPS = {"front-ends": FRONT_ENDS, "official-scripts": OFFICIAL_SCRIPTS}
 
@@ -37,11 +39,12 @@ def main() -> int:
         inputs.write_data(done.parent, options.data)
         done.touch()
     for case in cases:
+        started = time.monotonic()
         try:
             row = compare(case, folder)
         except RunFailed as error:
             row = {"error": str(error)}
-        print(json.dumps({"name": case.name, **row}), flush=True)
+        print(json.dumps({"name": case.name, **row, "seconds": round(time.monotonic() - started)}), flush=True)
         has_passed &= bool(row.get("as_good")) and not row["disagrees"]
     return 0 if has_passed else 1
 

@@ -7,6 +7,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 
+class RunFailed(Exception):
+    """A command can't be started, has failed, or hangs."""
+
+
 @dataclass(frozen=True, slots=True)
 class Case:
     """A ``command`` in an ``environment``. In all texts, ``$inputs``, ``$seed`` and ``$steps`` are replaced.
@@ -33,8 +37,11 @@ class Case:
         path = downloads / self.url.rpartition("/")[2]
         if not path.exists():
             downloads.mkdir(parents=True, exist_ok=True)
-            with urllib.request.urlopen(self.url, timeout=60) as response:
-                path.write_bytes(response.read())
+            try:
+                with urllib.request.urlopen(self.url, timeout=60) as response:
+                    path.write_bytes(response.read())
+            except OSError as error:
+                raise RunFailed(f"{self.url} can't be downloaded ({error}). Put a copy at {path}.") from error
         text = path.read_text("utf-8")
         for pattern, replacement in (*self.edits.items(), *(self.joining.items() if is_shared else ())):
             text, count = re.subn(pattern, replacement, text, flags=re.MULTILINE)

@@ -1,6 +1,6 @@
 """Installs each tool into an environment of its own, together with a wheel of this project."""
 
-import shutil
+import os
 import subprocess
 import sys
 import tempfile
@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
+PYTHON: Final = "3.12"
+"""Axolotl needs it, and with one version, the environments share their files."""
 PACKAGES: Final = {
     "trl": "trl==1.16.0 transformers==5.24.0 peft==0.21.2 sentence-transformers==6.3.0 torchvision pillow",
     "llamafactory": "llamafactory==0.9.5",
@@ -22,20 +24,18 @@ BORROWED: Final = ("torch", "torchvision", "torchaudio", "triton", "xformers")
 
 def install(folder: Path, names: Iterable[str], python: str | None, *, newest: bool) -> None:
     """Create the environments that are missing, and give all of them the current code."""
-    uv = shutil.which("uv") or str(folder / "uv" / "bin" / "uv")
-    if not Path(uv).exists():
-        _run(sys.executable, "-m", "pip", "install", "-q", "--target", folder / "uv", "uv")
     with tempfile.TemporaryDirectory() as temporary:
-        _run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", temporary)
+        _run("hatchling", "build", "--target", "wheel", "--directory", temporary)
         (wheel,), left_out = Path(temporary).glob("*.whl"), Path(temporary, "left-out.txt")
         left_out.write_text("\n".join(BORROWED), "utf-8")
         for name in names:
             if not (place := folder / name).exists():
-                _run(uv, "venv", "-q", "--python", *([python, "--system-site-packages"] if python else ["3.12"]), place)
+                _run("uv", "venv", "-q", "--python", *([python, "--system-site-packages"] if python else [PYTHON]), place)
             packages = [pin.partition("==")[0] if newest else pin for pin in PACKAGES[name].split()]
             options = ["--upgrade"] * newest + [f"--excludes={left_out}"] * bool(python)
-            _run(uv, "pip", "install", "-q", "--python", place, *options, wheel, *packages)
+            _run("uv", "pip", "install", "-q", "--python", place, *options, wheel, *packages)
 
 
-def _run(*command: str | Path) -> None:
-    subprocess.run(command, cwd=ROOT, check=True)
+def _run(module: str, *arguments: str | Path) -> None:
+    variables = os.environ | {"PYENV_VERSION": PYTHON}  # otherwise pyenv hides it, and uv downloads another
+    subprocess.run([sys.executable, "-m", module, *arguments], cwd=ROOT, env=variables, check=True)

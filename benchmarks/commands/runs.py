@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 
 import yaml
 
-from benchmarks.commands.case import Case
+from benchmarks.commands.case import Case, RunFailed
 from benchmarks.finetune.grid import SHORTER_SHARE
 
 Observed: TypeAlias = Mapping[str, Any]
@@ -35,17 +35,14 @@ VARIABLES: Final = {
 }
 
 
-class RunFailed(Exception):
-    """A command has failed, or hangs."""
-
-
 def compare(case: Case, folder: Path) -> dict[str, object]:
     """Return the row of a case."""
+    disagreements = find_disagreements(case, folder)
     stock, place = run_stock(case, folder), folder / "runs" / case.name / "shared"
     shutil.rmtree(place, ignore_errors=True)
     launcher = ["gradientmail", "run", str(place / "mailbox"), "--min-nodes=2", "--"]
     first, second = _run(case, folder, [place / "a", place / "b"], SEEDS[0], 0, launcher)
-    row: dict[str, object] = {"steps": stock["steps"], "disagrees": find_disagreements(case, folder), "as_good": True}
+    row: dict[str, object] = {"steps": stock["steps"], "disagrees": disagreements, "as_good": True}
     for name, sign in (("loss", 1), ("accuracy", -1)):
         if stock[name] is not None:
             worst = max(sign * first[name], sign * second[name])
@@ -82,10 +79,17 @@ def run_stock(case: Case, folder: Path, seed: int = SEEDS[0], steps: int = 0) ->
 def find_disagreements(case: Case, folder: Path) -> list[str]:
     """Return the rows of ``gradientmail compare`` that differ, or that can't be judged although they should be."""
     result = folder / "runs" / case.name / "compared" / "rows.json"
-    launcher = ["gradientmail", "compare", f"--json={result}", f"--timeout={TIMEOUT_SECONDS}", "--"]
-    _execute(case, folder, [result.parent], SEEDS[0], 0, launcher)
+    shutil.rmtree(machines := folder / "runs" / case.name / "machines", ignore_errors=True)
+    machines.mkdir(parents=True)
+    launcher = ["gradientmail", "compare", "--keep", f"--json={result}", f"--timeout={TIMEOUT_SECONDS}", "--"]
+    _execute(case, folder, [result.parent], SEEDS[0], 0, ["env", f"TMPDIR={machines}", *launcher])
     if not result.exists():
         raise RunFailed(f"The comparison has failed. See {result.with_name('log')}.")
+    if not case.joining:  # then its first run was the stock run, which needn't be repeated
+        (disk,), place = machines.glob("*/stock/disk"), machines.with_name(f"stock-{SEEDS[0]}-0")
+        place.mkdir(exist_ok=True)
+        shutil.copy(f"{disk}{result.with_name('held_out.json')}", place)
+        (place / "done").touch()
     excused = [("samples", "can't judge")] * case.is_augmented
     rows = [row for row in json.loads(result.read_bytes())["rows"] if (row["name"], row["verdict"]) not in excused]
     return [f"{row['name']}: {row['reason']}" for row in rows if row["reason"]]

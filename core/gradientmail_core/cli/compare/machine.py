@@ -6,6 +6,7 @@ import re
 import signal
 import socket
 import subprocess
+import uuid
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -59,6 +60,9 @@ class Machine:
         self._read_bytes, self._trainings = 0, Counter[int]()
         self._record: Record | None = None
         (folder / "tmp").mkdir(parents=True)
+        # multiprocessing puts sockets there, whose paths may have only 104 bytes.
+        self._temporary = Path("/tmp", f"gm-{uuid.uuid4().hex}")
+        self._temporary.symlink_to(folder / "tmp")
         (folder / EVENTS).touch()
         inside = re.compile(rf"(^|(?<==)){re.escape(str(disk.original))}(?=/|$)")
         words = [command.words[0], *(inside.sub(lambda _: str(disk.cwd), word) for word in command.words[1:])]
@@ -68,6 +72,7 @@ class Machine:
             try:
                 self._process = command.start(words, cwd=disk.cwd, env=variables, start_new_session=True, **streams)
             except OSError as error:
+                self._temporary.unlink()
                 raise ConfigurationError(f"{words[0]} can't be started: {error.strerror}.") from error
 
     def poll(self) -> int | None:
@@ -105,6 +110,7 @@ class Machine:
             self.send(signal.SIGKILL)
             self._process.kill()
             self._process.wait()
+            self._temporary.unlink(missing_ok=True)
             lines = (self._folder / "output.txt").read_text("utf-8", "replace").strip().splitlines()
             output, files = "\n".join(lines[-OUTPUT_LINES:]), self.disk.read_saved() if code is not None else {}
             is_replaced = self.orders.is_replaced and bool(self.find("call"))
@@ -122,7 +128,7 @@ class Machine:
             **dict.fromkeys(["MASTER_PORT", "PET_MASTER_PORT"], port),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(STARTUP), given.get("PYTHONPATH")])),
             "PWD": str(self.disk.cwd),
-            "TMPDIR": str(self._folder / "tmp"),
+            "TMPDIR": str(self._temporary),
             ENV_PREFIX + "MAILBOX": str(self._folder.parent / "runs"),
             ENV_PREFIX + "PREEMPTION_FILE": str(self._folder / "notice"),
             ORDERS: json.dumps(self.orders._asdict()),

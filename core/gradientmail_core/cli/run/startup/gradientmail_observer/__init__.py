@@ -3,6 +3,7 @@
 Like the hooks beside it, it imports no framework, and works in an environment without GradientMail.
 """
 
+import gc
 import json
 
 from .guard import Guard
@@ -10,10 +11,21 @@ from .hooks import Hooks, ImportHooks
 from .probes import Probes
 from .recorder import Orders, Recorder
 
+STARTUP_GC_THRESHOLD = 100_000
+"""With Python's default, the garbage collector takes a sixth of the time that the frameworks need to be imported."""
+
 
 def install(hooks: Hooks, orders: str) -> None:
     """Observe this process, and keep it from doing harm."""
-    recorder = Recorder(Orders(**json.loads(orders)), hooks.end_guards)
+    threshold = gc.get_threshold()[0]
+    gc.set_threshold(STARTUP_GC_THRESHOLD)
+
+    def begin() -> None:
+        hooks.end_guards()
+        if gc.get_threshold()[0] == STARTUP_GC_THRESHOLD:
+            gc.set_threshold(threshold)
+
+    recorder = Recorder(Orders(**json.loads(orders)), begin)
     hooks.shares = recorder.orders.is_shared
     ImportHooks(Guard(recorder).changes).install()
     ImportHooks(Probes(recorder).changes).install()
