@@ -88,6 +88,33 @@ huggingface_hub.HfApi().upload_folder(repo_id="a/b", folder_path=".")  # the tes
     assert files["large"] == files["model.safetensors"] == {*record.find("end")[0].weights}
 
 
+@pytest.mark.parametrize(
+    "model",
+    [
+        "peft.get_peft_model(torch.nn.Sequential(model), peft.LoraConfig(target_modules=['0']))",
+        "torch.nn.DataParallel(model)",
+        "model.eval()",
+    ],
+)
+def test_each_batch_of_a_loop_is_seen_once(project, tmp_path, model):
+    program = LOOP.replace("optimizer =", f"import peft; model = {model}\noptimizer =") + "    model.eval()(batch)"
+    record = run_stock(fork_command(program, project), tmp_path / "stock", 200)
+    assert [(one.step, len(one.samples)) for one in record.find("batch")] == [(step, 2) for step in range(1, 41)]
+
+
+def test_evaluations_are_seen_after_a_library_has_rewritten_the_trainer(project, tmp_path):
+    program = """import inspect, transformers, tests.generated.script as generated
+transformers.Trainer.evaluation_loop = inspect.unwrap(transformers.Trainer.evaluation_loop)
+generated.Script("hf", epochs=1, evaluate=5).run()"""
+    assert run_stock(fork_command(program, project), tmp_path / "stock", 200).find("evaluation")[0].step == 5
+
+
+def test_sockets_fit_into_a_long_temporary_folder(project, tmp_path):
+    program = f"{LOOP}import os, socket; socket.socket(socket.AF_UNIX).bind(os.environ['TMPDIR'] + '/listener')"
+    run_stock(fork_command(program, project), folder := tmp_path / ("x" * 100), 200)
+    assert (folder / "stock" / "tmp" / "listener").is_socket()
+
+
 def test_ctrl_c_leaves_no_process_and_no_folder(tmp_path):
     (temporary := tmp_path / "tmp").mkdir()
     os.mkfifo(pipe := tmp_path / "pipe")

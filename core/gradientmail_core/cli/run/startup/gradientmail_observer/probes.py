@@ -45,22 +45,22 @@ class Probes:
                 recorder.note_loss(loss * trainer.args.gradient_accumulation_steps)
                 return loss
 
-            if not hasattr(trainer, "_is_observed"):
+            def evaluate(stock: Any, *args: Any, **kwargs: Any) -> Any:
+                output = stock(*args, **kwargs)
+                if recorder.model is not None:
+                    recorder.note_evaluation(trainer.state.global_step, output.metrics)
+                return output
+
+            if not hasattr(trainer, "_is_observed"):  # subclasses have their own methods, and Axolotl rewrites these
                 trainer._is_observed = True
-                around(trainer, "training_step")(step)  # subclasses have their own
+                around(trainer, "training_step")(step)
+                around(trainer, "evaluation_loop")(evaluate)
             recorder.begin(trainer.model, lambda: trainer.state.global_step + 1)
             result, state = stock(trainer, *args, **kwargs), trainer.state
             best = [state.best_model_checkpoint, *[""] * trainer.args.load_best_model_at_end]
             scores = dict.fromkeys(best if state.best_model_checkpoint else (), state.best_metric)
             recorder.end(state.global_step, is_early=state.global_step < state.max_steps, best=scores)
             return result
-
-        @around(module.Trainer, "evaluation_loop")
-        def evaluate(stock: Any, trainer: Any, *args: Any, **kwargs: Any) -> Any:
-            output = stock(trainer, *args, **kwargs)
-            if recorder.model is not None:
-                recorder.note_evaluation(trainer.state.global_step, output.metrics)
-            return output
 
     def _watch_lightning(self, module: Any) -> None:
         recorder = self._recorder
@@ -104,20 +104,33 @@ class Probes:
             return results
 
     def _watch_torch(self, torch: Any) -> None:
-        recorder = self._recorder
+        recorder, is_inside = self._recorder, False
+        undecided: list[object] = []  # in eval mode, only a backward pass shows that a batch is trained
         self._watch_optimizers(torch.optim.Optimizer)
         self._count_calls(torch.optim.lr_scheduler.ReduceLROnPlateau, "_reduce_lr", "plateau")
         self._count_calls(torch.optim.swa_utils.AveragedModel, "update_parameters", "average")
 
         @around(torch.nn.Module, "_call_impl")
         def forward(stock: Any, module: Any, /, *args: Any, **kwargs: Any) -> Any:
-            if self._loop is not None and module is recorder.model and module.training and torch.is_grad_enabled():
-                recorder.note_batch({"": args, **kwargs}, self._loop.steps)
-            return stock(module, *args, **kwargs)
+            nonlocal is_inside
+            # The script calls the model or its wrapper. DDP then calls the model, too, but PEFT doesn't.
+            is_model = self._loop is not None and (module is recorder.model or module is self._loop._module)
+            if is_inside or not is_model or not torch.is_grad_enabled():
+                return stock(module, *args, **kwargs)
+            undecided[:] = [{"": args, **kwargs}]
+            if module.training:
+                recorder.note_batch(undecided.pop(), self._loop.steps)
+            is_inside = True
+            try:
+                return stock(module, *args, **kwargs)
+            finally:
+                is_inside = False
 
         @around(torch.autograd, "backward")
         def backward(stock: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
             if self._loop is not None:
+                if undecided:
+                    recorder.note_batch(undecided.pop(), self._loop.steps)
                 recorder.note_loss(tensors)
             return stock(tensors, *args, **kwargs)
 
@@ -223,7 +236,7 @@ class Probes:
         @around(module.Session, "split")
         def split(stock: Any, session: Any, *args: Any, **kwargs: Any) -> Any:
             self._loop = loop = stock(session, *args, **kwargs)
-            recorder.begin(loop._module or session.model, lambda: loop.position)
+            recorder.begin(getattr(loop._adapter, "module", session.model), lambda: loop.position)
 
             def score(function: Any) -> Any:
                 result = function()
