@@ -30,7 +30,9 @@ def install(folder: Path, names: Iterable[str], python: str | None, *, newest: b
         left_out.write_text("\n".join(BORROWED), "utf-8")
         for name in names:
             if not (place := folder / name).exists():
-                _run("uv", "venv", "-q", "--python", *([python, "--system-site-packages"] if python else [PYTHON]), place)
+                _run(
+                    "uv", "venv", "-q", "--python", *([python, "--system-site-packages"] if python else [PYTHON]), place
+                )
             packages = [pin.partition("==")[0] if newest else pin for pin in PACKAGES[name].split()]
             options = ["--upgrade"] * newest + [f"--excludes={left_out}"] * bool(python)
             _run("uv", "pip", "install", "-q", "--python", place, *options, wheel, *packages)

@@ -76,14 +76,22 @@ class ScriptSchedules:
     """Schedulers that the script steps itself. Without a trainer's gradient ``scalers``, the heap is searched for them.
 
     If one moves during the steps of this node, it is moved at the same rate for those of the others. One that the
-    script steps between epochs needs nothing, because every node runs through all epochs.
+    script steps between epochs needs nothing, because every node runs through all epochs. Until the node's first step
+    shows the rate, the ``stepped`` ones are assumed to move once in each step.
     """
 
-    def __init__(self, schedulers: Sequence[LRScheduler], scalers: Sequence[GradScaler] | None = None) -> None:
+    def __init__(
+        self,
+        schedulers: Sequence[LRScheduler],
+        scalers: Sequence[GradScaler] | None = None,
+        stepped: Sequence[object] = (),
+    ) -> None:
         self._schedulers = [
             one for one in schedulers if hasattr(one, "last_epoch") and not isinstance(one, ReduceLROnPlateau)
         ]
         self._saved: list[tuple[int, SavedSchedule]] = []
+        self._assumed = [one for one in self._schedulers if one in stepped]
+        self._before_assuming: dict[int, SavedSchedule] = {}
         self._moves = [0] * len(self._schedulers)
         self._rates = [Fraction(0)] * len(self._schedulers)
         self._observed = self._observed_at_move = self._steps = 0
@@ -104,6 +112,8 @@ class ScriptSchedules:
     def begin_step(self, position: int) -> None:
         """Prepare the step after which the job is at ``position``."""
         self.move_to(position - 1)
+        while self._assumed:
+            self._assume(self._assumed.pop(), position - 1)
         self._saved = [(scheduler.last_epoch, SavedSchedule(scheduler)) for scheduler in self._schedulers]
         self._scales = [scaler.get_scale() for scaler in self._scalers]
 
@@ -112,12 +122,21 @@ class ScriptSchedules:
         self._steps += 1
         self._observed += is_usual
         for index, (scheduler, (before, _)) in enumerate(zip(self._schedulers, self._saved, strict=True)):
+            if (saved := self._before_assuming.pop(id(scheduler), None)) and scheduler.last_epoch <= before:
+                saved.restore()
             if is_usual and scheduler.last_epoch > before:
                 self._moves[index] += scheduler.last_epoch - before
                 self._rates[index] = Fraction(self._moves[index], self._observed)
                 self._observed_at_move = self._observed
         if self._observed > self._observed_at_move and self._has_overflowed():
             self._observed = self._observed_at_move  # Accelerate and DeepSpeed then leave the schedule's step out
+
+    def _assume(self, scheduler: LRScheduler, position: int) -> None:
+        if scheduler.last_epoch < position < getattr(scheduler, "total_steps", math.inf):  # OneCycleLR would raise
+            self._before_assuming[id(scheduler)] = SavedSchedule(scheduler)
+            with warnings.catch_warnings(action="ignore"):  # as above
+                for _ in range(position - scheduler.last_epoch):
+                    scheduler.step()
 
     def _has_overflowed(self) -> bool:
         if any(scaler.get_scale() < before for scaler, before in zip(self._scalers, self._scales, strict=True)):

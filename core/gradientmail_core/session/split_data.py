@@ -195,7 +195,7 @@ class SplitData(Generic[T]):
             from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers
 
             schedulers = find_schedulers(self._adapter._optimizers if framework_of(self._adapter) == "torch" else None)
-            self._schedules = ScriptSchedules(schedulers)
+            self._schedules = ScriptSchedules(schedulers, stepped=self._loop.stepped)
             if self._evaluator is None and any(hasattr(one, "patience") for one in schedulers):
                 logger.warning(
                     "GradientMail: each machine steps ReduceLROnPlateau with its own evaluations, so their learning "

@@ -1,7 +1,11 @@
+import sys
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch.optim import lr_scheduler
 
+from gradientmail_core.adapters.step_counters.script_loop import read_loop
 from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules, find_schedulers
 
 POSITIONS = [1, 3, 6, 6, 6, 7, 12, 19, 20]
@@ -52,6 +56,35 @@ def test_counter_that_stands_still_after_steps_of_others_keeps_their_rate(name):
     schedules.move_to(8)
     schedules.begin_step(8)
     assert step(optimizer, scheduler) == expected[7]
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_late_loop_makes_its_first_step_at_the_rate_of_the_job(name):
+    stock, (optimizer, scheduler), (_, rare) = make(name), make(name), make(name)
+    expected, wrapper = [step(*stock)[0] for _ in range(20)], SimpleNamespace(scheduler=scheduler, step=scheduler.step)
+
+    def split():
+        schedules = ScriptSchedules([scheduler, rare], [], read_loop(sys._getframe(), None).stepped)
+        for position in (12, 12, 15):
+            schedules.begin_step(position)
+            yield position
+            schedules.finish_step()
+
+    for position in split():
+        assert (optimizer.param_groups[0]["lr"], rare.last_epoch) == (expected[position - 1], 0)
+        if position:
+            optimizer.step()
+            wrapper.step()
+        if position == 20:
+            rare.step()
+
+
+def test_scheduler_that_only_seemed_to_be_stepped_is_put_back():
+    optimizer, scheduler = make("cosine")
+    schedules = ScriptSchedules([scheduler], [], [scheduler])
+    schedules.begin_step(12)
+    schedules.finish_step()
+    assert (optimizer.param_groups[0]["lr"], scheduler.last_epoch) == (1.0, 0)
 
 
 def test_scheduler_of_epochs_is_left_alone():

@@ -2,11 +2,13 @@
 
 import ast
 import inspect
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
 
+from gradientmail_core.adapters.step_counters.expression import compute
 from gradientmail_core.adapters.step_counters.source import parse_code
 from gradientmail_core.adapters.step_counters.step_condition import ConditionReader, StepCondition
 
@@ -17,6 +19,8 @@ class ScriptLoop:
 
     conditions: Sequence[StepCondition] = ()
     warnings: Sequence[str] = ()
+    stepped: Sequence[object] = ()
+    """The optimizers and schedulers whose ``step`` it seems to call in each step."""
 
     def is_awaited(self, position: int) -> bool:
         """Return whether the loop does something special at ``position``."""
@@ -48,7 +52,19 @@ def read_loop(frame: FrameType | None, data: object) -> ScriptLoop:
                         f"`{ast.unparse(node)}` ({file}:{node.lineno}) divides by the batches of all machines, but "
                         "this one sees only its share. For a mean loss, divide by the batches that the loop has seen."
                     )
-    return ScriptLoop(list(ConditionReader(code, values, "position").read(loops[-1])), warnings)
+    conditions = list(ConditionReader(code, values, "position").read(loops[-1]))
+    return ScriptLoop(conditions, warnings, list(_find_stepped(loops[-1], values)))
+
+
+def _find_stepped(loop: ast.For | ast.While, values: Mapping[str, object]) -> Iterator[object]:
+    """Yield the objects that are stepped for each batch, or in the same block as another one, such as the optimizer."""
+    for block in (loop, *(one for one in ast.walk(loop) if isinstance(one, ast.If | ast.With))):
+        calls = [one.value.func for one in block.body if isinstance(one, ast.Expr) and isinstance(one.value, ast.Call)]
+        owners = [one.value for one in calls if isinstance(one, ast.Attribute) and one.attr == "step"]
+        for owner in owners if block is loop or len(owners) > 1 else ():
+            with suppress(Exception):  # it may exist only later
+                stepped = compute(owner, values.__getitem__)
+                yield vars(stepped).get("scheduler", stepped)  # Accelerate wraps it
 
 
 def _find_counters(loop: ast.For | ast.While) -> Iterator[str]:
