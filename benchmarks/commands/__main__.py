@@ -9,13 +9,15 @@ import sys
 import time
 from pathlib import Path
 
-from benchmarks.commands.case import RunFailed
+from benchmarks.commands.case import Case, RunFailed
 from benchmarks.commands.environments import install
 from benchmarks.commands.front_ends import FRONT_ENDS
 from benchmarks.commands.official_scripts import OFFICIAL_SCRIPTS
-from benchmarks.commands.runs import compare
+from benchmarks.commands.runs import compare, find_disagreements
 
 GROUPS = {"front-ends": FRONT_ENDS, "official-scripts": OFFICIAL_SCRIPTS}
+QUICK_STEPS = 60
+"""As ``gradientmail compare`` advises."""
 
 
 def main() -> int:
@@ -27,6 +29,7 @@ def main() -> int:
     parser.add_argument("--data", type=Path, help="a folder with banking77, instead of the Hugging Face Hub")
     parser.add_argument("--python", help="a Python 3.12 with torch, torchvision and torchaudio, for all tools to use")
     parser.add_argument("--newest", action="store_true", help="install the newest version of each tool")
+    parser.add_argument("--quick", action="store_true", help=f"only compare, with {QUICK_STEPS} steps")
     options = parser.parse_args()
     folder, has_passed = options.folder.resolve() / ("newest" if options.newest else ""), True
     if not (cases := [case for case in GROUPS[options.group] if not options.only or case.name in options.only]):
@@ -38,15 +41,20 @@ def main() -> int:
         inputs.write_models(done.parent)
         inputs.write_data(done.parent, options.data)
         done.touch()
+    measure = _compare_quickly if options.quick else compare
     for case in cases:
         started = time.monotonic()
         try:
-            row = compare(case, folder)
+            row = measure(case, folder)
         except RunFailed as error:
             row = {"error": str(error)}
         print(json.dumps({"name": case.name, **row, "seconds": round(time.monotonic() - started)}), flush=True)
-        has_passed &= bool(row.get("as_good")) and not row["disagrees"]
+        has_passed &= row.get("disagrees") == [] and bool(options.quick or row["as_good"])
     return 0 if has_passed else 1
+
+
+def _compare_quickly(case: Case, folder: Path) -> dict[str, object]:
+    return {"disagrees": find_disagreements(case, folder, QUICK_STEPS)}
 
 
 if __name__ == "__main__":

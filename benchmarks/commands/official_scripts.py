@@ -25,7 +25,7 @@ _JOIN: Final = {
     r"^( *)for epoch in": (
         r"\1from gradientmail_core import Session\n"
         r"\1session = Session(model, mailbox=os.environ['GRADIENTMAIL_MAILBOX']).attach(optimizer)\n"
-        r"\1train_dataloader = session.split(train_dataloader, epochs=1)\n\g<0>"
+        r"\1train_dataloader = session.split(train_dataloader, epochs=1, steps=$steps)\n\g<0>"
     ),
     r"^( *)held_out\.finish_loop": r"\1session.close()\n\g<0>",
 }

@@ -76,16 +76,17 @@ def run_stock(case: Case, folder: Path, seed: int = SEEDS[0], steps: int = 0) ->
     return _read(place) if (place / "done").exists() else _run(case, folder, [place], seed, steps, [])[0]
 
 
-def find_disagreements(case: Case, folder: Path) -> list[str]:
+def find_disagreements(case: Case, folder: Path, steps: int = 0) -> list[str]:
     """Return the rows of ``gradientmail compare`` that differ, or that can't be judged although they should be."""
     result = folder / "runs" / case.name / "compared" / "rows.json"
     shutil.rmtree(machines := folder / "runs" / case.name / "machines", ignore_errors=True)
     machines.mkdir(parents=True)
     launcher = ["gradientmail", "compare", "--keep", f"--json={result}", f"--timeout={TIMEOUT_SECONDS}", "--"]
-    _execute(case, folder, [result.parent], SEEDS[0], 0, ["env", f"TMPDIR={machines}", *launcher])
+    variables = [f"TMPDIR={machines}", f"HELD_OUT_INTERVAL={steps // 3}"]
+    _execute(case, folder, [result.parent], SEEDS[0], steps, ["env", *variables, *launcher])
     if not result.exists():
         raise RunFailed(f"The comparison has failed. See {result.with_name('log')}.")
-    if not case.joining:  # then its first run was the stock run, which needn't be repeated
+    if not case.joining and not steps:  # then its first run was the stock run, which needn't be repeated
         (disk,), place = machines.glob("*/stock/disk"), machines.with_name(f"stock-{SEEDS[0]}-0")
         place.mkdir(exist_ok=True)
         shutil.copy(f"{disk}{result.with_name('held_out.json')}", place)

@@ -36,6 +36,8 @@ def watch(kind: Any) -> None:
 
         trainer.training_step = pause_and_step
         trainer.args.max_steps = int(os.environ["HELD_OUT_STEPS"]) or trainer.args.max_steps
+        if interval := int(os.environ.get("HELD_OUT_INTERVAL", 0)):
+            trainer.args.eval_steps = trainer.args.save_steps = interval
         result = stock(trainer, *args, **kwargs)
         metrics = trainer.evaluate()
         _write(trainer.state.global_step, metrics["eval_loss"], metrics.get("eval_accuracy"))
