@@ -20,7 +20,7 @@ class Case:
         url: Of a script that is downloaded, and written to ``script.py``.
         edits: Regular expressions and their replacements in the script, for all runs.
         joining: More of them, with our lines for a script without a trainer.
-        is_augmented: Its samples are random, so only their number can be compared.
+        unjudged: The row of the comparison that can't be judged for this script.
     """
 
     name: str
@@ -30,7 +30,7 @@ class Case:
     url: str = ""
     edits: Mapping[str, str] = field(default_factory=dict)
     joining: Mapping[str, str] = field(default_factory=dict)
-    is_augmented: bool = False
+    unjudged: str = ""
 
     def read_script(self, downloads: Path, *, is_shared: bool) -> str:
         """Return the edited script. Raises :class:`ValueError` if an edit doesn't apply."""

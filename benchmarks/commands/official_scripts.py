@@ -37,10 +37,10 @@ def _script(
     edits: dict[str, str],
     joining: dict[str, str] | None = None,
     *,
-    is_augmented: bool = False,
+    unjudged: str = "",
 ) -> Case:
     name = url.rpartition("/")[2]
-    return Case(name, "trl", f"python script.py {arguments}", {}, f"{url}.py", edits, joining or {}, is_augmented)
+    return Case(name, "trl", f"python script.py {arguments}", {}, f"{url}.py", edits, joining or {}, unjudged)
 
 
 OFFICIAL_SCRIPTS: Final = (
@@ -71,7 +71,7 @@ OFFICIAL_SCRIPTS: Final = (
         f"{_TRAINER} --model_name_or_path $inputs/resnet --dataset_name $inputs/digits --learning_rate 1e-4 "
         "--remove_unused_columns false",
         _METRICS,
-        is_augmented=True,
+        unjudged="samples",  # they are augmented
     ),
     _script(
         f"{_TRANSFORMERS}/speech-recognition/run_speech_recognition_seq2seq",
@@ -105,10 +105,11 @@ OFFICIAL_SCRIPTS: Final = (
                 "dataset = load_dataset('$inputs/intents')\n"
                 "dataset['train'], dataset['validation'] = dataset['train'].take(4 * $steps), dataset.pop('test')\n"
             ),
-            r"tinit=\d+,\s+tfinal=\d+": "tinit=20, tfinal=40",
+            r"tinit=\d+,\s+tfinal=\d+": "tinit=$steps // 10, tfinal=$steps // 5",
             r"(?s)^# print accuracy.*": "held_out.finish_loop(model, eval_dataloader)\nmodel.save_pretrained('out')\n",
         },
         _JOIN | {r"global_step \+= 1": "global_step = train_dataloader.position"},
+        unjudged="best and saved weights",  # each node prunes by itself
     ),
     _script(
         f"{_SENTENCES}/sentence_transformer/training/nli/training_nli_v2",

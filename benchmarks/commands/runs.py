@@ -91,8 +91,8 @@ def find_disagreements(case: Case, folder: Path, steps: int = 0) -> list[str]:
         place.mkdir(exist_ok=True)
         shutil.copy(f"{disk}{result.with_name('held_out.json')}", place)
         (place / "done").touch()
-    excused = [("samples", "can't judge")] * case.is_augmented
-    rows = [row for row in json.loads(result.read_bytes())["rows"] if (row["name"], row["verdict"]) not in excused]
+    excused = case.unjudged, "can't judge"
+    rows = [row for row in json.loads(result.read_bytes())["rows"] if (row["name"], row["verdict"]) != excused]
     return [f"{row['name']}: {row['reason']}" for row in rows if row["reason"]]
 
 

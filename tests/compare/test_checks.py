@@ -67,6 +67,14 @@ def test_counter_that_runs_ahead_is_found():
     assert [row.verdict for row in rows if row.name == "learning rate"] == [DIFFERS]
 
 
+@pytest.mark.parametrize(("weights", "verdicts"), [(20, []), (21, [UNJUDGED])])
+def test_converted_model_must_be_the_same_on_all_machines(late, weights, verdicts):
+    stock, partner = make_record("stock", range(1, 9)), make_record("partner", [1, 2, 3, 5])
+    for record, tensor in ((stock, 10), (partner, 20), (late, weights)):
+        record.files["pruned.safetensors"] = SavedFile(9, frozenset([tensor]))
+    assert [row.verdict for row in judge(stock, [partner, late]) if row.reason] == verdicts
+
+
 def test_missing_and_overwritten_files_are_found(late):
     assert find_faults(replace(late, files=late.files | {"step-2.pt": SavedFile(4)})) == {"saved files": (DIFFERS, 2)}
     del late.files["step-6.pt"]

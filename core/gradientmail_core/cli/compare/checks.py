@@ -238,6 +238,13 @@ def _check_best(stock: Record, shared: Sequence[Record]) -> Row | None:
                 reason = f"On '{one.name}', {path} has weights that are neither scored nor final."
                 remedy = "Let the trainer keep the best model, and save the final one after the training."
                 return wrong.reject(reason, remedy, _find_batch(one, path).step)
+    # A script may convert the final model as it saves it. PyTorch's files may also hold a machine's own optimizer.
+    for path in sorted(stock.files.keys() - results):
+        is_final = not _is_numbered(path) and stock.files[path].time > stock.find("batch")[-1].time
+        models = {one.files[path].tensors for one in _find_survivors(shared) if path in one.files}
+        if path.endswith(".safetensors") and is_final and len(models) > 1:
+            reason = f"Each machine has saved other weights in {path}, as with pruning or a moving average."
+            return Row(row.name, "", "unequal").doubt(reason, "Evaluate the file that you keep.")
     return row if claims or results else None
 
 
