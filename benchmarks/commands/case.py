@@ -7,6 +7,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 
+class RunFailed(Exception):
+    """A command can't be started, has failed, or hangs."""
+
+
 @dataclass(frozen=True, slots=True)
 class Case:
     """A ``command`` in an ``environment``. In all texts, ``$inputs``, ``$seed`` and ``$steps`` are replaced.
@@ -16,7 +20,7 @@ class Case:
         url: Of a script that is downloaded, and written to ``script.py``.
         edits: Regular expressions and their replacements in the script, for all runs.
         joining: More of them, with our lines for a script without a trainer.
-        is_augmented: Its samples are random, so only their number can be compared.
+        unjudged: The row of the comparison that can't be judged for this script.
     """
 
     name: str
@@ -26,15 +30,18 @@ class Case:
     url: str = ""
     edits: Mapping[str, str] = field(default_factory=dict)
     joining: Mapping[str, str] = field(default_factory=dict)
-    is_augmented: bool = False
+    unjudged: str = ""
 
     def read_script(self, downloads: Path, *, is_shared: bool) -> str:
         """Return the edited script. Raises :class:`ValueError` if an edit doesn't apply."""
         path = downloads / self.url.rpartition("/")[2]
         if not path.exists():
             downloads.mkdir(parents=True, exist_ok=True)
-            with urllib.request.urlopen(self.url, timeout=60) as response:
-                path.write_bytes(response.read())
+            try:
+                with urllib.request.urlopen(self.url, timeout=60) as response:
+                    path.write_bytes(response.read())
+            except OSError as error:
+                raise RunFailed(f"{self.url} can't be downloaded ({error}). Put a copy at {path}.") from error
         text = path.read_text("utf-8")
         for pattern, replacement in (*self.edits.items(), *(self.joining.items() if is_shared else ())):
             text, count = re.subn(pattern, replacement, text, flags=re.MULTILINE)
