@@ -7,6 +7,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from gradientmail_core.errors import GradientMailError
 from tests import forked_python
 from tests.generated import examples
 
@@ -30,15 +31,19 @@ def main() -> int:
         examples.check_seed(seed, drawn.append)
 
     def run(seed, example):
-        outcome, rows = example.compare(options.keep / str(seed)) if options.keep else example.run()
+        try:
+            outcome, rows = example.compare(options.keep / str(seed)) if options.keep else example.run()
+        except GradientMailError as error:  # the other seeds should still run
+            print(f'{seed} failed: "{example}"\n{error}', flush=True)
+            return "failed"
         lines = [f"    {row.name}, step {row.step}: {row.reason} {row.remedy.splitlines()[-1]}" for row in rows]
         print("\n".join([f'{seed} {outcome}: "{example}"', *lines]), flush=True)
         return outcome
 
     with ThreadPoolExecutor(options.jobs) as pool:
         counts = Counter(pool.map(run, seeds, drawn))
-    print(", ".join(f"{counts[name]} {name}" for name in ("agreed", "partly judged", "refused", "differing")))
-    return int(counts["differing"] > 0)
+    print(", ".join(f"{counts[name]} {name}" for name in ("agreed", "partly judged", "refused", "differing", "failed")))
+    return int(counts["differing"] + counts["failed"] > 0)
 
 
 if __name__ == "__main__":

@@ -100,7 +100,7 @@ def examples(draw):
     # The stock trainers don't support these combinations.
     features -= {*WITH_EVALUATION} if not evaluate else set()
     features -= {"swa"} if data == "stream" or "average" in features else set()
-    is_opaque = (trainer, data) == ("lightning", "stream")  # its processes all read the same samples
+    is_opaque = (trainer, data) == ("lightning", "stream")  # the script divides it in its own way
     late_ranks = pick(0, 0, 0, 3 - ranks) if is_torch and not is_opaque else 0
     features -= {"unfreeze"} if max(ranks, late_ranks) > 1 else set()
     script = Script(

@@ -19,6 +19,9 @@ def test_script_agrees_in_all_rows(example, tmp_path):
 
 
 FOUND = {
+    "checkpoint from after unfreezing joins the others": Example(
+        Script("lightning", evaluate=7, save=6, features=("resume", "unfreeze")), Fleet(signal="SIGTERM", share=0.5)
+    ),
     "unfreezing keeps the epoch's order": Example(Script("lightning", features=("unfreeze",)), Fleet(False, None)),
     "hooks see the step of SIGTERM": Example(
         Script(evaluate=8, save=4, features=("own_saves",)), Fleet(False, "SIGTERM", share=0.5)

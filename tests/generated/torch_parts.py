@@ -40,8 +40,11 @@ def make_data(script, seed):
 
 
 def make_loader(script, seed):
+    data = make_data(script, seed)
+    if script.data == "stream":  # Lightning leaves it to the script to divide that
+        data = Stream(data.rows[int(os.environ.get("RANK", 0)) :: script.ranks])
     return torch.utils.data.DataLoader(
-        make_data(script, seed), script.batch_size, shuffle=script.data != "stream", drop_last=script.drop_last
+        data, script.batch_size, shuffle=script.data != "stream", drop_last=script.drop_last
     )
 
 

@@ -35,7 +35,7 @@ class JobRoute:
         def find() -> Destination:
             if self._request is not None:
                 return self.finder.follow(self._request)
-            self._request = self._make_request(processes.size, saved)
+            self._request = self._make_request(processes, saved)
             return self.finder.find(self._request)
 
         stage, first, may_pass = processes.run(lambda: astuple(find()))
@@ -44,16 +44,17 @@ class JobRoute:
         if (beginning := self.destination.beginning) is not None and self._step < beginning.step:
             self._past.adopt(parse_decisions(beginning))
 
-    def _make_request(self, processes: int, saved: object) -> Request:
+    def _make_request(self, processes: NodeProcesses, saved: object) -> Request:
         own, step = self._trainer.identify(), self._step
         weights = self._trainer.sample_weights().values()
         # Biases and scales are constant at first, so the last tensor that isn't shows most.
         varied = [one[:MAX_WEIGHTS] for one in weights if one.size and np.isfinite(one).all() and np.ptp(one)]
         values = tuple(map(float, max(reversed(varied), key=len, default=())))
-        own = replace(own, processes=processes, step=step, is_resumed=own.is_resumed or step > 0, weights=values)
+        own = replace(own, processes=processes.size, step=step, is_resumed=own.is_resumed or step > 0, weights=values)
         run = saved.get("run") if isinstance(saved, dict) else None
         decisions = json.dumps(self._past.describe()) if step else ""
-        return Request(own, self._stages.current, self._stages.is_next, run, decisions)
+        tensors = processes.model.schema.inside_model().digest
+        return Request(own, self._stages.current, self._stages.is_next, run, decisions, tensors=tensors)
 
     def count_earlier(self, position: int) -> int:
         """Return the steps before the run, for a trainer at ``position``."""

@@ -226,8 +226,10 @@ class Training:
         trainer, node, job = self._trainer, self.node, self.job
         assert trainer is not None and node is not None, "join comes first"
         if job is not None and job.shared.evaluations is not None:
+            # A checkpoint may be from a later stage.
+            reached = job.shared.position if job.shared.has_trained else len(job.shared.find_done_steps())
             with trainer.waiting():
-                job.shared.evaluations.wait_for_results(job.shared.position)
+                job.shared.evaluations.wait_for_results(reached)
             if job.shared.stop_step is not None:
                 return False
             with trainer.waiting():

@@ -122,7 +122,7 @@ def _follow(machines: Sequence[Machine], show: Show) -> None:
     for machine in machines:
         for event in machine.find("stop"):
             raise GradientMailError(event.reason)
-    steps = {Path(one.orders.folder).name: one.find("batch")[-1:] for one in machines}
+    steps = {Path(one.orders.folder).name: one.find("batch")[-1:] for one in machines if not one.has_ended}
     show(", ".join(f"{name} at step {last[0].step}" if last else f"{name} is starting" for name, last in steps.items()))
     time.sleep(POLL_SECONDS)
 

@@ -93,6 +93,10 @@ class Machine:
                 self.events.append(event)
         return code
 
+    @property
+    def has_ended(self) -> bool:
+        return self._record is not None
+
     def find(self, kind: str) -> list[Event]:
         return [one for one in self.events if one.kind == kind]
 

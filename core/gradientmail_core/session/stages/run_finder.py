@@ -17,6 +17,7 @@ from gradientmail_core.events import join_names
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.polling import LISTING
+from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.training_records import REPLACED, Beginning, Identity, TrainingRecord, best_key
 from gradientmail_core.session.background_thread import BackgroundLoop
@@ -24,7 +25,7 @@ from gradientmail_core.session.environment_variables import LAUNCHED, read_switc
 from gradientmail_core.session.stages.command_history import Visit, digest_command, read_visits, rewind, write_visits
 from gradientmail_core.session.stages.earlier_trainings import name_mailbox
 from gradientmail_core.session.stages.same_training import KnownTrainings, compare_rest, compare_settings, select_values
-from gradientmail_core.session.stages.stage import Stage
+from gradientmail_core.session.stages.stage import Stage, StoredStage
 from gradientmail_core.session.stages.training_log import TrainingLog, open_log
 from gradientmail_core.tensors.model import Model
 
@@ -46,6 +47,8 @@ class Request:
     saved_run: object = None
     decisions: str = ""
     can_move: bool = True
+    tensors: str = ""
+    """The digest of those that it trains."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,8 +221,9 @@ class RunFinder:
         replaced = {one.beginning for one in log.records if one.training == record.training and not stages}
         for old in itertools.chain.from_iterable(log.find_stages(one) for one in replaced):
             log.run(old.host.mailbox.put(REPLACED, b"1"))
-        is_saved = request.identity.is_resumed and request.stage.number in (one.number for one in stages[:-1])
-        stage = replace(request.stage, tag=first.tag) if is_saved and not request.is_further else None
+        # A checkpoint doesn't say which layers are frozen. The first stage leads a script to those that it lacks.
+        later = (one for one in stages[:-1] if request.identity.is_resumed and _merges(log, one, request.tensors))
+        stage = next((Stage(one.number, request.stage.first_step, first.tag) for one in later), None)
         is_passed = any(one.beginning.stage > first.stage for one in log.records)
         if request.identity.step < first.step:
             self._tell(f"the job continues after step {first.step:,}, from another machine's checkpoint.")
@@ -263,6 +267,11 @@ class RunFinder:
             while body := next(parts):
                 file.write(body)
         return body is not None
+
+
+def _merges(log: TrainingLog, stage: StoredStage, tensors: str) -> bool:
+    found = log.run(find_run(stage.host))
+    return found is not None and manifest_schema(found.manifest).inside_model().digest == tensors
 
 
 def _begin_with(request: Request) -> Beginning:
