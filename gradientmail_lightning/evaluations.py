@@ -143,7 +143,8 @@ class TrainerEvaluator(TorchEvaluator):
             return False
         decisions.catch_up(step - 1)
         decisions.reached[kind] = step
-        return True
+        # No machine has the metrics of a validation from before the checkpoint at which the job began.
+        return decisions.validated is not None or not self.plan.find_last(step)
 
     def _find_own_callbacks(self) -> list[Any]:
         """Return those that save or stop after a validation, but not by its metrics."""

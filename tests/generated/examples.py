@@ -32,7 +32,7 @@ after_step(lambda *_: next(steps) == {} and os._exit(0))
 EMPTY_OTHER_DISKS = """
 import os, re, shutil
 if re.search("/disk-(partner|late)", os.getcwd()):
-    shutil.rmtree("out-a")
+    shutil.rmtree("out-a", ignore_errors=True)
 """
 
 
@@ -75,6 +75,8 @@ class Example:
         command = fork_command(program, cwd, self.script.ranks, self.script.late_ranks)
         stock = run_stock(command, cwd.with_name("stock"), timeout=300)
         shared = run_shared(command, cwd.with_name("shared"), self.fleet, stock)
+        if self.script.late_ranks:  # the Trainer saves one of these for each process
+            stock = replace(stock, files={path: one for path, one in stock.files.items() if "rng_state" not in path})
         rows = [row for row in judge(stock, shared) if row.reason]
         if not any(one.find("batch") for one in shared) and any("ConfigurationError" in one.output for one in shared):
             return "refused", rows

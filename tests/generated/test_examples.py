@@ -28,6 +28,10 @@ FOUND = {
     ),
 }
 FOUND_SLOWLY = {
+    "plateau after another machine's checkpoint": Example(
+        Script("lightning", schedule="plateau", evaluate=7, save=10, features=("resume",), has_checkpoint=True),
+        Fleet(signal="SIGTERM"),
+    ),
     "late machine gets the rate of SWA": Example(
         Script("lightning", schedule="linear", features=("swa",)), Fleet(False, "SIGTERM", share=0.8)
     ),

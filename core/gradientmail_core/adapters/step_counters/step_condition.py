@@ -8,6 +8,7 @@ import builtins
 import copy
 import dis
 import inspect
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -23,6 +24,8 @@ from gradientmail_core.adapters.step_counters.source import parse_code
 STEP, UNKNOWN, BATCH = "step", "unknown", "batch_idx"
 MAX_DEPTH: Final = 4
 """Calls are followed so deep. That reaches a hook's helpers, and keeps most of a framework unread."""
+_WITHOUT_COUNTER: Final = sys.stdlib_module_names | {"torch", "accelerate", "numpy"}
+"""These know no trainer's counter, and reading them would take most of the time."""
 _PURE_CALLS: Final = frozenset({*(one.__name__ for one in PURE_FUNCTIONS), "getattr", "get", "keys"})
 _EXACT: Final = {ast.Eq: ast.Eq, ast.NotEq: ast.Eq, ast.In: ast.In, ast.NotIn: ast.In}
 
@@ -104,6 +107,8 @@ class ConditionReader(ast.NodeTransformer):
             arguments = [self.bind(function.__self__), *arguments]
             function = inspect.unwrap(function.__func__)
         if not isinstance(function, FunctionType) or (code := function.__code__) in self._callers:
+            return
+        if str(function.__globals__.get("__name__")).partition(".")[0] in _WITHOUT_COUNTER:
             return
         if (tree := parse_code(code)) is None:
             operators = {one.argrepr for one in dis.get_instructions(code)}

@@ -255,7 +255,8 @@ def _check_files(stock: Record, shared: Sequence[Record]) -> Row:
     best = [path for end in find_all([stock, *shared], "end") for path in end.best]
     paths = [path for path in stock.files if not any(_is_inside(path, folder) for folder in best)]
     paths.sort(key=lambda path: stock.files[path].time)
-    late, before = shared[-1], next((one.files for one in shared if one.is_replaced), {})
+    late = next((one for one in shared if one.name == "late"), shared[-1])
+    before = next((one.files for one in shared if one.is_replaced and one.disk == late.disk), {})
     joined = min(((one.training, one.step) for one in late.find("batch")), default=(0, 0))
     for path in paths:
         batch, is_changed = (

@@ -117,7 +117,7 @@ class Machine:
             lines = (self._folder / "output.txt").read_text("utf-8", "replace").strip().splitlines()
             output, files = "\n".join(lines[-OUTPUT_LINES:]), self.disk.read_saved() if code is not None else {}
             is_replaced = self.orders.is_replaced and bool(self.find("call"))
-            self._record = Record(self._folder.name, self.events, code, output, files, is_replaced)
+            self._record = Record(self._folder.name, self.events, code, output, files, is_replaced, self.orders.disk)
         return self._record
 
     def _make_environment(self, given: Mapping[str, str]) -> dict[str, str]:

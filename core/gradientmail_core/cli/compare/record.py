@@ -27,6 +27,7 @@ class Record:
     output: str = ""
     files: Mapping[str, SavedFile] = field(default_factory=dict)
     is_replaced: bool = False
+    disk: str = ""
 
     def find(self, kind: str) -> list[Event]:
         """Return the events of a kind: the batches of all ranks, and otherwise those of rank 0."""
