@@ -141,7 +141,9 @@ class KnownTrainings:
             is_given_up = self.is_launched and own.command != other.command and not any(one.is_active for one in chain)
             return _compare(own.details, other.details) if is_given_up else []
         if self.is_launched or chain[0].is_stopped:
-            return names or find_doubts(own, other, gets_result=True)
+            doubts = find_doubts(own, other, gets_result=True)
+            # A script with our own line often takes the node's name or the mailbox as an argument.
+            return names or [one for one in doubts if self.is_launched or one != "command"]
         return [] if names else find_doubts(own, other, gets_result=False)
 
     def _may_skip_to(self, own: Identity, record: TrainingRecord) -> bool:
