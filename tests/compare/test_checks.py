@@ -62,6 +62,20 @@ def test_wrong_event_is_found(late, kind, step, change, row, expected):
     assert find_faults(late) == {row: expected}
 
 
+@pytest.mark.parametrize(("trained", "verdict"), [([1, 2] * 3, DIFFERS), ([1, 2, 3] * 2, UNJUDGED)])
+def test_drop_last_may_leave_out_the_same_sample_twice(trained, verdict):
+    records = [make_record(name, range(1, 7)) for name in ("stock", "late")]
+    for record, samples in zip(records, ([1, 2, 3, 1, 2, 4], trained), strict=True):
+        for batch, sample in zip(record.find("batch"), samples, strict=True):
+            batch.samples = [sample]
+    assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]
+
+
+def test_file_on_another_disk_is_not_overwritten(late):
+    late.files["step-2.pt"] = SavedFile(5)
+    assert find_faults(late) and not find_faults(replace(late, disk="other"))
+
+
 def test_counter_that_runs_ahead_is_found():
     rows = judge(make_record("stock", range(1, 9)), [make_record("late", [2, 4, 6, 8, 8, 8, 8, 8])])
     assert [row.verdict for row in rows if row.name == "learning rate"] == [DIFFERS]

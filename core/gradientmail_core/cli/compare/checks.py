@@ -114,9 +114,10 @@ def _check_samples(stock: Record, shared: Sequence[Record]) -> Row:
         if seen.keys() - expected.keys():
             reason = "The number of samples is right, but they are others, as with random augmentation or no seed."
             return row.doubt(reason, "Seed the script, turn augmentation off, and train whole epochs.", step)
-        least, most = min(expected.values()), max(expected.values())
-        if all(least <= seen[one] and kept[one] <= most for one in expected):
-            return row.doubt("The last epoch is incomplete, and has another order.", "Train whole epochs.", step)
+        epochs = max(expected.values())
+        if max(kept.values(), default=0) <= epochs and missing.total() <= epochs * len(expected) - expected.total():
+            reason = "An epoch is incomplete, and has another order."
+            return row.doubt(reason, "Train whole epochs, without drop_last.", step)
     reason = f"{missing.total()} samples are missing, and {extra.total()} were trained too often."
     return row.reject(reason, "Take all data from the loader's batch, and end no loop with break.", step)
 
