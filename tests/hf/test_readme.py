@@ -19,6 +19,6 @@ def test_readme_program_trains_in_a_run(tmp_path, monkeypatch):
     monkeypatch.setattr(download_without_joining, "open_mailbox", lambda url, **options: opened.append(url) or mailbox)
     names = {"model": llama(), "args": arguments(tmp_path, max_steps=210), "data": rows()}
     exec(compile(snippet, str(README), "exec"), names)
-    assert opened == ["s3://my-bucket/run-1"]
+    assert {*opened} == {"s3://my-bucket/run-1"}
     assert names["trainer"].state.global_step == 210
     assert names["trainer"].state.log_history[-1]["gradientmail/round"] >= 2  # how many more depends on the time

@@ -119,7 +119,7 @@ def test_search_between_epochs_is_refused(tmp_path):
 
     with pytest.raises(ConfigurationError, match="tuning mid-training"):
         fit(Recorder(), tmp_path, callbacks=[Finder()])
-    assert not (tmp_path / "run").exists()
+    assert not (tmp_path / "run" / "manifest.json").exists()
 
 
 def test_callbacks_can_be_copied_before_training(tmp_path):

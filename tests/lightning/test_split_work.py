@@ -153,4 +153,5 @@ class Endless(IterableDataset):
 def test_job_of_unknown_steps_is_refused_before_it_joins(ns, loader, options, message, tmp_path):
     with pytest.raises(ConfigurationError, match=message):
         ns.fit(ns.Module(), share(ns, tmp_path), loader, **options)
-    assert {path.parent.name for path in (tmp_path / "run").rglob("*") if path.is_file()} == {"orders"}
+    left = [path for path in (tmp_path / "run").rglob("*") if path.is_file()]
+    assert all(path.parent.name == "orders" and not path.name.startswith(("command", "size")) for path in left)

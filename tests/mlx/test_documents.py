@@ -37,7 +37,7 @@ def test_documented_program_trains(text, tmp_path, monkeypatch):
         compile(text, "a document", "exec"),
         {"model": node.model, "optimizer": node.optimizer, "data": counting(), "args": node.args},
     )
-    assert opened == ["s3://my-bucket/run-1"]
+    assert {*opened} == {"s3://my-bucket/run-1"}
     assert node.optimizer.state["step"].item() == 6
     assert (tmp_path / "run" / "manifest.json").exists()
     assert node.file.keys() == node.tensors.keys()

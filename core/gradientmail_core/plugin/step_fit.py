@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 
-from gradientmail_core.errors import RunMismatch
+from gradientmail_core.errors import ConfigurationError, RunMismatch, SchemaMismatch
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.protocol.step_shape import StepShape, refuse_step
 from gradientmail_core.session.early_agreement import EarlyAgreement
@@ -65,6 +65,6 @@ class StepFit:
         """If the run refuses this machine within this context, no other one will adapt to it."""
         try:
             yield
-        except RunMismatch:
+        except (ConfigurationError, RunMismatch, SchemaMismatch):
             self._agreement.withdraw()
             raise

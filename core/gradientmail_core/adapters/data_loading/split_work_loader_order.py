@@ -167,7 +167,7 @@ class LoaderSource(BatchSource):
     ) -> None:
         batches, accumulate = own.epoch_batches, own.accumulate
         self._own, self._first = own, replace(own, closes_gaps=False)
-        self._place, self._readers = ranks.rank // own.copies, ranks.size // own.copies
+        self._place, self._readers = ranks.rank // own.copies, -(-ranks.size // own.copies)
         self._stock = cast("DataLoader[object]", _find_indexed(loader))
         self._batches, self._accumulate, self._steps, self._ranks = batches, accumulate, steps, ranks
         self._epoch_steps = -(-batches // accumulate)

@@ -63,7 +63,10 @@ def describe_held_out(data: object) -> dict[str, object]:
         data = data.sampler if isinstance(data.sampler, SubsetRandomSampler) else data.dataset
     if isinstance(data, IterableDataset) or not isinstance(data, Sized):
         return {}
-    places = range(0, len(data), len(data) // _SAMPLES_READ + 1)
+    try:
+        places = range(0, len(data), len(data) // _SAMPLES_READ + 1)
+    except (TypeError, NotImplementedError):  # as the trainers do, take that for a stream
+        return {}
     if isinstance(data, Subset | SubsetRandomSampler):
         samples: object = sorted(map(int, data.indices))
     elif type(data) in (list, tuple, TensorDataset) or is_a(data, "DatasetInfoMixin"):
