@@ -145,3 +145,12 @@ def test_verdict_is_in_the_exit_code_the_table_and_the_file(tmp_path, batch, cod
 @pytest.mark.parametrize("trainer", ["hf", "lightning", "mlx"])
 def test_trainer_is_observed_when_the_command_imports_it(trainer):
     finish(start(f"from tests.generated.script import Script; Script({trainer!r}, epochs=6, evaluate=10).run()"))
+
+
+def test_machine_that_is_held_for_minutes_does_not_count_as_hung(project, tmp_path):
+    check = """
+from gradientmail_core.job import lateness
+own = lateness.Holder("a", "0", lateness.NO_STEPS, 1, 0.1)
+print("patience", lateness.choose_patience(own, [], 10, 0, lateness.Timeouts()) > 120)
+"""
+    assert "patience True" in run_stock(fork_command(LOOP + check, project), tmp_path / "stock", 300).output

@@ -29,6 +29,8 @@ class Probes:
             "mlx.optimizers.optimizers": self._watch_mlx_optimizers,
             "mlx_lm.tuner.trainer": self._watch_mlx_lm,
             "gradientmail_mlx.training": self._watch_mlx_train,
+            # Machines are held while the late one starts. If that looked like a hang, it would repeat their steps.
+            "gradientmail_core.job.lateness": lambda module: setattr(module, "LEAST_PATIENCE", float("inf")),
             "gradientmail_core.session.session": self._watch_session,
             "gradientmail_core.session.distributed_session": lambda module: self._end_loop(module.DistributedSession),
         }
