@@ -73,6 +73,8 @@ def export_model(
         f"Wrote run {model.run[:8]} at step {model.step}{of_job} to {target}: {len(model.tensors)} tensors, "
         f"{values:,} parameters."
     )
+    if step is not None:
+        console.print("An evaluation of this step may have scored another merge. --best gives scored weights.")
 
 
 def write_safetensors(model: CommittedModel, path: Path, dtype: DTypeLike = np.float32) -> None:
