@@ -28,10 +28,6 @@ FOUND = {
     ),
 }
 FOUND_SLOWLY = {
-    "plateau after another machine's checkpoint": Example(
-        Script("lightning", schedule="plateau", evaluate=7, save=10, features=("resume",), has_checkpoint=True),
-        Fleet(signal="SIGTERM"),
-    ),
     "late machine gets the rate of SWA": Example(
         Script("lightning", schedule="linear", features=("swa",)), Fleet(False, "SIGTERM", share=0.8)
     ),
@@ -78,3 +74,10 @@ def test_fault_shrinks_to_its_cause():
     with pytest.raises(ValueError) as caught:
         check_seed(0, check)
     assert caught.value.args[0].script == Script(evaluate=10)
+
+
+@pytest.mark.soak
+def test_plateau_needs_no_metric_from_before_another_machines_checkpoint(tmp_path):
+    script = Script("lightning", schedule="plateau", evaluate=7, save=10, features=("resume",), has_checkpoint=True)
+    _, rows = Example(script, Fleet(signal="SIGTERM")).compare(tmp_path)
+    assert {(row.name, row.verdict) for row in rows} <= {("samples", "can't judge")}  # the rest of a resumed epoch

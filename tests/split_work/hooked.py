@@ -34,7 +34,7 @@ class Hooked(Training):
         if self.average == "inside":
             table.mean = torch.nn.ParameterDict({"weights": torch.zeros(self.samples)}).requires_grad_(False)
             table.register_forward_hook(lambda *_: self.update_mean(table))
-        table.pruned = torch.nn.Parameter(torch.ones(2))
+        table.pruned = torch.nn.Parameter(torch.ones(2), self.prunes or self.is_manual)  # DDP refuses unused ones
         table.optimizer, self.calls = torch.optim.SGD(table.parameters(), 0.5), 0
         return table
 
