@@ -132,6 +132,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         if self.split_work:
             internals.wrap_method(trainer, internals.EVALUATE, self._wrap_due_evaluation)
             internals.wrap_method(trainer, internals.DETERMINE_BEST, skip_without_metrics)
+            internals.wrap_method(trainer.callback_handler, "on_train_end", self._wrap_last_hooks)
             fit_steps(trainer, self)
             HubPushes(trainer, self._training)
             save_in_turns(trainer)
@@ -222,6 +223,17 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             return stock(*args, **kwargs)
 
         return leave_and_end
+
+    def _wrap_last_hooks(self, stock: internals.Method) -> internals.Method:
+        def end_alike(*args: object, **kwargs: object) -> object:
+            """Give all machines the same weights, if a hook copies its average into the model."""
+            self._leave()
+            share = plugin.do_nothing if self._job is None else self._job.watch_end()
+            control = stock(*args, **kwargs)
+            share()
+            return control
+
+        return end_alike
 
     def _leave_if_stopped(self) -> None:
         if self._trainer is not None and self._trainer.control.should_training_stop:

@@ -91,7 +91,7 @@ class TrainerEvaluator(TorchEvaluator):
             with self._showing(result.step), replacing(trainer, evaluate=repeat):
                 internals.evaluate_and_schedule(trainer, None, is_start=not result.step)
                 stops = trainer.control.should_training_stop
-        if result.model is not None or trainer.args.save_strategy == "no":  # otherwise no file here has this score
+        if has_model or result.model is not None or trainer.args.save_strategy == "no":  # else no file has this score
             self._note_best(result, has_model=has_model)
         return stops
 

@@ -34,6 +34,11 @@ def find_unknown(trainer: Trainer) -> list[str]:
     return [type(one).__name__ for one in owners]
 
 
+def has_end_hooks(trainer: Trainer) -> bool:
+    """Return whether code that we don't know runs when the training ends."""
+    return bool(_find_own(trainer, "on_train_end"))
+
+
 def find_listeners(trainer: Trainer) -> list[TrainerCallback]:
     """Return the callbacks that can take a result without its model."""
     own = [one for one in _find_own(trainer, *RESULT_HOOKS) if not isinstance(one, EarlyStoppingCallback)]

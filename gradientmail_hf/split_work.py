@@ -5,7 +5,7 @@ each step of this node, as if that were a whole epoch. For the steps of other no
 hooks, the evaluations and the saves run.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import cast
@@ -25,7 +25,7 @@ from gradientmail_core.plugin.torch import (
 from gradientmail_hf.evaluations import TrainerEvaluator
 from gradientmail_hf.internals import Method, evaluate_and_save, get_loss_sum, load_random_state, start_averages_at
 from gradientmail_hf.late_join import find_stepped_schedulers, skip_schedules
-from gradientmail_hf.script_hooks import ScriptHooks, find_unknown
+from gradientmail_hf.script_hooks import ScriptHooks, find_unknown, has_end_hooks
 from gradientmail_hf.step_fit import find_shapes
 
 
@@ -202,6 +202,12 @@ class TrainerJob(JobLoop):
     def _skip_to_job(self) -> None:
         self._move_to(self.shared.position)
         start_averages_at(self._trainer, self.shared.position)
+
+    def watch_end(self) -> Callable[[], None]:
+        """See :meth:`TorchAccess.watch_end`. A best model stays as it was scored, unless a hook may replace it."""
+        args, has_hooks = self._trainer.args, has_end_hooks(self._trainer)
+        end = self._training.end if has_hooks or not args.load_best_model_at_end else None
+        return self._access.watch_end(end, args.world_size, has_hooks=has_hooks)
 
     def show_stop(self) -> None:
         """After the training, set the counters to the step of an early stop. The model is that of this step."""

@@ -183,6 +183,9 @@ class TrainerEvaluator(TorchEvaluator):
         if not is_new:
             return False
         with ExitStack() as stack:
+            if has_model and result.model is None:
+                save = partial(self._save_scored, trainer.strategy.save_checkpoint)
+                stack.enter_context(replacing(trainer.strategy, save_checkpoint=save))
             for one in () if has_model else self._ranking:
                 if not (self.trusts_script and saves_each_score(one)):
                     stack.enter_context(internals.without_ranking(one))
@@ -192,6 +195,12 @@ class TrainerEvaluator(TorchEvaluator):
                 self._notify(self._listeners)
             decisions.catch_up(result.step)
         return decisions.stops_at(result.step)
+
+    def _save_scored(self, stock: Callable[..., None], checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        """Save another machine's average. A callback may have put this machine's into the checkpoint."""
+        scored, saved = self._trainer.strategy.lightning_module_state_dict(), checkpoint.get("state_dict", {})
+        saved.update({name: scored[name] for name in saved if name in scored})
+        stock(checkpoint, *args, **kwargs)
 
     def _begin_result(self, step: int) -> bool:
         """Decide up to a new result. Return False if the trainer's checkpoint has this one already."""

@@ -269,6 +269,15 @@ class TrainerJob(JobLoop):
         internals.reset_accumulation(self._trainer)
         super().close()
 
+    def watch_end(self) -> Callable[[], None]:
+        """See :meth:`TorchAccess.watch_end`."""
+        hooked = find_own(self._trainer, "on_train_end")
+        has_average = any(is_a(one, "WeightAveraging") for one in hooked) or (
+            self.shared.stop_step is None and any(is_a(one, "StochasticWeightAveraging") for one in hooked)
+        )
+        end, processes = self._training.end, self._trainer.world_size
+        return self._access.watch_end(end, processes, has_hooks=bool(hooked), has_average=has_average)
+
     def _read_batches(self) -> Iterator[object]:
         while self._wait_for_step():
             if self.shared.is_behind:

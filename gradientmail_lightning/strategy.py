@@ -144,6 +144,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         self._skipped_batches = 0
         self._searches_rate = self._joins_late = False
         self._evaluation = ExitStack()
+        self._share_end: Callable[[], None] | None = None
         self._validation_state: set[str] = set()
         self._may_join_for_data = self._joined_for_data = False
         self._saved_files: dict[str, SavedFile] = {}
@@ -208,6 +209,13 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         super().on_train_start()
         if self._job is not None:
             self._job.catch_up()
+
+    def on_train_end(self) -> None:
+        """The stock hook, which follows those that may copy an average into the model."""
+        super().on_train_end()
+        share, self._share_end = self._share_end, None
+        if share is not None:
+            share()
 
     def on_train_batch_start(self, batch: object, batch_idx: int) -> None:
         """The stock hook, which is the last one before the training step."""
@@ -281,6 +289,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
                 # Lightning has skipped a finished training. Other machines may lack its model, and must count it.
                 self.begin_training(trainer)
                 self.end_training(trainer)
+                self.on_train_end()
         self.abort_run("the strategy was torn down")
         if self._fit is not None:
             self._fit.undo.close()
@@ -432,18 +441,20 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
 
     def leave_run(self, within: float | None = None) -> None:
         """See :meth:`Training.leave`. It takes at most ``within`` seconds if given, and a failure then only ends it."""
-        session = self.session
+        session, job = self.session, self._job
         try:
             self._training.leave(within)
         except Exception as error:
             if within is None:
                 raise
             self._training.abort(error)
+        if job is not None:
+            self._share_end = job.watch_end()
         self._forget_run(session)
 
     def abort_run(self, reason: str | BaseException) -> None:
         """See :meth:`Training.abort`."""
-        session, self._awaits_training = self.session, False
+        session, self._awaits_training, self._share_end = self.session, False, None
         self._training.abort(reason)
         self._forget_run(session)
 

@@ -19,13 +19,14 @@ import gradientmail_core as gm
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.algorithms import default_codec
 from gradientmail_core.job.ending import Ending
+from gradientmail_core.job.script_weights import ScriptWeights, WeightsRecord
 from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records, training_records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.session.once import Once
-from gradientmail_core.session.shared_evaluations import RATES
+from gradientmail_core.session.shared_evaluations import RATES, SWAPPED
 from gradientmail_core.tensors.codecs import get_codec
 from gradientmail_core.tensors.kernels import checksum
 from gradientmail_core.tensors.schema import ROLES, FragmentLayout, Piece
@@ -244,14 +245,26 @@ def write_format_7():
 
 
 def write_format_8():
-    yield from ("fence.fence_8", f"assignment has format {records.JOB_FORMAT}")
+    yield from ("fence.fence_8", "assignment has format 8")
     paths = training_records.training_key(1), training_records.best_key(1, 2, 3), training_records.REPLACED
     yield from (f"key {key}" for key in paths)
     record = training_records.TrainingRecord("0", None, training_records.Identity(), training_records.Beginning())
     yield from list_fields("training", json.loads(canonical_json(record)))
+    yield from _list_content(keys.MANIFEST, replace(records.parse_manifest(_write_job_manifest()), format=8).encode())
+
+
+def write_format_9():
+    yield from ("fence.fence_9", f"assignment has format {records.JOB_FORMAT}", f"result.calls.hook may be {SWAPPED}")
+    weights = ScriptWeights(None, "name")
+    yield from (f"key {weights.key}", f"key {weights.part_key('0', 0)}")
+    yield from (f"weights.{name}" for name in WeightsRecord.__slots__)
+    yield from _list_content(keys.MANIFEST, _write_job_manifest())
+
+
+def _write_job_manifest():
     with tempfile.TemporaryDirectory() as folder:
         gm.Session(torch.nn.Linear(2, 1), mailbox=folder, split_work=True, callbacks=()).join().close()
-        yield from _list_content(keys.MANIFEST, (Path(folder) / keys.MANIFEST).read_bytes())
+        return (Path(folder) / keys.MANIFEST).read_bytes()
 
 
 WRITERS = {
@@ -263,6 +276,7 @@ WRITERS = {
     6: write_format_6,
     7: write_format_7,
     8: write_format_8,
+    9: write_format_9,
 }
 
 

@@ -19,6 +19,7 @@ class Hooked(Training):
     every: int = 16
     has_hooks: bool = True
     average: str = ""  # "swapped" for the evaluations, "inside" the model, or "swa"
+    is_first_best: bool = False  # otherwise the last average is
     keeps_state: bool = False  # in Lightning's validation_step
     unfreezes_at: int = 0  # by the callback's own count
     prunes: bool = False  # while the scored model is loaded
@@ -75,7 +76,7 @@ class Hooked(Training):
         files = [[float(score), saved.get(name, saved.get(f"table.{name}")).sum().item()] for score, saved in files]
         state = {"is_switched": table.is_switched, "is_unfrozen": table.extra.requires_grad}
         rate = table.optimizer.param_groups[0]["lr"]
-        self.write("end", step=step, sum=table.weights.sum().item(), rate=rate, files=files, **state)
+        self.write("end", step=step, sum=table.get_parameter(name).sum().item(), rate=rate, files=files, **state)
 
 
 def train_hf(training):
@@ -115,14 +116,17 @@ def train_hf(training):
         def on_save(self, *_, **__):
             table.weights.data, self.mean = self.mean, table.weights.data
 
+        def on_train_end(self, *_, **__):
+            table.weights.data.copy_(self.mean)
+
     table = training.make_table()
     table.register_forward_hook(lambda _, __, outputs: outputs | {"logits": torch.zeros(1)})
     args = TrainingArguments(
         f"{training.folder}/{training.name}", num_train_epochs=training.epochs, eval_strategy="steps",
         max_steps=10**12 if training.endless else -1, eval_steps=training.every, save_steps=training.every,
         per_device_train_batch_size=training.batch, gradient_accumulation_steps=training.accumulate,
-        metric_for_best_model="sum", greater_is_better=bool(training.average), max_grad_norm=0.0,
-        remove_unused_columns=False, disable_tqdm=True, use_cpu=True,
+        metric_for_best_model="sum", greater_is_better=bool(training.average) and not training.is_first_best,
+        max_grad_norm=0.0, remove_unused_columns=False, disable_tqdm=True, use_cpu=True,
     )  # fmt: skip
     callbacks = [Switch(), Watcher()] * training.has_hooks + [Average()] * (training.average == "swapped")
     trainer = Trainer(
@@ -132,8 +136,9 @@ def train_hf(training):
         callbacks=callbacks + [GradientMailCallback(**training.options)] * training.has_run,
     )  # fmt: skip
     trainer.train()
-    best = load_file(f"{trainer.state.best_model_checkpoint}/model.safetensors")
-    training.write_end(table, trainer.state.global_step, [(trainer.state.best_metric, best)])
+    best = trainer.state.best_model_checkpoint
+    files = [(trainer.state.best_metric, load_file(f"{best}/model.safetensors"))] if best else []
+    training.write_end(table, trainer.state.global_step, files)
 
 
 def train_lightning(training):
@@ -191,7 +196,7 @@ def train_lightning(training):
     module.scores, module.norm = [], torch.nn.BatchNorm1d(1, affine=False)
     module.automatic_optimization, module.backbone = not training.is_manual, torch.nn.Linear(1, 1).requires_grad_(False)
     finetuning = [BackboneFinetuning(1)] * training.has_backbone
-    mode = "max" if training.average else "min"
+    mode = "max" if training.average and not training.is_first_best else "min"
     best = ModelCheckpoint(f"{training.folder}/{training.name}", monitor="sum", mode=mode, save_top_k=2)
     averages = {"swapped": [EMAWeightAveraging(decay=0.8)], "swa": [StochasticWeightAveraging(0.5, 2)]}
     strategy = GradientMailStrategy if training.world == 1 else GradientMailDDPStrategy

@@ -1,7 +1,10 @@
 """Points 1 to 4 of docs/contract.md, with each trainer. ``test_own_objects.py`` has the fifth."""
 
+from itertools import product
+
 import pytest
 
+from gradientmail_core.plugin import Training
 from tests.split_work.hooked import Hooked, train
 from tests.split_work.test_decisions import TOGETHER, TRAINERS, count_evaluations, soak
 from tests.split_work.test_plugins import AVAILABLE, read_lines, run_nodes, select
@@ -119,9 +122,10 @@ def test_known_code_evaluates_once(alone, together):
 )
 def test_file_with_an_average_has_its_score(alone, together, average, tmp_path):
     settings = {"has_hooks": False, "average": average}
-    stock = alone("stock", **settings)
+    stock, nodes = alone("stock", **settings), together(settings)
 
-    for lines in together(settings):
+    for lines in nodes:
+        assert describe_end(lines)["sum"] == describe_end(nodes[0])["sum"]
         assert count_evaluations(lines) == count_evaluations(stock)
         assert describe_end(lines, "sum", "files") == describe_end(stock, "sum", "files")
         assert_scores_have_their_weights(lines)
@@ -130,11 +134,46 @@ def test_file_with_an_average_has_its_score(alone, together, average, tmp_path):
 
 
 @pytest.mark.parametrize("plugin", TRAINERS)
-def test_late_node_saves_no_file_for_the_score_of_another_average(alone):
+def test_late_node_saves_no_file_for_an_average_that_the_store_has_lost(alone, tmp_path):
     alone("first", average="swapped", leaves_at=32)
+    for part in tmp_path.glob("**/job/weights/*/*-000000"):
+        part.write_bytes(part.read_bytes()[::-1])
     files = describe_end(alone("late", average="swapped"))["files"]
 
     assert [score == total for score, total in files] == [True]
+
+
+@pytest.mark.parametrize("plugin", TRAINERS)
+def test_late_node_gets_the_best_average(alone):
+    settings = {"average": "swapped", "is_first_best": True}
+    stock, _ = alone("stock", **settings), alone("first", leaves_at=40, **settings)
+
+    assert describe_end(alone("late", **settings))["files"] == describe_end(stock)["files"]
+
+
+@pytest.mark.parametrize(("plugin", "average"), [*product(TRAINERS, ["swapped", "inside"]), ("lightning", "swa")])
+def test_machine_after_the_end_gets_the_final_average(alone, average, monkeypatch, tmp_path):
+    settings = {"average": average, "has_hooks": False}
+    stock, _ = alone("stock", **settings), alone("first", **settings)
+    monkeypatch.setattr(Training, "_check_steps_left", lambda *_: None)  # as under `gradientmail run`
+
+    assert describe_end(alone("late", **settings))["sum"] == pytest.approx(describe_end(stock)["sum"])
+    assert len([*tmp_path.glob("**/job/weights/scored-*/record")]) <= len(describe_end(stock)["files"])
+
+
+@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in TRAINERS])
+def test_all_processes_end_with_one_average(together):
+    nodes = together({"average": "swapped"}, ranks={"a": 2, "b": 2}, a={"batch": 2}, b={"batch": 2})
+    first, *others = [end["sum"] for lines in nodes for end in select(lines, "end")]
+
+    assert others == [first] * 3
+
+
+@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in TRAINERS])
+def test_unfreezing_waits_for_the_step_of_a_slow_node(alone, together):
+    stock, nodes = alone("stock", unfreezes_at=9), together({"unfreezes_at": 9}, a={}, b={"batch_seconds": 1.5})
+
+    assert sum(len(select(lines, "batch")) for lines in nodes) == len(select(stock, "batch")) == 48
 
 
 @pytest.mark.parametrize("plugin", [soak("lightning")])

@@ -174,6 +174,7 @@ class _MirroredModel:
         self.frozen_fingerprint = model.frozen_fingerprint
         self.description, self.note_joined = model.description, model.note_joined
         self.check_step, self.has_unreported_changes = model.check_step, model.has_unreported_changes
+        self.note_values = model.note_values
         self._model = self.mirrored = model
         self._commands = commands
         self._values = values

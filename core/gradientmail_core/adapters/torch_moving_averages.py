@@ -38,13 +38,13 @@ def find_copies(frozen: Mapping[str, Tensor], trained: Mapping[str, Tensor]) -> 
     sources: dict[object, list[str]] = defaultdict(list)
     for name, tensor in trained.items():
         if shape_of(tensor) in shapes:
-            sources[shape_of(tensor), _probe(tensor)].append(name)
+            sources[shape_of(tensor), probe(tensor)].append(name)
     copies = {}
     for name, tensor in frozen.items():
         is_plain = tensor.is_floating_point() and (is_dtensor(tensor) or not wraps_tensors(tensor))
         if shape_of(tensor) not in shapes or tensor.is_meta or not is_plain:
             continue
-        values = _probe(tensor)
+        values = probe(tensor)
         equal = sources.get((shape_of(tensor), values), [])
         if len(set(values)) <= 1:  # many tensors start as zeros or ones
             equal = [source for source in equal if _sign(source, trained[source]) == _sign(name, tensor)]
@@ -57,7 +57,7 @@ def _count_common(one: str, other: str) -> int:
     return len(set(one.split(".")) & set(other.split(".")))
 
 
-def _probe(tensor: Tensor) -> tuple[float, ...]:
+def probe(tensor: Tensor) -> tuple[float, ...]:
     flat = gather(tensor).reshape(-1)
     return tuple(to_host(flat[:: flat.numel() // _PROBED_VALUES + 1]).float().tolist())
 
@@ -72,8 +72,8 @@ class AverageWatch:
             if type(one) is torch.nn.Parameter and not (one.is_meta or is_divided(one))
         }
         trained = {name: one for name, one in plain.items() if one.requires_grad}
-        names = sorted(find_lookalikes(plain, trained) - trained.keys())
-        self._probes = [(plain[name], _probe(plain[name])) for name in names[:: len(names) // _WATCHED + 1]]
+        self.names = names = sorted(find_lookalikes(plain, trained) - trained.keys())
+        self._probes = [(plain[name], probe(plain[name])) for name in names[:: len(names) // _WATCHED + 1]]
 
     def forget(self, merged: Iterable[Tensor]) -> None:
         """Stop watching the tensors that are ``merged`` from now on."""
@@ -82,7 +82,7 @@ class AverageWatch:
 
     def has_moved(self) -> bool:
         """Return whether one of them has changed without being trained."""
-        return any(not one.requires_grad and _probe(one) != values for one, values in self._probes)
+        return any(not one.requires_grad and probe(one) != values for one, values in self._probes)
 
 
 class LateAverages:
@@ -94,8 +94,8 @@ class LateAverages:
     def __init__(self, copies: Mapping[str, str], find: Callable[[str], Tensor]) -> None:
         self._copies, self._find = copies, find
         whole = [name for name, source in copies.items() if not (is_divided(find(name)) or is_divided(find(source)))]
-        probes = {name: _probe(find(name)) for name in whole}
-        self._outdated = {name: values for name, values in probes.items() if values != _probe(find(copies[name]))}
+        probes = {name: probe(find(name)) for name in whole}
+        self._outdated = {name: values for name, values in probes.items() if values != probe(find(copies[name]))}
         self._steps = 0
 
     @torch.no_grad()
@@ -111,4 +111,4 @@ class LateAverages:
                 del self._outdated[name]
 
     def _has_changed(self, name: str) -> bool:
-        return _probe(self._find(name)) != self._outdated[name]
+        return probe(self._find(name)) != self._outdated[name]

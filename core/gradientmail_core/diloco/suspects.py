@@ -140,13 +140,16 @@ def update_checks(evidence: Evidence, refused: Sequence[Suspect]) -> UpdateCheck
     unchecked = (one.size.node for one in merged if is_bounded(one.size) and evidence.find_excess(one) > LONE_EXCESS)
     judged = names | {one.size.node for one in merged}
     paces = sorted(one.size.pace for one in merged if not is_bounded(one.size))
+    # A node that has always been alone has made the model. A newcomer's one easy batch mustn't speak against it.
+    is_founder = all(one.size.rate and evidence.is_alone(one.size.node) for one in merged)
+    is_founder &= len({one.node for one in checks.recent} | judged) == 1
     return UpdateChecks(
         recent=_remember(checks.recent, [one.size for one in merged if one.size.distance > 0]),
         highest_rate=max([checks.highest_rate, *(one.size.rate.value for one in merged if one.size.rate)]),
         suspects=(*(one for one in earlier if one.refusals or one.steps), *refused)[-MAX_SUSPECTS:],
         unchecked=next(unchecked, checks.unchecked),
         held=None if checks.held is None or checks.held.node in judged else checks.held,
-        highest_pace=max([checks.highest_pace, *paces[:-1]]),
+        highest_pace=max([checks.highest_pace, *(paces if is_founder else paces[:-1])]),
     )
 
 

@@ -238,6 +238,20 @@ class JobClaims:
                 if await self._write_own(claim_sizes.give_back(assignment, self.describe_own(assignment), steps)):
                     return
 
+    async def resign(self, upcoming: tuple[int, ...]) -> float:
+        """Give back the reserve and the ``upcoming`` steps. Return a time by which all have merged two more steps."""
+        await self._finish_claim()
+        self._reserve, self.taken, self._since = self._reserve | StepSet.of(upcoming), self.trained, None
+        if self.others.find_working_nodes():
+            await self.give_back(self._reserve)
+        slowest = max((one.step_seconds for one in self.assignment.holders), default=0.0)
+        return self._host.clock.now() + self._host.timeouts.lease + (2 + self._merges.find_measures().delay) * slowest
+
+    async def awaits_others(self, deadline: float) -> bool:
+        """Return whether another node still works on unmerged steps, and it is before the ``deadline``."""
+        await self.refresh(PAID.floor)
+        return self._host.clock.now() < deadline and bool(self.others.find_working(self.assignment))
+
     async def _finish_claim(self) -> None:
         if self._claiming is not None and not self._claiming.done():
             await asyncio.wait([self._claiming])

@@ -16,6 +16,7 @@ from gradientmail_core.job import evaluation_plan
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.job.evaluation_plan import HEAD_START_SECONDS, HEAD_START_SHARE, MAX_BACKLOG, EvaluationPlan
 from gradientmail_core.job.saving import Saving
+from gradientmail_core.job.scored_averages import ScoredAverages
 from gradientmail_core.polling import JOB_SHARE, PAID, PAUSED, Polling
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.decision_log import (
@@ -86,6 +87,7 @@ class JobEvaluations:
         self._run, self._run_view, self._host, self._claims = run, run_view, run_view.host, claims
         self.models, self._start_task = models, start_task
         self.plan, self.decisions = EvaluationPlan(), Decisions()
+        self.averages = ScoredAverages(run_view, lambda: self.decisions, start_task)
         run_view.list_evaluations = lambda after, until: self.plan.between(after, until)
         self.claimed: Claim | None = None
         self.decided_step = -1

@@ -220,6 +220,18 @@ class JobShare:
         self._has_result = self.is_complete
         return not self._has_result
 
+    # -- stages --------------------------------------------------------------------------------------------
+
+    async def give_all_back(self) -> float:
+        """Give up all steps that aren't trained. Return until when the other nodes should have done so, too."""
+        upcoming, self.upcoming = self.upcoming, ()
+        return await self._claims.resign(upcoming)
+
+    async def next_until_all_stopped(self, deadline: float) -> Work:
+        """Return the work of a node that waits for the others' last steps. It rests with :meth:`publish`."""
+        is_over = self._has_result or self.stop_step is not None
+        return Work.REST if not is_over and await self._claims.awaits_others(deadline) else Work.FINISH
+
     # -- evaluations ---------------------------------------------------------------------------------------
 
     def follow_evaluations(self, plan: EvaluationPlan, decided_step: int | None = None) -> None:

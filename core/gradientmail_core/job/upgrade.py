@@ -31,7 +31,7 @@ from gradientmail_core.protocol.strict_json import canonical_json
 LAST_JSON_FORMAT: Final = 5
 """Up to this format, an epoch's order is JSON, and no stream is divided."""
 SKIPS_FENCES: Final = 7
-"""Nodes of this format skip the fences of their own upgrades, so theirs has another mark."""
+"""From this format on, nodes skip the fences of their own upgrades, so theirs has another mark."""
 
 
 async def upgrade_job(host: Host, found: FoundRun) -> None:
@@ -87,7 +87,7 @@ async def _write_fence(host: Host, manifest: Manifest) -> Assignment | None:
 
     They take the fence for an assignment of another job, and can't read later ones. New nodes skip it.
     """
-    run, mark = manifest.run, "fence" if manifest.format < SKIPS_FENCES else "fence_8"
+    run, mark = manifest.run, "fence" if manifest.format < SKIPS_FENCES else f"fence_{JOB_FORMAT}"
     other_job = Assignment(run, "0", Job(MAX_WHOLE, samples=1), NO_STEPS, NO_STEPS)
     fence = canonical_json(json.loads(other_job.encode()) | {"format": STEPS_FORMAT, mark: True})
     while True:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 from torch import nn
@@ -57,11 +58,13 @@ from gradientmail_core.adapters.torch_checkpoint import (
 )
 from gradientmail_core.adapters.torch_deepspeed import Untyped
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
+from gradientmail_core.adapters.torch_final_weights import FinalWeights
 from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules, describe_lengths
 from gradientmail_core.adapters.torch_moving_averages import AverageWatch
 from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.plugin.attributes import replacing
+from gradientmail_core.plugin.job_end import JobEnd
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.past import copy_numbers
 from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
@@ -146,6 +149,15 @@ class TorchAccess(TrainerAccess):
                 "the training step updates a moving average, and runs only for this machine's steps. So the average "
                 "reaches further back than on one machine. Update it in on_train_batch_end or on_step_end instead."
             )
+
+    def watch_end(
+        self, end: JobEnd | None, processes: int, *, has_hooks: bool, has_average: bool = False
+    ) -> Callable[[], None]:
+        """Before the script's last hooks, return what gives all machines the same weights after them."""
+        if end is None or not (has_hooks or self.averages.names):
+            return lambda: None
+        weights = FinalWeights(self.module, self.averages.names * self.averages.has_moved(), has_ranks=processes > 1)
+        return partial(weights.share, partial(end.exchange, is_expected=has_average))
 
     def list_rates(self) -> list[tuple[MutableMapping[str, Any], str]]:
         """Return where the optimizers keep their learning rates."""

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, nullcontext
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import join_names
+from gradientmail_core.plugin.job_end import JobEnd
 from gradientmail_core.plugin.job_route import JobRoute
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
@@ -52,6 +53,9 @@ class Training:
         self._route: JobRoute | None = None
         self._resumed_at: int | None = None
         self._has_hooks, self._is_late, self._steps = False, False, 0
+        self._elders, self._first_step = set[str](), 0
+        self.end: JobEnd | None = None
+        """After :meth:`leave`, the end of the job, if that is finished."""
 
     def join(
         self,
@@ -68,7 +72,7 @@ class Training:
         ``stage`` and ``saved``, the session's state, come from a checkpoint. Each training has its own run in the
         mailbox. Raises what :meth:`Session.join` raises.
         """
-        self._trainer, self._name, is_job = trainer, name, self._options.split_work
+        self._trainer, self._name, self.end, is_job = trainer, name, None, self._options.split_work
         weights, (step, _) = trainer.sample_weights(), trainer.count_steps()
         notice = self._stages.choose(
             stage, trainer.module, weights, step, from_checkpoint=from_checkpoint, is_job=is_job, recipe=recipe
@@ -92,6 +96,7 @@ class Training:
                 is_founder = resolve_min_nodes(self._options.min_nodes, os.environ) > 1
                 job.shared.follow(plan.position, has_trained=False, is_founder=is_founder)
                 self._resumed_at, self._has_hooks, self._steps = plan.position, bool(job.find_unknown()), 0
+                self._elders, self._first_step = set(), len(earlier)
                 job.adopt()
                 self._share_evaluations(trainer, job)
                 shared = job.shared
@@ -194,6 +199,7 @@ class Training:
         self._follow_stages(trainer, job)
         if job.shared.data.look_up(_UNSHARED):
             raise ConfigurationError(f"In this run, a {_SHORT_EPOCH}", _SHORT_EPOCH_REMEDY)
+        self._elders = self._list_others() if job.shared.position > self._first_step else set()
         self._resumed_at, self._is_late = None, job.shared.position > 0 and self._has_hooks
         if job.shared.position > resumed_at and (unknown := job.find_unknown()):
             trainer.tell(
@@ -201,6 +207,10 @@ class Training:
                 f"evaluations don't run again, so a count, an average or a best model in {join_names(unknown)} may "
                 "lack them. The trainer's own best model and early stopping have all."
             )
+
+    def _list_others(self) -> set[str]:
+        assert self.node is not None, "join comes first"
+        return {*self.node.run_on_leader(lambda session: session._get_job().list_others())}
 
     def follow_unfreezing(self) -> None:
         """If parameters became trainable, leave the run, and continue in one that merges them, too."""
@@ -303,8 +313,20 @@ class Training:
             self.conclude()
         if self.node is not None and self._trainer is not None:
             with self._trainer.waiting() if within is None else nullcontext():
+                if within is None and self.node.is_joined and self.job is not None and self._route is not None:
+                    self._end_job(self._trainer, self.node, self.job)
                 self.node.close(within=within)
         self._forget_run()
+
+    def _end_job(self, trainer: TrainerAccess, node: NodeSession, job: JobLoop) -> None:
+        def close(session: Session) -> tuple[str, bool] | None:
+            own = session._get_job()
+            others = own.list_others() if session.is_joined else []  # a signal may have ended it
+            session.close()
+            return (own.name_end(), bool(self._elders & {*others, *own.finishers})) if own.finishers else None
+
+        if (end := node.run_on_leader(close)) is not None:
+            self.end = JobEnd(*end, job.shared.has_trained, self._options, trainer.tell)
 
     def finish(self, trainer: TrainerAccess) -> None:
         """Leave, and remember the result for later trainings of this process."""

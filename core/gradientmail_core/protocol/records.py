@@ -44,7 +44,7 @@ LEAN_FORMAT = 4
 background. Its other records have the fields of format 1."""
 MEASURES_FORMAT = 5
 """The format of a commit that also has measures."""
-JOB_FORMAT = 8
+JOB_FORMAT = 9
 """The format of a shared job's manifest and assignments. :mod:`gradientmail_core.job.upgrade` converts older jobs."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20

@@ -70,7 +70,7 @@ class UpdateChecks:
     * ``highest_rate``: that of all merged updates.
     * ``suspects``: one for each node, the last refused one last.
     * ``unchecked``: the last node of which an unusual update was merged, because no other node could repeat its steps.
-    * ``highest_pace``: the highest :attr:`UpdateSize.pace` that two nodes have reached in one round.
+    * ``highest_pace``: the highest :attr:`UpdateSize.pace` of two nodes in one round, or of a lone first node.
     * ``held``: the run's first update, while it waits for a witness because its rate doesn't explain it.
     """
 

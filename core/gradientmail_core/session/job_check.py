@@ -40,6 +40,7 @@ def check_job(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
         endings = waiting.loop.run(host.clock.within(TIMEOUT_SECONDS, exchange())) or [own]
     except (DeadlineExceeded, MailboxError):
         endings = [own]
+    job.finishers = {one.node for one in endings}
     if not is_sound(endings):
         logger.warning(f"{BAR}\nGradientMail: {describe_endings(endings)}\n{BAR}")
     state = f"All {step:,} steps are merged" if share.stop_step is None else f"The job stopped early at step {step:,}"

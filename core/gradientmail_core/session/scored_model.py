@@ -3,6 +3,7 @@
 import zlib
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
+from itertools import accumulate, pairwise
 
 from gradientmail_core import large_arrays
 from gradientmail_core.session.evaluation_weights import write_parameters
@@ -54,6 +55,22 @@ class ScoredModel:
     def read_final(self) -> Iterator[tuple[FragmentLayout, FlatArray]]:
         """Yield the fragments with which the node ends, one at a time."""
         return zip(self._parts.engine.layouts, self.final or map(self._read, self._parts.engine.layouts), strict=True)
+
+    @property
+    def size(self) -> int:
+        return sum(layout.size for layout in self._parts.engine.layouts)
+
+    def read_all(self) -> FlatArray:
+        """Return the values that the model has now, one fragment after the other."""
+        values = large_arrays.empty(self.size)
+        for layout, part in zip(self._parts.engine.layouts, self.split(values), strict=True):
+            self._parts.model.read(layout, part)
+        return values
+
+    def split(self, values: FlatArray) -> list[FlatArray]:
+        """Return the fragments in what :meth:`read_all` has returned."""
+        ends = accumulate((layout.size for layout in self._parts.engine.layouts), initial=0)
+        return [values[start:stop] for start, stop in pairwise(ends)]
 
     def _spare_changes(self, write_back: Callable[[], None]) -> Callable[[], None]:
         """Return a ``write_back`` that leaves a tensor alone if a hook has changed it since now, as pruning does."""

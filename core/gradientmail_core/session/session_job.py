@@ -63,6 +63,8 @@ class SessionJob:
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
         self.has_next_stage = False
         """Whether the node leaves only to continue in the next stage."""
+        self.finishers: set[str] = set()
+        """After a finished job, the nodes that are known to have ended it."""
         self._rest: tuple[float, float] | None = None
         self._followed_from: float | None = None
         self._followed_seconds = 0.0
@@ -75,6 +77,19 @@ class SessionJob:
             )
         self._run(self.share.open(job, earlier, position, intervals))
         self.timer.start(self._run(self.timer.read_background_clock()))
+
+    def list_others(self) -> list[str]:
+        """Return the other nodes that work on the job now."""
+        return sorted(self.call(self._claims.others.find_working_nodes))
+
+    def name_end(self) -> str:
+        """Return a name that no other job in the mailbox has, nor this one with more steps."""
+        return f"final-{self._claims.assignment.run}-{self.share.job.steps}"
+
+    def end_stage(self) -> None:
+        """Train no further step in this run, and wait until the others' steps are in the model."""
+        self.has_next_stage, deadline = True, self.wait_for(self.share.give_all_back())
+        self.rest_until(lambda: self.share.next_until_all_stopped(deadline), self.share.publish)
 
     def keep_models(self, saving: Saving) -> None:
         """Keep merged models in the store as the script keeps its checkpoints."""

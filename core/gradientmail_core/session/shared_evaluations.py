@@ -21,6 +21,8 @@ from gradientmail_core.tensors.model import FlatArray
 
 RATES: Final = "rates"
 """The call in a result that has the factors by which the script's hooks have changed the learning rates."""
+SWAPPED: Final = "swapped"
+"""The call in a result whose weights the script has swapped in. Its node uploads them if they are among the best."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +32,7 @@ class _Held:
     result: Result
     rates: list[float]
     is_of_model: bool = True
+    swapped: FlatArray | None = None
 
 
 class SharedEvaluations:
@@ -121,10 +124,15 @@ class SharedEvaluations:
 
     def note_first_batch(self) -> None:
         """Call this when an evaluation begins to compute. A hook may have swapped in a moving average by then."""
-        if self._held is not None and self._ask(
-            lambda job: job.model.is_changed or self._evaluator.has_moving_average()
-        ):
-            self._held = replace(self._held, is_of_model=False)
+
+        def note(job: SessionJob) -> None:
+            is_inside = self._evaluator.has_moving_average()
+            if self._held is not None and (is_inside or job.model.is_changed):
+                swapped = job.model.read_all() if job.evaluations.plan.saves_best and not is_inside else None
+                self._held = replace(self._held, is_of_model=False, swapped=swapped)
+
+        if self._held is not None:
+            self._ask(note)
 
     def release(self) -> None:
         """Give the model its own parameters back, and store the result of the evaluation that it was held for."""
@@ -134,7 +142,7 @@ class SharedEvaluations:
         pairs = enumerate(zip(held.rates, self._read_rates(), strict=False))
         factors = {str(index): after / before for index, (before, after) in pairs if before and after != before}
         result = replace(held.result, calls=(*held.result.calls, Call(RATES, factors))) if factors else held.result
-        self._ask(lambda job: _publish(job, result, is_of_model=held.is_of_model))
+        self._ask(lambda job: _publish(job, result, held.swapped, is_of_model=held.is_of_model))
         if self._evaluator.decided_step == result.step:  # only now can older models be freed
             self._decide(result.step, stops=False)
 
@@ -172,6 +180,7 @@ class SharedEvaluations:
         self._has_concluded = True
         self.wait_for_results(self._ask(_find_last_step))
         self._ask(lambda job: job.wait_for(job.evaluations.release_models()))
+        self._ask(lambda job: job.wait_for(job.evaluations.averages.flush()))
         stop = self._ask(lambda job: None if job.evaluations.decisions.final_model is None else job.share.stop_step)
         if stop is not None and not (stop in self._seen and self.is_alone):
             self.end_with(stop)
@@ -286,13 +295,17 @@ def _hold_claimed(job: SessionJob) -> tuple[int, bool]:
     return claim.step, job.evaluations.undecided[:1] == [claim.step]
 
 
-def _publish(job: SessionJob, result: Result, *, is_of_model: bool) -> None:
+def _publish(job: SessionJob, result: Result, swapped: FlatArray | None, *, is_of_model: bool) -> None:
     job.model.restore()
     if isinstance(parse_entry(encode_entry(result, ""), ""), Rejected):
         logger.warning("The results of the evaluation are too large, so other machines get only its numbers.")
         calls = tuple(call._replace(values=Result(0, call.values).numbers) for call in result.calls[-3:])
         result = replace(result, metrics=result.numbers, calls=calls)
+    if swapped is not None:
+        result = replace(result, calls=(*result.calls, Call(SWAPPED, {})))
     job.wait_for(job.evaluations.publish(result, is_of_model=is_of_model))
+    if swapped is not None:
+        job.call(lambda: job.evaluations.averages.keep(result.step, swapped))
 
 
 def _find_last_step(job: SessionJob) -> int:
@@ -303,6 +316,10 @@ def _find_last_step(job: SessionJob) -> int:
 
 def _load(job: SessionJob, step: int) -> list[FlatArray] | None:
     result = job.evaluations.decisions.results[step]
+    if SWAPPED in dict(result.calls) and job.evaluations.is_saved(result):
+        values = job.wait_for(job.evaluations.averages.load(result, job.model.size))
+        if not isinstance(values, Rejected):
+            return job.model.split(values)
     if not isinstance(found := job.wait_for(job.evaluations.load_scored(result)), Rejected):
         return found
     job.wait_for(job.evaluations.refresh())

@@ -128,8 +128,8 @@ class SharedJob:
         self._ask(SessionJob.finish_step)
 
     def announce_next_stage(self) -> None:
-        """Note that the node will leave only to continue its training in another stage."""
-        self._on_leader(lambda leader: setattr(leader, "has_next_stage", True))
+        """Prepare to leave for another stage. The first node there begins it with its model."""
+        self._on_leader(SessionJob.end_stage)
 
     def find_done_steps(self) -> StepSet:
         """Return the steps that the merged model contains."""

@@ -67,6 +67,13 @@ def test_gradients_as_large_as_at_the_start_stay_usual(rate) -> None:
     assert not rounds.refuse(a=0.05) and rounds.refuse(a=0.2) == "a"
 
 
+def test_newcomers_easy_batch_does_not_speak_against_the_first_node() -> None:
+    rounds = Rounds("a", SGD)
+    rounds.refuse(a=0.01)
+    rounds.nodes = "ab"
+    assert not rounds.refuse(a=0.01, b=0.0001) and rounds.refuse(a=0.2, b=0.0001) == "a"
+
+
 def test_rare_refusals_are_forgotten() -> None:
     rounds = Rounds("ab")
     for _ in range(5):

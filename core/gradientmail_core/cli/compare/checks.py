@@ -177,8 +177,8 @@ def _check_weights(stock: Record, shared: Sequence[Record]) -> Row | None:
     row = Row("final weights", "", f"equal on {len(ends)} machines" if len(models) == 1 else "unequal")
     if not all(models):
         return row.doubt("The weights can't be read.", "Compare without sharding.")
-    if len(models) > 1 and stock.find("average"):
-        return row.doubt("Each machine has its own moving average.", "Turn it off for the comparison.")
+    if len(models) > 1 and stock.find("average") and "" in ends[0].best:
+        return row.doubt("Each machine loads the best of its own averages.", "Turn it off for the comparison.")
     if len(models) > 1:
         remedy = "Check that no callback changes or unfreezes weights on one machine only."
         return row.reject("The machines end with different models.", remedy, ends[0].step)
