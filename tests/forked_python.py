@@ -170,8 +170,10 @@ def _run_as_main(command: Sequence[str]) -> None:
 
 
 def _launch_ranks(count: int, command: list[str]) -> None:
+    from torch.distributed.elastic.rendezvous import dynamic_rendezvous
     from torch.distributed.launcher.api import LaunchConfig, elastic_launch
 
+    dynamic_rendezvous.get_method_name = lambda *_: ""  # for a log line, it searches all modules, which takes seconds
     config = LaunchConfig(
         min_nodes=1,
         max_nodes=1,
