@@ -105,6 +105,7 @@ nav:
           - contract.md
           - how-to/data.md
           - how-to/evaluation.md
+          - how-to/grpo.md
       - During and after it:
           - how-to/monitoring.md
           - how-to/spot-machines.md

@@ -23,6 +23,7 @@ from gradientmail_core import ConfigurationError, Mailbox, plugin
 from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, describe_fixed_order, measure_batch
 from gradientmail_core.session import Algorithm
 from gradientmail_hf import console, data, internals, late_join
+from gradientmail_hf.completions import outdate_generator
 from gradientmail_hf.evaluations import skip_without_metrics
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.older_loop import OlderLoop
@@ -41,6 +42,9 @@ from gradientmail_hf.trainer_access import (
 
 TokenCounter: TypeAlias = Callable[[object], int]
 """Returns the size of a batch, in tokens or samples."""
+
+_TOTALS = ("epoch", "num_tokens", "num_input_tokens_seen", "train_runtime")
+"""These logs count from the start, so a mean of all machines would say nothing."""
 
 
 class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
@@ -185,8 +189,11 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     def _wrap_evaluate(self, stock: internals.Method) -> internals.Method:
         def evaluate(*args: object, **kwargs: object) -> object:
             awaits_summary, self._awaits_summary = self._awaits_summary, False
+            assert self._trainer is not None
+            outdate_generator(self._trainer)
             with self._training.evaluation():
                 metrics = stock(*args, **kwargs)
+            outdate_generator(self._trainer)  # it may have evaluated other weights than it trains
             self._awaits_summary = awaits_summary
             return metrics
 
@@ -349,6 +356,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             return
         if "loss" in logs and self._training.node is not None:
             self._training.node.report_loss(logs["loss"])
+            means = {name: value for name, value in logs.items() if name not in _TOTALS}
+            self._training.report_numbers(means, state.global_step)
         if "loss" in logs or self._awaits_summary:
             metrics = {plugin.METRIC_PREFIX + name: value for name, value in self._refresh_metrics().items()}
             logs.update(metrics)

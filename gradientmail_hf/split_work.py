@@ -22,6 +22,7 @@ from gradientmail_core.plugin.torch import (
     find_ranks,
     open_loader,
 )
+from gradientmail_hf.completions import Completions
 from gradientmail_hf.evaluations import TrainerEvaluator
 from gradientmail_hf.internals import Method, evaluate_and_save, get_loss_sum, load_random_state, start_averages_at
 from gradientmail_hf.late_join import find_stepped_schedulers, skip_schedules
@@ -40,7 +41,7 @@ class TrainerJob(JobLoop):
         state, stepped = trainer.state, partial(find_stepped_schedulers, trainer)
         self._shape, self._first = find_shapes(trainer, loader)
         self._job = Job(state.max_steps, self._shape.epoch_steps, count_dataset(loader))
-        self._long_step = ExitStack()
+        self._long_step, self._completions = ExitStack(), Completions(trainer)
         self._schedules = TrainerSchedules(stepped, partial(skip_schedules, trainer), state.global_step)
         self.hooks = ScriptHooks(trainer, access.tell)
         self.is_following = False
@@ -61,12 +62,15 @@ class TrainerJob(JobLoop):
         intervals = [*_find_intervals(args, state), AwaitedSteps(is_awaited=self.hooks.missed.is_awaited)]
         every = {"steps": state.save_steps, "epoch": self._job.epoch_steps}.get(args.save_strategy, 0)
         saving = Saving((Interval(every),), args.save_total_limit)
-        return JobPlan(self._job, source, intervals, state.global_step, saving=saving)
+        return JobPlan(
+            self._job, source, intervals, state.global_step, saving=saving, block_steps=self._completions.steps
+        )
 
     def adopt(self) -> None:
         self._job = self.shared.job  # with packing, the first node may have a few steps more or fewer
         self._trainer.state.max_steps = self._job.steps
         self._first = self.shared.data.shape or self._first
+        self._completions.check(self, self._shape)
         check_schedules(self.shared, self._shape, find_stepped_schedulers(self._trainer))
         self.evaluator = TrainerEvaluator(self._trainer, self, self._access)
 
@@ -161,6 +165,7 @@ class TrainerJob(JobLoop):
             return []
         if len(batches) > self._shape.accumulate:  # it has the batches that a short epoch has left over
             self._long_step.enter_context(replacing(self._trainer.args, gradient_accumulation_steps=len(batches)))
+        self._completions.begin_step(self.shared.current_step, self._job.epoch_steps)
         self._schedules.begin_step(self.shared.position)
         self._move_counters(self.shared.position - 1)
         self.is_following, self._loss = False, -get_loss_sum(self._trainer)

@@ -14,6 +14,7 @@ from transformers.trainer_utils import has_length
 from gradientmail_core import RunMismatch
 from gradientmail_core.plugin import StepFit, StepShape, TrainerOptions, refuse_step, replacing
 from gradientmail_core.plugin.torch import PACKING_SPREAD, WHOLE_DATASET, count_dataset, describe_loader
+from gradientmail_hf.completions import count_served_batches
 from gradientmail_hf.internals import BATCH_SIZE, COMPLETIONS, TRAINING_LOOP, Method, wrap_method
 
 _COUNTS: Final = ("max_steps", "warmup_steps", "eval_steps", "save_steps", "logging_steps")
@@ -63,7 +64,7 @@ def _describe(trainer: Trainer, loader: Any) -> StepShape:
     shape = describe_loader(loader, batches, accumulate, args.world_size, min(copies, args.world_size))
     if hasattr(trainer, COMPLETIONS):
         iterations = getattr(args, "num_iterations", 1)
-        rounds = accumulate // (getattr(args, "steps_per_generation", accumulate) * iterations)
+        rounds = 0 if accumulate % (served := count_served_batches(trainer)) else accumulate // served
         shape = replace(shape, batch=0, rounds=rounds, iterations=iterations, is_whole=False)
     batch = shape.batch or getattr(trainer, BATCH_SIZE)
     devices = math.gcd(max(args.n_gpu, 1), batch)  # without a launcher, one process uses all GPUs

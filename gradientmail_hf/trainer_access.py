@@ -15,7 +15,8 @@ from transformers.utils import logging as transformers_logging
 from gradientmail_core import ConfigurationError, plugin
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.plugin.torch import TorchAccess, TorchProcesses, describe_held_out, is_skipped, reports_steps
-from gradientmail_hf.internals import find_module, start_averages_at
+from gradientmail_hf.completions import count_block_steps
+from gradientmail_hf.internals import BATCH_COUNT, COMPLETIONS, find_module, start_averages_at
 from gradientmail_hf.late_join import FastForward, fast_forward_trainer
 from gradientmail_hf.past import TrainerPast
 from gradientmail_hf.remote_checkpoint_contents import DataPosition, TrainerCheckpoint
@@ -176,9 +177,12 @@ def check_remote_checkpoints(processes: int, *, uses_deepspeed: bool) -> None:
 
 def check_splittable(trainer: Trainer) -> None:
     """Raise :class:`ConfigurationError` if the trainer's steps can't be shared."""
-    args = trainer.args
-    generated = (getattr(args, "steps_per_generation", None) or 1) * getattr(args, "num_iterations", 1)
-    if args.gradient_accumulation_steps % generated:
+    if any(kind.__name__ == "AsyncGRPOTrainer" for kind in type(trainer).__mro__):
+        raise ConfigurationError(
+            "AsyncGRPOTrainer generates for the whole dataset on every machine, so split_work can't divide its work.",
+            "Use GRPOTrainer.",
+        )
+    if count_block_steps(trainer) > 1 and not (hasattr(trainer, COMPLETIONS) and hasattr(trainer, BATCH_COUNT)):
         raise ConfigurationError(
             "This trainer uses its completions in several optimizer steps, and split_work may give these to different "
             "machines.",

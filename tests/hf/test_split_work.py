@@ -4,7 +4,7 @@ import pytest
 import torch
 from transformers import TrainerCallback
 
-from gradientmail_core.errors import ConfigurationError, RunMismatch
+from gradientmail_core.errors import RunMismatch
 from gradientmail_hf import GradientMailCallback
 from tests.hf.nodes import llama, make_trainer
 from tests.hf.test_trl import grpo, sft, tokenizer  # noqa: F401  # a fixture
@@ -74,11 +74,6 @@ def test_grpo_keeps_its_groups(tmp_path, tokenizer):  # noqa: F811
     callbacks = TrainerCallback(), share(tmp_path)
     (_, stock), (_, alone) = (grpo(tmp_path, tokenizer, one, gradient_accumulation_steps=2) for one in callbacks)
     assert alone == stock
-
-
-def test_grpo_with_reused_completions_is_refused(tmp_path, tokenizer):  # noqa: F811
-    with pytest.raises(ConfigurationError, match="Set num_iterations=1"):
-        grpo(tmp_path, tokenizer, share(tmp_path), num_iterations=2)
 
 
 def test_batch_size_search_is_warned_about(tmp_path, caplog):

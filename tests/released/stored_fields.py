@@ -22,6 +22,7 @@ from gradientmail_core.job.ending import Ending
 from gradientmail_core.job.script_weights import ScriptWeights, WeightsRecord
 from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records, training_records
 from gradientmail_core.protocol.committed_payloads import encode_section
+from gradientmail_core.protocol.logged_numbers import LOGS, LoggedNumbers
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import canonical_json
@@ -255,6 +256,8 @@ def write_format_8():
 
 def write_format_9():
     yield from ("fence.fence_9", f"assignment has format {records.JOB_FORMAT}", f"result.calls.hook may be {SWAPPED}")
+    yield f"key {LOGS}0"
+    yield from list_fields("log", json.loads(LoggedNumbers().add({"reward": 1.0}, 1, 1, 1).encode()))
     weights = ScriptWeights(None, "name")
     yield from (f"key {weights.key}", f"key {weights.part_key('0', 0)}")
     yield from (f"weights.{name}" for name in WeightsRecord.__slots__)

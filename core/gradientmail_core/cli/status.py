@@ -188,6 +188,7 @@ def format_status(status: RunStatus) -> Iterator[str]:
     if isinstance(budget := status.settings.get("max_cost"), float):
         yield f"  budget: ${budget:,.2f} a day for each node"
     yield from _format_section("Nodes", [_format_node(node, status) for node in status.nodes])
+    yield from _format_section("Logged by the trainers (mean of all machines)", list(_format_logged(status.outcome)))
     yield from _format_section("Evaluations", list(_format_evaluations(status.outcome)))
     yield from _format_section("Kept models (for export --step and fork --step)", list(_format_kept(status.outcome)))
     yield from _format_section(
@@ -203,6 +204,12 @@ def _format_section(title: str, lines: Sequence[str]) -> Iterator[str]:
         yield ""
         yield title
         yield from (f"  {line}" for line in lines)
+
+
+def _format_logged(outcome: JobOutcome) -> Iterator[str]:
+    for name, curve in outcome.logged.items():
+        points = dict([curve[0], curve[len(curve) // 2], curve[-1]])
+        yield f"{name}: {', '.join(f'{value:.4g} at step {step:,}' for step, value in points.items())}"
 
 
 def _format_evaluations(outcome: JobOutcome) -> Iterator[str]:

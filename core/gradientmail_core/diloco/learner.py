@@ -145,6 +145,8 @@ class Learner:
         self._merged_at_start = [job_ledger.read_merged_steps(commit.latest) for commit in commits]
         self.job: JobLedger | None = None
         """Where the steps of a shared job are."""
+        self.defers_merges = False
+        """Whether the next step neither publishes nor loads commits."""
         self.steps_left = sys.maxsize
         """How many steps this node will probably still train."""
 
@@ -178,6 +180,9 @@ class Learner:
         if self._step_waits.ends_at is not None:
             self._step_waits = keeping_in_step.end_wait(self._step_waits, self._now())
         self.state = count_step(self.state, tokens)
+        if self.defers_merges:
+            self.defers_merges = False
+            return False
         changed = self.align() if self._inbox else False
         if self.state.local_step >= self._next_due_step or self._early_fragments:
             self._publish_due()

@@ -1,13 +1,15 @@
 """What has come of a job so far: its held-out curve, its best and kept models, and an early stop."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
-from gradientmail_core.mailbox.base import Mailbox
+from gradientmail_core.mailbox.base import Mailbox, list_all
+from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.decision_log import Decisions, Result, Stop, find_best, read_decisions
 from gradientmail_core.protocol.kept_records import KeptList, find_newer_list, make_empty_list
-from gradientmail_core.protocol.parallel_transfers import run_together
-from gradientmail_core.protocol.records import Manifest
+from gradientmail_core.protocol.logged_numbers import LOGS, LoggedNumbers, merge_curves, parse_numbers
+from gradientmail_core.protocol.parallel_transfers import run_together, transfer_each
+from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES, Manifest
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +44,7 @@ class JobOutcome:
         best: The evaluation of the best model, if the script ranks them.
         kept_models: The models that can be exported and forked, oldest first.
         stop: The early end of the job.
+        logged: The steps and the means of all nodes, for each number that the trainer logs.
     """
 
     metric: str = ""
@@ -49,6 +52,7 @@ class JobOutcome:
     best: EvaluationStatus | None = None
     kept_models: tuple[KeptStatus, ...] = ()
     stop: Stop | None = None
+    logged: Mapping[str, Sequence[tuple[int, float]]] = field(default_factory=dict)
 
     def format_value(self, evaluation: EvaluationStatus) -> str:
         """Return a text such as ``eval_loss 1.234``."""
@@ -66,7 +70,9 @@ class JobOutcome:
         return f"{merged:,} of the job's {steps:,} steps are merged"
 
     def describe(self) -> Iterator[str]:
-        """Yield a sentence each for the last evaluation, the best one and the stop."""
+        """Yield a sentence each for the reward, the last evaluation, the best one and the stop."""
+        for step, reward in self.logged.get("reward", ())[-1:]:
+            yield f"Reward: {reward:.4g} at step {step:,}."
         for last in self.evaluations[-1:]:
             yield f"Last evaluation: {self.format_value(last)} at step {last.step:,}."
         if self.best is not None:
@@ -84,6 +90,7 @@ class OutcomeReader:
     def __init__(self, mailbox: Mailbox, manifest: Manifest) -> None:
         self._mailbox, self._manifest = mailbox, manifest
         self._decisions, self._kept, self._count = Decisions(), make_empty_list(manifest), 0
+        self._logs: dict[object, object] = {}
 
     async def read(self) -> JobOutcome:
         if self._manifest.splits_work:
@@ -92,7 +99,19 @@ class OutcomeReader:
                 find_newer_list(self._mailbox, self._manifest, self._count),
             )
             self._kept = newer or self._kept
-        return describe_outcome(self._decisions, self._kept)
+            await self._read_logs()
+        curves = merge_curves(one for one in self._logs.values() if isinstance(one, LoggedNumbers))
+        logged = {printable(name): curve for name, curve in sorted(curves.items())}
+        return replace(describe_outcome(self._decisions, self._kept), logged=logged)
+
+    async def _read_logs(self) -> None:
+        entries = {one.key: one for one in (await list_all(self._mailbox, LOGS))[:MAX_PARTICIPANTS]}
+
+        async def read(key: str) -> object:
+            known = self._logs.get(entries[key])
+            return known or parse_numbers(await bounded_get(self._mailbox, key, MAX_RECORD_BYTES) or b"")
+
+        self._logs = dict(zip(entries.values(), await transfer_each([*entries], read), strict=True))
 
 
 def describe_outcome(decisions: Decisions, kept: KeptList) -> JobOutcome:

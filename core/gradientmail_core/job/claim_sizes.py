@@ -10,6 +10,7 @@ from dataclasses import replace
 from statistics import fmean, median
 
 from gradientmail_core.clock import smooth
+from gradientmail_core.job.blocks import Blocks
 from gradientmail_core.protocol.job_records import Assignment, Holder
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
@@ -116,14 +117,17 @@ def release(assignment: Assignment, merged: StepSet, gone: Collection[tuple[str,
     return replace(assignment, free=free - merged, holders=tuple(holders))
 
 
-def claim(assignment: Assignment, own: Holder, count: int, offered: Sequence[StepSet] = ()) -> Assignment:
+def claim(
+    assignment: Assignment, own: Holder, count: int, offered: Sequence[StepSet] = (), blocks: Blocks | None = None
+) -> Assignment:
     """Return the assignment in which ``own`` also holds ``count`` of the ``offered`` steps, by default the free ones.
 
-    These are the lowest ones of the first set, then those of the next. A holder that had them loses them.
+    These are the lowest ones of the first set, then those of the next, up to the end of a block. A holder that had
+    them loses them.
     """
     steps = NO_STEPS
     for part in offered or [assignment.free]:
-        steps |= part.first(count - len(steps))
+        steps |= (blocks or Blocks()).take(part, count - len(steps))
     untrained = own.untrained + len(steps)
     holder = replace(own, steps=own.steps | steps, untrained=untrained, prefetched=min(own.prefetched, untrained))
     others = (replace(one, steps=one.steps - steps) for one in assignment.holders if one.process != own.process)

@@ -9,6 +9,7 @@ from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.job import claim_sizes
 from gradientmail_core.job.assignment_log import AssignmentLog
+from gradientmail_core.job.blocks import Blocks
 from gradientmail_core.job.capacity import Capacity
 from gradientmail_core.job.other_holders import Merges, OtherHolders, Process
 from gradientmail_core.job.step_times import StepTimes
@@ -47,6 +48,7 @@ class JobClaims:
         self.sent: StepSet | None = None  # None unless this node is late
         self.depth = 0
         """How many steps the node's loader draws in advance."""
+        self.blocks = Blocks()
         self._claiming: asyncio.Task[None] | None = None
         self._reserve = NO_STEPS
         self.taken = self.trained = 0
@@ -109,7 +111,8 @@ class JobClaims:
             kept = upcoming[: max(len(untrained) - surplus, 1)]
             self._reserve |= StepSet.of(upcoming[len(kept) :])
             self.taken, upcoming = self.trained + len(kept), kept
-            await self.give_back(StepSet.of(untrained[1:][-surplus:]))
+            if spare := self.blocks.drop_begun(StepSet.of(untrained[1:][-surplus:])):
+                await self.give_back(spare)
         taken = StepSet.of(upcoming)
         dropped = {*(taken - (self.describe_own(self.assignment).steps - self._merges.find_merged()))}
         upcoming = tuple(step for step in upcoming if step not in dropped)
@@ -223,9 +226,10 @@ class JobClaims:
                 if self.is_resting:
                     own = replace(capacity.own, since=self._log.count)
                     count = self._choose_claim_size(replace(capacity, own=own))
-                    planned = claim_sizes.claim(assignment, own, count, self._find_offered(assignment))
+                    planned = claim_sizes.claim(assignment, own, count, self._find_offered(assignment), self.blocks)
                 else:
-                    planned = claim_sizes.give_back(assignment, replace(capacity.own, since=None), self._keep_own())
+                    spare = self.blocks.drop_begun(self._keep_own())
+                    planned = claim_sizes.give_back(assignment, replace(capacity.own, since=None), spare)
                 await self._write_own(planned)
         self.times.asked_at = self._host.clock.now()
 
@@ -295,7 +299,9 @@ class JobClaims:
         if self.is_resting and capacity.has_place:
             capacity = replace(capacity, own=replace(capacity.own, since=self._log.count))
         count, offered = self._choose_claim_size(capacity), self._find_offered(assignment)
-        return claim_sizes.claim(assignment, capacity.own, count, offered) if count and any(offered) else None
+        return (
+            claim_sizes.claim(assignment, capacity.own, count, offered, self.blocks) if count and any(offered) else None
+        )
 
     def _find_offered(self, assignment: Assignment) -> tuple[StepSet, StepSet]:
         """Return the free steps that this node may claim, and the overdue ones that it takes after them."""

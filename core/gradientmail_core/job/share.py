@@ -6,6 +6,7 @@ from enum import StrEnum, auto
 from typing import NamedTuple, Protocol
 
 from gradientmail_core.algorithms.job_rate import Scaling
+from gradientmail_core.job.blocks import Blocks
 from gradientmail_core.job.evaluation_plan import MAX_BACKLOG, EvaluationPlan
 from gradientmail_core.job.evaluations import JobEvaluations
 from gradientmail_core.job.pace import JobPace
@@ -102,7 +103,7 @@ class JobShare:
         self.should_publish = False
         """Whether the learner publishes after the step that has ended, although no merge is due."""
         self.evaluations = worker.evaluations
-        self._earlier = 0
+        self._earlier, self._last_step = 0, -2
         self.evaluated_before = -1
         """Evaluations up to this step belong to an earlier stage, or to the checkpoint with which the job began."""
         self._trainers_turn = 0
@@ -136,14 +137,16 @@ class JobShare:
         if self._has_result:
             self.position = self.job.steps
             return Work.FINISH
-        if (work := await self._find_evaluation_work()) is not None:
+        if not self._is_in_block and (work := await self._find_evaluation_work()) is not None:
             return work
         self.upcoming = await self._claims.review(self.upcoming)
         if not self.upcoming and not await self.take():
             return Work.REST
         epoch, was_held_back = self.job.epoch_steps, self.is_held_back
         epoch_end = (self.position // epoch + 1) * epoch if epoch else math.inf
-        self.is_held_back = not await self._pace.may_train(len(self.upcoming), epoch_end) or self._outruns_merges()
+        self.is_held_back = not self._is_in_block and (
+            not await self._pace.may_train(len(self.upcoming), epoch_end) or self._outruns_merges()
+        )
         if was_held_back:
             self._estimate = self._estimate_position()
         if self.is_held_back:
@@ -194,6 +197,19 @@ class JobShare:
         """Note that the loader draws so many steps beyond the one in training."""
         self._claims.depth = depth
 
+    def expect_blocks(self, size: int) -> None:
+        """Claim ``size`` steps together, and neither rest, evaluate nor merge between them."""
+        self._claims.blocks = Blocks(size, self.job.epoch_steps)
+
+    @property
+    def continues_block(self) -> bool:
+        """Whether the node trains more of its block after the current step."""
+        return self._claims.blocks.continues(self.upcoming)
+
+    @property
+    def _is_in_block(self) -> bool:
+        return self._claims.blocks.continues((self._last_step, *self.upcoming[:1]))
+
     async def describe_wait(self) -> str:
         """Return the other nodes that hold unmerged steps, with what is wrong with them."""
         return self._claims.describe_wait()
@@ -206,7 +222,7 @@ class JobShare:
 
     async def finish_step(self, seconds: float) -> None:
         """Note that the step has ended after so many seconds."""
-        self.upcoming = self.upcoming[1:]
+        self._last_step, self.upcoming = next(iter(self.upcoming), -2), self.upcoming[1:]
         self._trainers_turn = self.position
         self._claims.finish_step(seconds)
         self.should_publish = self._needs_merge()

@@ -34,6 +34,8 @@ class JobPlan:
     position: int = 0
     is_restored: bool = False
     saving: Saving | None = None
+    block_steps: int = 1
+    """The steps that one node should train in a row."""
 
 
 class JobLoop(ABC):

@@ -2,6 +2,7 @@
 
 import math
 import os
+from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 
 from gradientmail_core.algorithms.global_batch import BatchPart
@@ -284,6 +285,13 @@ class Training:
                 if self._route is not None and self.node is not None:
                     self._route.restore_best(self.node)
 
+    def report_numbers(self, logs: Mapping[str, object], step: int) -> None:
+        """Show the means that the trainer logs after ``step`` in ``gradientmail status``. Only rank 0's count."""
+        if self.job is not None and self.node is not None and self.node.session and self.node.session.is_joined:
+            job = self.node.session._get_job()
+            numbers = {name: float(one) for name, one in logs.items() if isinstance(one, int | float)}
+            job.call(lambda: job.numbers.add(numbers, step, job.share.job.steps, job.share.trained))
+
     def step_noise(self) -> AbstractContextManager[object]:
         """Use this around the forward pass: Python and NumPy then draw other numbers in each step of a job."""
         return nullcontext() if self.job is None else self.job.shared.data.noise
@@ -412,6 +420,7 @@ class Training:
             position=plan.position,
             intervals=plan.intervals,
             saving=plan.saving,
+            block_steps=plan.block_steps,
             own_order=self._options.own_order,
             adapter=self._trainer and self._trainer.adapter,
         )

@@ -34,6 +34,7 @@ def check_job(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
 
     async def exchange() -> list[Ending]:
         await host.mailbox.put(own.key, canonical_json(own))
+        await job.numbers.store()
         return await read_endings(host.mailbox, step)
 
     try:

@@ -10,6 +10,7 @@ from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import NodeWaiting
+from gradientmail_core.job.number_log import NumberLog
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.share import JobShare, Step, Work
@@ -61,6 +62,7 @@ class SessionJob:
         self._host, self._waiting, self._run, self._wait_for_news = engine.host, joined.waiting, run, wait_for_news
         self._learner, self.evaluations, self.call = learner, self.share.evaluations, joined.waiting.loop.call
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
+        self.numbers = NumberLog(engine.host, engine.add_background_task)
         self.has_next_stage = False
         """Whether the node leaves only to continue in the next stage."""
         self.finishers: set[str] = set()
@@ -146,6 +148,7 @@ class SessionJob:
         self._rates.add(rate := self.step_rates.find_rate())
         self._claims.is_like_adam = rate is not None and rate.is_adaptive
         self.share.count_begun()
+        self._learner.defers_merges = self.share.continues_block
         self.pauses.note_step()
 
     def finish_step(self) -> None:

@@ -44,6 +44,7 @@ class SharedJob:
         saving: Saving | None = None,
         own_order: bool = True,
         adapter: object = None,
+        block_steps: int = 1,
     ) -> None:
         if job.steps < 1:
             raise ConfigurationError("The job has no steps to share.", "Train on at least one batch.")
@@ -68,6 +69,7 @@ class SharedJob:
         self._follows = self.has_trained = False
         self._ask(lambda leader: leader.open(job, earlier, position, intervals))
         on_leader(lambda leader: leader.share.expect_prefetching(self.data.depth))
+        on_leader(lambda leader: leader.share.expect_blocks(block_steps))
 
     def follow(self, position: int, *, has_trained: bool, is_founder: bool) -> None:
         """From its first step on, let the trainer pass through all steps. Its counter is at ``position``."""
@@ -119,6 +121,11 @@ class SharedJob:
             self.has_trained = before[1]
             self.position = min(before[0], self.position) if self._follows and self.has_trained else self._reached
         return batches
+
+    @property
+    def current_step(self) -> int:
+        """The number of the step that has begun, which decides its batches."""
+        return self._upcoming[0]
 
     def finish_step(self) -> None:
         """Note that the step has ended, and that the session has counted it unless the optimizer skipped it."""

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core.cli.report_page import encode_report, render_page
+from gradientmail_core.inspect.job_outcome import JobOutcome
 from gradientmail_core.inspect.report import RunReport
 from gradientmail_core.mailbox.prices import BY_NAME
 from tests.core.cli.reports import make_report
@@ -64,6 +65,14 @@ def test_page_leads_with_the_job(tmp_path: Path) -> None:
     page = open_in_browser(replace(make_report(), job=(490, 2000), data_unit="tokens"), tmp_path)
     assert """<p id="summary">490 of the job's 2,000 steps are merged (24 %). 2 nodes are training.""" in page
     assert 'max="2000" value="490"' in page and "<span>tokens merged</span>" in page and "<th>tokens/s</th>" in page
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+def test_page_shows_the_reward_first(tmp_path: Path) -> None:
+    outcome = JobOutcome(logged={"<b>": [(10, 1.0)], "reward": [(10, 0.25), (20, 0.625)]})
+    page = open_in_browser(replace(make_report(0), outcome=outcome), tmp_path)
+    assert '<div class="u-label">reward</div>' in page and "Reward: 0.625 at step 20." in page
+    assert ">&lt;b&gt;</option>" in page
 
 
 def test_name_of_the_run_stays_text() -> None:

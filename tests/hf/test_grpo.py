@@ -1,0 +1,57 @@
+"""GRPO in a shared job."""
+
+import json
+
+import pytest
+import torch
+from transformers import Trainer, TrainingArguments
+
+from gradientmail_core import ConfigurationError
+from gradientmail_core.cli.main import run_command
+from gradientmail_hf import GradientMailCallback
+from tests.forked_python import ForkedPython
+from tests.hf.grpo_node import train
+from tests.hf.test_trl import QUIET
+
+REUSES = [{"num_iterations": 2}, {"steps_per_generation": 3, "gradient_accumulation_steps": 2}]
+
+
+@pytest.mark.sweep(first=1)
+@pytest.mark.parametrize("settings", REUSES, ids=str)
+def test_lone_node_reuses_completions_as_stock(tmp_path, settings, capsys):
+    stock, lone = train(tmp_path, "stock", 0, **settings), train(tmp_path, "lone", **settings)
+
+    assert (lone["generated"], lone["trained"]) == (stock["generated"], stock["trained"])
+    torch.testing.assert_close(torch.tensor(lone["weights"]), torch.tensor(stock["weights"]))
+    run_command(["status", str(tmp_path / "run")])
+    assert "reward: 0.5 at step 2, " in capsys.readouterr().out
+
+
+def test_replacement_trains_the_rest_of_a_block(tmp_path):
+    stock = train(tmp_path, "stock", 0, num_iterations=4)
+    first, late = train(tmp_path, "first", until=3, num_iterations=4), train(tmp_path, "late", num_iterations=4)
+
+    assert first["trained"] + late["trained"] == stock["trained"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("settings", [{}, *REUSES], ids=str)
+def test_nodes_generate_once_with_their_newest_weights(tmp_path, settings):
+    settings = settings | {"max_steps": 36, "learning_rate": 0.01, "eval_strategy": "steps", "eval_steps": 9}
+    arguments = json.dumps(settings | {"nodes": 3})
+    processes = [ForkedPython(["-m", "tests.hf.grpo_node", str(tmp_path), name, arguments]) for name in "abc"]
+    assert [one.wait(600) for one in processes] == [0] * 3
+    nodes = [json.loads((tmp_path / f"{name}.json").read_text()) for name in "abc"]
+    stock = train(tmp_path, "stock", 0, **settings)
+
+    for kind in ("generated", "trained"):
+        assert sorted(one for node in nodes for one in node[kind]) == sorted(stock[kind])
+    for node in nodes:
+        assert all(node["is_fresh"]) and not any(node["merged"]) and node["weights"] == nodes[0]["weights"]
+
+
+def test_async_trainer_is_refused_by_name(tmp_path):
+    kind, callback = type("AsyncGRPOTrainer", (Trainer,), {}), GradientMailCallback(tmp_path / "run", split_work=True)
+    trainer = kind(torch.nn.Linear(1, 1), TrainingArguments(tmp_path, **QUIET), None, [{}], callbacks=[callback])
+    with pytest.raises(ConfigurationError, match="AsyncGRPOTrainer generates"):
+        trainer.train()
