@@ -98,3 +98,12 @@ def test_missing_and_overwritten_files_are_found(late):
 @pytest.mark.parametrize("code", [1, None])
 def test_machine_that_fails_or_hangs_is_found(late, code):
     assert find_faults(replace(late, code=code)) == {"exit codes": (DIFFERS, 8)}
+
+
+@pytest.mark.parametrize(("first", "verdict"), [(1, DIFFERS), (5, UNJUDGED)])
+def test_only_a_resumed_epoch_may_lack_its_short_batch(first, verdict):
+    records = [make_record(name, range(first, first + 4)) for name in ("stock", "late")]
+    for record, rest in zip(records, ([1, 2], [5]), strict=True):
+        for batch, samples in zip(record.find("batch"), (rest, [1, 2], [3, 4], [5]), strict=True):
+            batch.samples = samples
+    assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]

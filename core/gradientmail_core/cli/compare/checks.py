@@ -110,7 +110,9 @@ def _check_samples(stock: Record, shared: Sequence[Record]) -> Row:
     step = next(one.step for one in (stock.find("batch") if missing else batches) if wrong.keys() & one.samples)
     if _is_stopped(stock, shared):
         return row.doubt(*STOPPED, step)
-    if kept.total() <= expected.total() <= seen.total():
+    # Lightning resumes an epoch with its first batches, so the stock run may get a full one in place of the short last.
+    filled = (largest - 1) * (stock.find("batch")[0].step > 1)
+    if kept.total() <= expected.total() <= seen.total() + filled:
         if seen.keys() - expected.keys():
             reason = "The number of samples is right, but they are others, as with random augmentation or no seed."
             return row.doubt(reason, "Seed the script, turn augmentation off, and train whole epochs.", step)
