@@ -18,6 +18,8 @@ from gradientmail_hf.completions import count_served_batches
 from gradientmail_hf.internals import BATCH_SIZE, COMPLETIONS, TRAINING_LOOP, Method, wrap_method
 
 _COUNTS: Final = ("max_steps", "warmup_steps", "eval_steps", "save_steps", "logging_steps")
+ESTIMATE_SPREAD: Final = 0.01
+"""Counts of randomly packed steps differ by this share, and by a step in each epoch. More is another length."""
 _FIT: Final = "gradientmail_step_fit"
 
 
@@ -79,7 +81,8 @@ def _make_loader(trainer: Trainer, stock: Callable[[], Any], fit: StepFit, undo:
     data = [type(trainer).__name__, count_dataset(loader), args.dataloader_drop_last, given.iterations]
     counts = {name: count for name in _COUNTS if type(count := getattr(args, name)) is int}
     first_counts = fit.choose(given, data, counts=counts)
-    if _are_derived(args, given, fit.job, first_counts.get("max_steps", 0)):
+    is_packed = not describe_loader(loader, 0, 1, 1).batch
+    if _are_derived(args, given, fit.job, first_counts.get("max_steps", 0), is_packed=is_packed):
         undo.enter_context(replacing(args, **{name: first_counts.get(name, counts[name]) for name in counts}))
     undo.enter_context(replacing(trainer, **{_FIT: fit}))
     if fit.own != given:
@@ -110,11 +113,14 @@ def _note_whole_dataset(trainer: Trainer, make_loader: Callable[[], Any]) -> Any
         return make_loader()
 
 
-def _are_derived(args: TrainingArguments, given: StepShape, job: StepShape, first_steps: int) -> bool:
-    """Return whether the script computes its step counts from epochs and the machine's GPUs, as Axolotl does."""
+def _are_derived(
+    args: TrainingArguments, given: StepShape, job: StepShape, first_steps: int, *, is_packed: bool
+) -> bool:
+    """Return whether the script computes its steps from epochs, by its GPUs or a trial packing, as Axolotl does."""
     pairs, epochs = ((args.max_steps, given), (first_steps, job)), args.num_train_epochs or 1
     are_epochs = all(steps > 0 and _is_near(steps / epochs, shape.epoch_steps) for steps, shape in pairs)
-    return are_epochs and given.size != job.size and args.max_steps != first_steps
+    is_estimate = is_packed and abs(args.max_steps - first_steps) <= epochs + ESTIMATE_SPREAD * first_steps
+    return are_epochs and (given.size != job.size or is_estimate) and args.max_steps != first_steps
 
 
 def _is_near(steps: float, expected: float) -> bool:

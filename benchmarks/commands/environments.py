@@ -15,7 +15,7 @@ PACKAGES: Final = {
     "trl": "trl==1.16.0 transformers==5.24.0 peft==0.21.2 sentence-transformers==6.3.0 torchvision pillow",
     "llamafactory": "llamafactory==0.9.5",
     "axolotl": "axolotl==0.21.0",
-    "swift": "ms-swift==4.6.0",
+    "swift": "ms-swift==4.6.0 torch==2.14.1",  # it needs torch.jit.script, which 2.16 lacks
     "unsloth": "unsloth==2026.10.9 transformers==4.56.2 trl==0.22.2",
 }
 BORROWED: Final = ("torch", "torchvision", "torchaudio", "triton", "xformers")

@@ -80,3 +80,9 @@ def test_refused_machine_names_the_change_and_leaves_no_trace(tmp_path):
 def test_script_that_uses_its_number_of_processes_is_refused(command, text, tmp_path):
     command.run(tmp_path, 1, until=3)
     assert text in command.run(tmp_path, 2, fails=True)
+
+
+@pytest.mark.soak
+def test_other_estimate_of_the_packed_steps_follows_the_first(tmp_path):
+    Command(data="packs", steps=22).run(tmp_path, 1, until=3)
+    assert "All 22 steps are merged" in Command(data="packs", steps=20).run(tmp_path, 1)

@@ -109,6 +109,7 @@ class Hooks(ImportHooks):
             "datasets.iterable_dataset": _seed_stream_shuffle,
             "transformers.utils.chat_template_utils": self._keep_first_day,
             "torch.utils.data.dataset": _seed_random_split,
+            "axolotl.utils.trainer": _seed_step_estimate,
             "gradientmail_core.session.session": self._prepare_session,
             "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
             "gradientmail_core.session.distributed_session": lambda module: self._notice_join(
@@ -306,6 +307,18 @@ def _seed_random_split(module: Any) -> None:
         return stock(*args, **kwargs)
 
     _wrap(module, "random_split", split)
+
+
+def _seed_step_estimate(module: Any) -> None:
+    """Axolotl counts its steps in a random packing, before it applies its seed. So each start has another length."""
+
+    def count(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
+        with (torch := importlib.import_module("torch")).random.fork_rng(devices=[]):
+            torch.default_generator.manual_seed(0)
+            return stock(*args, **kwargs)
+
+    if hasattr(module, "calculate_total_num_steps"):
+        _wrap(module, "calculate_total_num_steps", count)
 
 
 def _wrap(owner: object, name: str, around: Callable[..., object]) -> None:
