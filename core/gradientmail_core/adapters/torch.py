@@ -42,6 +42,7 @@ from gradientmail_core.adapters.torch_parameter_selection import (
 )
 from gradientmail_core.adapters.torch_schedule_free import Views
 from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of, without_repetition
+from gradientmail_core.adapters.torch_staging import STAGING_ELEMENTS
 from gradientmail_core.adapters.torch_undone_merges import WriteWatch
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.description_record import Description
@@ -63,6 +64,8 @@ _WITHOUT_COPIES: Final = (
     "pytorch_lightning.",
 )
 """Packages whose optimizers, and wrappers of optimizers, keep no copy of the weights."""
+_FSDP_PACKAGES: Final = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
+"""Where FSDP2 is since PyTorch 2.6, and where it was before."""
 _FORMATS: Final[Mapping[torch.dtype, ModelFormat]] = {
     torch.float32: "F32",
     torch.float16: "F16",
@@ -223,9 +226,11 @@ class TorchModel:
         """Copy the fragment's current values into ``out``: in fp32, or as bit patterns if all are in bf16."""
         _reshard(self.module)
         views = self._find_views()
-        for piece in layout.pieces:
-            source = _rows(gather(views.average(self.parameter(piece.name))), piece)
-            self._copies.download(source, out[piece.offset : piece.offset + piece.elements])
+        for pieces, parameters, span in self._group_pieces(layout):
+            if len(pieces) > 1:
+                self._copies.download_together([views.average(one) for one in parameters], out[span])
+            else:
+                self._copies.download(_rows(gather(views.average(parameters[0])), pieces[0]), out[span])
         self._copies.wait_for_downloads()
         self._watch.note_read(_parameter_names(layout))
 
@@ -235,15 +240,34 @@ class TorchModel:
     def add(self, layout: FragmentLayout, change: ModelArray) -> None:
         """Add a flat array, in fp32 or of bf16 bit patterns, to the fragment's parameters."""
         with self._writing(_parameter_names(layout)):
-            for piece in layout.pieces:
-                parameter = self.parameter(piece.name)
-                part = change[piece.offset : piece.offset + piece.elements]
-                values = self._copies.upload(part, parameter.device).view(piece.shape)
-                if is_divided(parameter):
+            for pieces, parameters, span in self._group_pieces(layout):
+                piece, parameter = pieces[0], parameters[0]
+                values = self._copies.upload(change[span], parameter.device)
+                if len(pieces) > 1:
+                    _add_together(parameters, values)
+                elif is_divided(parameter):
                     current = _rows(gather(parameter), piece)
-                    _scatter(parameter, piece, current + to_device(values, current.device))
+                    _scatter(parameter, piece, current + to_device(values.view(piece.shape), current.device))
                 else:
-                    _add(*without_repetition(_rows(parameter.detach(), piece), values))
+                    _add(*without_repetition(_rows(parameter.detach(), piece), values.view(piece.shape)))
+
+    def _group_pieces(self, layout: FragmentLayout) -> list[tuple[list[Piece], list[Tensor], slice]]:
+        """Return neighboring pieces that one call can copy, with their parameters and their place in the fragment.
+
+        An adapter has hundreds of tensors, and the calls for each would take longer than its copy.
+        """
+        groups: list[tuple[list[Piece], list[Tensor]]] = []
+        last_kind, limit = None, 0
+        for piece in layout.pieces:
+            one = self.parameter(piece.name)
+            is_plain = type(one) is nn.Parameter and piece.rows is None and one.is_contiguous() and not is_divided(one)
+            kind = (one.device, one.dtype) if is_plain and is_thread_safe(one.device) else None
+            if kind is None or kind != last_kind or piece.offset + piece.elements > limit:
+                groups.append(([], []))
+                last_kind, limit = kind, piece.offset + STAGING_ELEMENTS
+            groups[-1][0].append(piece)
+            groups[-1][1].append(one)
+        return [(some, held, slice(some[0].offset, some[-1].offset + some[-1].elements)) for some, held in groups]
 
     @torch.no_grad()
     def write(self, layout: FragmentLayout, values: FlatArray) -> None:
@@ -278,7 +302,8 @@ class TorchModel:
     @contextmanager
     def _writing(self, names: Sequence[str]) -> Iterator[None]:
         _reshard(self.module)
-        with self._watch.writing(names), self._find_views().writing(map(self.parameter, names)):
+        views = self._find_views()
+        with self._watch.writing(names), views.writing(map(self.parameter, names if views else ())):
             yield
 
     def _find_views(self) -> Views:
@@ -420,7 +445,8 @@ class TorchModel:
     def find_newly_trainable(self) -> list[str]:
         """Return the names of parameters that became trainable after this adapter was created."""
         known = {id(location.parameter) for tensor in self._trainable.values() for location in tensor.locations}
-        if all(id(parameter) in known for parameter in self.module.parameters() if parameter.requires_grad):
+        parameters = (one for module in _list_modules(self.module) for one in module._parameters.values())
+        if all(one is None or id(one) in known or not one.requires_grad for one in parameters):
             return []
         tensors, _ = collect_tensors(self.module, self._strip, self._attribute)
         return [
@@ -479,15 +505,38 @@ def _add(target: Tensor, values: Tensor) -> None:
         target[start : start + SPAN].add_(values[start : start + SPAN])
 
 
+def _add_together(targets: Sequence[Tensor], values: Tensor) -> None:
+    """Add consecutive parts of the flat ``values`` to contiguous tensors of one dtype and device."""
+    flat, parts = [one.view(-1) for one in targets], values.split_with_sizes([one.numel() for one in targets])
+    if values.device.type != "cpu" or flat[0].dtype == values.dtype == torch.float32:
+        torch._foreach_add_(flat, parts)
+    else:
+        for target, part in zip(flat, parts, strict=True):
+            _add(target, part)
+
+
 def _rows(tensor: Tensor, piece: Piece) -> Tensor:
     return tensor if piece.rows is None else tensor[piece.rows[0] : piece.rows[1]]
 
 
+def _list_modules(root: nn.Module) -> list[nn.Module]:
+    """Return the modules in any order. ``modules()`` takes several times as long, because it builds their names."""
+    found, seen = [root], {id(root)}
+    for module in found:
+        for child in module._modules.values():
+            if child is not None and id(child) not in seen:
+                seen.add(id(child))
+                found.append(child)
+    return found
+
+
 def _reshard(module: nn.Module) -> None:
     # After a forward pass without a backward pass, FSDP2 leaves complete parameters in place of the shards.
-    for child in module.modules():
-        if is_a(child, "FSDPModule"):
-            child.reshard()  # type: ignore[operator]  # FSDPModule has this method
+    for kind in {getattr(sys.modules.get(package), "FSDPModule", None) for package in _FSDP_PACKAGES}:
+        if kind is not None and kind.__subclasses__():  # fully_shard makes one for each class that it shards
+            for child in _list_modules(module):
+                if isinstance(child, kind):
+                    child.reshard()
 
 
 def _scatter(parameter: Tensor, piece: Piece, values: Tensor) -> None:

@@ -10,6 +10,7 @@ copies, because MPS reads wrong bytes or kills the process unless these rules ho
 Host memory is always requested with ``device="cpu"``, because the program may have set another default device.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 import torch
@@ -71,6 +72,14 @@ class FragmentCopies:
             self._staging_for(source.device).download(source.reshape(-1), out)
         else:
             as_tensor(out).view(source.shape).copy_(to_host(source))
+
+    def download_together(self, sources: Sequence[Tensor], out: ModelArray) -> None:
+        """As :meth:`download`, for consecutive small tensors that are all on the CPU, or on one CUDA device."""
+        flat = [one.reshape(-1) for one in sources]
+        if flat[0].device.type == "cuda":
+            self.download(torch.cat(flat), out)
+        else:
+            torch._foreach_copy_(as_tensor(out).split_with_sizes([one.numel() for one in flat]), flat)
 
     def wait_for_downloads(self) -> None:
         """Complete all downloads."""

@@ -240,6 +240,21 @@ def test_fingerprint_ignores_wrappers_and_trained_values():
     assert TorchModel(torch.compile(module)).frozen_fingerprint == expected
 
 
+@pytest.mark.parametrize("limit", [1, 14, 1000])
+def test_small_tensors_are_copied_together_without_a_search_of_the_modules(limit, monkeypatch):
+    monkeypatch.setattr("gradientmail_core.adapters.torch.STAGING_ELEMENTS", limit)
+    dtypes = [torch.float32] * 4 + [torch.bfloat16] * 2 + [torch.float64] * 2
+    module = nn.ParameterList(torch.full((2, 3), number, dtype=dtype) for number, dtype in enumerate(dtypes))
+    module[3].data = module[3].data.T.contiguous().T
+    model, change = TorchModel(module), np.arange(48, dtype=np.float32)
+    model.track_optimizer(_optimizer := torch.optim.SGD(module.parameters()))
+    module.named_modules = None
+    model.add(make_layout(model.schema), change)
+    values = [value for one in module for value in one.flatten().tolist()]
+    assert values == read(model).tolist() == (change + change // 6).tolist()
+    assert model.find_newly_trainable() == []
+
+
 def test_newly_trainable_parameters_are_found():
     gpt = Gpt()
     gpt.wte.requires_grad_(False)
