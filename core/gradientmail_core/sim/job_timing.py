@@ -18,11 +18,14 @@ from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.sim.computing import ComputingClock
 from gradientmail_core.sim.fleet import SCALED_ELEMENTS, Fleet, FleetRun, ScaledModel
 from gradientmail_core.sim.node import SimulatedNode, StridingLearner, ToyModel, wait_until_done
+from gradientmail_core.sim.processor_speed import COPY_SECONDS
 from gradientmail_core.sim.store import SimulatedStore, Traffic
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
 
-ALIGN_SECONDS: Final = 1e-9
-"""For each parameter, what a merge takes from the training thread: a copy out of the model, and an addition."""
+ALIGN_COPIES: Final = 3.7
+"""What a merge takes from the training thread, in copies of the parameters. See ``benchmarks/adapter_merge.py``."""
+HOST_COPY_SECONDS: Final = 0.54e-9
+"""For an fp32 value beside a GPU, whose processor a plan can't measure. Three took 0.18, 0.54 and 1.2 ns."""
 REQUEST_SECONDS: Final = 2e-3
 """The processor time of a request to S3."""
 REST_SHARE: Final = 0.1
@@ -77,7 +80,8 @@ class _TimedNode(SimulatedNode):
         self.traffic_at_steps = (*self.traffic_at_steps[:1], replace(self.mailbox.traffic))
         learner.steps_left *= self.stride  # the job counts strides
         await super()._count_step(engine, learner)
-        seconds = (sum(learner.versions) - versions) * self.clock.parameters * ALIGN_SECONDS
+        copy_seconds = COPY_SECONDS if self.trains_on_cpu else HOST_COPY_SECONDS
+        seconds = (sum(learner.versions) - versions) * self.clock.parameters * ALIGN_COPIES * copy_seconds
         if self.trains_on_cpu:
             lost = self.clock.busy_seconds + self.request_seconds * self.mailbox.traffic.requests
             seconds, self._lost_seconds = seconds + lost - self._lost_seconds, lost
