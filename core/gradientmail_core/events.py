@@ -183,7 +183,8 @@ class SessionSummary:
     ``refusals`` says why work of this node was not merged, each reason once. ``dollars`` is the price of its requests
     and downloads at the list prices of the ``store``, which is empty if the store is your own.
     ``tokens_of_others`` is how much training of other nodes the merges brought into the model. ``still_training``
-    are the nodes that continue. So many ``fragments`` are merged separately.
+    are the nodes that continue. So many ``fragments`` are merged separately. The machine's own provider charges
+    ``provider_dollars`` for the traffic.
     """
 
     node: str
@@ -203,6 +204,7 @@ class SessionSummary:
     still_training: tuple[str, ...] = ()
     fragments: int = 1
     data_unit: str = DATA_UNIT
+    provider_dollars: float = 0.0
 
     @property
     def trained_alone(self) -> bool:
@@ -225,6 +227,8 @@ class SessionSummary:
             text += f", for about ${self.dollars:,.2f} at the list prices of {self.store}"
             if self.dollars and self.tokens_of_others:
                 text += f" ({self.tokens_of_others / self.dollars:,.0f} {self.data_unit} of other nodes per dollar)"
+        if self.provider_dollars:
+            text += f"; this machine's provider charges about ${self.provider_dollars:,.2f} for that traffic"
         if self.still_training:
             text += (
                 f". Training continues on {join_names(self.still_training)}, so this node's model is not the final "
@@ -390,6 +394,36 @@ class FragmentAligned:
             f"updated fragment {self.fragment} to round {self.round} at step {self.step}: "
             f"{self.participants} snapshots merged, {own} this node's"
         )
+
+
+@dataclass(frozen=True, slots=True)
+class CostExpected:
+    """What this node will probably transfer and pay in the rest of a job, if so many ``nodes`` train.
+
+    ``seconds`` are at most a week. ``provider_dollars`` are what the machine's own provider charges for the traffic.
+    There is a ``remedy`` if the sum rivals a machine's rent, or if the ``store`` may limit the requests. Emitted within
+    the first shared merges, and again when the nodes have doubled.
+    """
+
+    nodes: int
+    seconds: float
+    bytes_up: int
+    bytes_down: int
+    store_dollars: float
+    provider_dollars: float
+    store: str
+    remedy: str
+
+    def __str__(self) -> str:
+        text = (
+            f"with {self.nodes} machines, this one will send about {self.bytes_up / 1e9:,.1f} GB and receive "
+            f"{self.bytes_down / 1e9:,.1f} GB in the job's next {format_duration(self.seconds)}"
+        )
+        if self.store:
+            text += f", for ${self.store_dollars:,.2f} at the list prices of {self.store}"
+        if self.provider_dollars:
+            text += f". Its own provider charges ${self.provider_dollars:,.2f} for that traffic"
+        return f"{text}. {self.remedy}" if self.remedy else text
 
 
 @dataclass(frozen=True, slots=True)
@@ -997,6 +1031,7 @@ Event: TypeAlias = (
     | RoundTakenOver
     | FragmentAligned
     | MixedUnits
+    | CostExpected
     | RareMerges
     | BudgetLimitsMerges
     | BudgetTooSmall
@@ -1046,6 +1081,8 @@ def event_level(event: Event) -> int:
             return logging.INFO
         case SettingsAdopted():
             return logging.WARNING if event.has_global_batch else logging.INFO
+        case CostExpected():
+            return logging.WARNING if event.remedy else logging.INFO
         case SessionSummary() if not event.trained_alone:
             return logging.INFO
         case (

@@ -59,6 +59,14 @@ def parse_budget(value: float | str, name: str = "") -> float:
     return _check(dollars, value, name, "an amount of dollars such as 20/day or 0.5/hour")
 
 
+def parse_traffic_price(value: str, name: str = "") -> tuple[float, float]:
+    """Return the dollars for a sent and for a received GB: both in ``"0.01/GB"``, the first in ``"0.09/GB sent"``."""
+    match = re.fullmatch(rf"{_DOLLARS}? ?{_NUMBER}(?: ?/ ?([gt])b)?( sent)?", _normalize(value, name).lower())
+    dollars = float(match[1]) / (1000 if match[2] == "t" else 1) if match else math.nan
+    dollars = dollars and _check(dollars, value, name, "a price such as 0.01/GB, or '0.09/GB sent'")
+    return dollars, 0.0 if match and match[3] else dollars
+
+
 def parse_count(value: str, name: str = "") -> int:
     """Return the whole number in ``"124M"``, ``"1.5B"`` or ``"7000000"``."""
     match = re.fullmatch(rf"{_NUMBER} ?([a-z]*)", _normalize(value, name).lower())

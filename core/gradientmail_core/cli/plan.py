@@ -11,7 +11,6 @@ from typing import Annotated, Final, Literal
 from cyclopts import Parameter
 from rich.table import Table
 
-from gradientmail_core.algorithms.max_cost import DEFAULT_BUDGET
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.cli.console import console, write_json
@@ -29,6 +28,7 @@ from gradientmail_core.cli.shared_options import (
     quantity,
 )
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.diloco.job_traffic import USUAL_RENT, advise_on_bill
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import BudgetLimitsMerges, count_of
 from gradientmail_core.mailbox import open_mailbox
@@ -51,7 +51,7 @@ from gradientmail_core.sim.settings_search import (
     PlanRequest,
     make_code,
 )
-from gradientmail_core.units import SECONDS_PER_DAY, parse_budget, parse_count
+from gradientmail_core.units import SECONDS_PER_DAY, parse_budget, parse_count, parse_traffic_price
 
 SMALLEST_MODEL: Final = 1000
 BAR_WIDTH: Final = 10
@@ -113,6 +113,7 @@ def plan_run(
     measure: Annotated[str | None, Parameter(metavar="URL")] = None,
     max_cost: Budget | None = None,
     machine_price: Budget | None = None,
+    traffic_price: Annotated[str, Parameter(metavar="DOLLARS")] = "0",
     mtbf: Duration | None = None,
     down: Duration = 60.0,
     picture: Annotated[Path | None, Parameter(metavar="PNG")] = None,
@@ -141,16 +142,18 @@ def plan_run(
         eval_seconds: Duration of an evaluation on one machine.
         tokens: Tokens in each step of a machine.
         cpu: The machines train on processors like this computer's, so merging takes time from training.
-        store: Whose prices count: s3, r2, gcs, azure, b2, or own for a directory or a server of yours.
+        store: Whose prices count: s3, r2, gcs, azure, b2, hf, other, or own for a directory or a server of yours.
         measure: Measure this machine's connection to a mailbox, such as s3://my-bucket/test, and use its prices.
         max_cost: Budget of each machine for the store, such as 20/day.
         machine_price: What it costs to rent a machine, such as 2/hour. A number alone is the price of a day.
+        traffic_price: What the machines' own provider charges: 0.01/GB for both directions, or "0.09/GB sent".
         mtbf: Mean time between failures of a machine, such as 6h. By default, none fails.
         down: Time until a failed machine is back.
         picture: Also draw the comparison. Needs matplotlib.
     """
     if nodes < 2:
         raise ConfigurationError("One machine has no other to merge with.", "Use --nodes 2 or more.")
+    provider = parse_traffic_price(traffic_price, "--traffic-price")
     size = find_model_size(parameters, model, config)
     if size.guessed_from:
         console.print(size.describe_guess())
@@ -183,6 +186,7 @@ def plan_run(
     check_request(request)
     if measure is not None:
         request = asyncio.run(_measure_connection(request, measure))
+    request = replace(request, prices=request.prices.with_provider(*provider))
     with console.status("simulating the start and the end"):
         forecast = forecast_job(request)
     estimates, best = forecast.rhythms, forecast.rhythms[0]
@@ -190,7 +194,7 @@ def plan_run(
     console.print("\n".join(describe_plan(forecast, best, machine_price)))
     if forecast.seconds >= SHORTEST_COMPARED_SECONDS:
         console.print("", make_table(estimates))
-    console.print("\n".join(advise(forecast, best)))
+    console.print("\n".join(advise(forecast, best, machine_price or USUAL_RENT)))
     if json_file is not None:
         write_json(json_file, plan_to_json(forecast, estimates))
     if picture is not None:
@@ -262,7 +266,9 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
     ``machine_price`` is in dollars per day.
     """
     request, merges = forecast.request, round(forecast.merges)
-    nodes = request.nodes
+    nodes, provider = request.nodes, "If its own provider charges for that, add --traffic-price."
+    if forecast.provider_dollars:
+        provider = f"Its own provider charges ${forecast.provider_dollars:,.2f} for that."
     lines = [
         f"Your {request.steps:,} steps take {format_time(forecast.alone_seconds)} on one machine, and about "
         f"{format_time(forecast.seconds)} on {nodes}. That includes {format_time(forecast.joining_seconds)} until all "
@@ -272,6 +278,7 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
         "The time is simulated, for a usual learning rate. At a high one, the run lets fewer machines train.",
         f"Each machine costs ${forecast.store_dollars:,.2f} for the store, besides its own price: "
         f"${forecast.egress_dollars:,.2f} for downloads and ${forecast.request_dollars:,.2f} for requests.",
+        f"It sends {format_bytes(forecast.bytes_up)} and receives {format_bytes(forecast.bytes_down)}. {provider}",
     ]
     if (
         forecast.leaving_seconds > LONG_LEAVING_SHARE * forecast.seconds
@@ -289,17 +296,18 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
         )
     if machine_price is not None:
         alone = machine_price * forecast.alone_seconds / SECONDS_PER_DAY
-        together = nodes * (machine_price * forecast.seconds / SECONDS_PER_DAY + forecast.store_dollars)
+        rent = machine_price * forecast.seconds / SECONDS_PER_DAY
+        together = nodes * (rent + forecast.store_dollars + forecast.provider_dollars)
         lines.append(
             f"At ${machine_price / 24:,.2f} an hour for a machine, or ${machine_price:,.2f} a day, the training costs "
-            f"${alone:,.2f} on one, and ${together:,.2f} on {nodes}, including the store."
+            f"${alone:,.2f} on one, and ${together:,.2f} on {nodes}, including store and traffic."
         )
     if request.trains_on_cpu:
         lines.append("Merging is timed for this computer's processor. If the machines differ, plan on one of them.")
-    if request.max_cost is not None and chosen.dollars > request.max_cost:
+    if request.max_cost is not None and chosen.dollars - chosen.provider_dollars > request.max_cost:
         lines.append(f"The run can't keep a budget of ${request.max_cost:g} a day.")
     if nodes > (simulated := forecast.simulated_nodes):
-        lines.append(f"Simulated with {simulated} machines. With {nodes}, merges take longer, and each downloads more.")
+        lines.append(f"Simulated with {simulated} machines, and extrapolated to {nodes}.")
     return lines
 
 
@@ -311,7 +319,7 @@ def _describe_capacity(forecast: Forecast) -> str:
     return text + "the others mostly rest, because more would make the model worse."
 
 
-def advise(forecast: Forecast, chosen: Rhythm) -> list[str]:
+def advise(forecast: Forecast, chosen: Rhythm, rent: float) -> list[str]:
     """What to do: how to start, or to stay with one machine, and what would make more of them worth more."""
     request, lines = forecast.request, [""]
     limit = forecast_budget_limit(request, forecast.settings)
@@ -328,11 +336,9 @@ def advise(forecast: Forecast, chosen: Rhythm) -> list[str]:
             f"Expect a higher loss: with this {cause}, the model is merged only every {chosen.interval:,} steps, "
             f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
         )
-    if forecast.egress_dollars > 1.0 and request.max_cost is None and limit is None:
-        lines.append(
-            f"The run keeps a budget of ${DEFAULT_BUDGET:g} a day for each machine; max_cost changes that. "
-            "Downloads from Cloudflare R2 are free."
-        )
+    dollars = forecast.store_dollars, forecast.provider_dollars
+    bill = advise_on_bill(request.prices, request.nodes, forecast.seconds, *dollars, rent)
+    lines += filter(None, (bill, forecast.quota_warning))
     lines.append(f"Use: `gradientmail run URL -- COMMAND`, or these arguments in a script: {make_code(request)}")
     lines.append("The run chooses its settings, and adapts when the machines or the connection change.")
     return lines
@@ -390,6 +396,9 @@ def plan_to_json(forecast: Forecast, estimates: Sequence[Rhythm]) -> dict[str, o
         "worth": forecast.speed_up,
         "is_worth_it": forecast.is_worth_it,
         "store_dollars_per_node": forecast.store_dollars,
+        "provider_dollars_per_node": forecast.provider_dollars,
+        "upload_bytes_per_node": forecast.bytes_up,
+        "download_bytes_per_node": forecast.bytes_down,
         "recommended": {"code": make_code(request), **_estimate_to_json(forecast, estimates[0])},
         "compared": [_estimate_to_json(forecast, estimate) for estimate in estimates],
     }
@@ -434,11 +443,12 @@ def draw_plan(estimates: Sequence[Rhythm], path: Path) -> Path:
     shares.set_xlim(0, 100)
     shares.set_xlabel("useful time in %")
     shares.invert_yaxis()
-    money.barh(positions, [estimate.egress_dollars for estimate in estimates], label="downloads")
+    traffic = [estimate.egress_dollars + estimate.provider_dollars for estimate in estimates]
+    money.barh(positions, traffic, label="traffic")
     money.barh(
         positions,
         [estimate.request_dollars for estimate in estimates],
-        left=[estimate.egress_dollars for estimate in estimates],
+        left=traffic,
         label="requests",
     )
     money.set_xlabel("dollars per machine and day")

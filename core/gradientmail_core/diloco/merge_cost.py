@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from gradientmail_core.algorithms import default_codec, job_rhythm
 from gradientmail_core.algorithms.default_codec import EXACT, FORMATS, count_bytes, find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
+from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, MAX_CHANGES
 from gradientmail_core.algorithms.max_cost import RESERVE, space_merges
 from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.latest_commit import LatestCommit
@@ -37,6 +38,13 @@ class MergeCost:
         codec = self.settings.commit_codec
         codec = find_change_codec([self.delta_codec]) if codec == AUTOMATIC else codec
         return count_bytes(codec or self.settings.master_dtype, self.parameters)
+
+    @property
+    def bytes_up(self) -> float:
+        """What a node uploads on average: its deltas, and as an aggregator the results and full copies instead."""
+        copies = max(4 * self.parameters / COPY_EVERY, self._commit_bytes / MAX_CHANGES)
+        copies *= 1 + len(self.settings.outer.state_names())
+        return self._delta_bytes + (self._commit_bytes + copies - self._delta_bytes) / max(self.nodes, 1)
 
     @property
     def bytes_down(self) -> float:
@@ -107,7 +115,7 @@ class Pace:
         return round(self.host.scale * sum(layout.size for layout in self.run.layouts))
 
     @property
-    def _speed(self) -> float:
+    def bytes_per_second(self) -> float:
         return self.host.uploader.measured_speed or default_codec.ASSUMED_BYTES_PER_SECOND
 
     def find_cost(self, delta_codec: str) -> MergeCost:
@@ -116,7 +124,7 @@ class Pace:
 
     def find_transfer_seconds(self, delta_codec: str) -> float:
         """Return for how long a merge of the whole model occupies this node's connection."""
-        return self.find_cost(delta_codec).link_bytes / self._speed
+        return self.find_cost(delta_codec).link_bytes / self.bytes_per_second
 
     def find_affordable_interval(self, delta_codec: str) -> float:
         """Return how many seconds the budget wants between two merges."""
@@ -132,4 +140,6 @@ class Pace:
         """Return the format of this node's delta, if so many seconds are ``wanted`` between two merges."""
         if is_alone and self.run.settings.delta_codec == AUTOMATIC:
             return default_codec.choose_lone_codec(self._parameters)
-        return self.find_cost(FORMATS[0]).choose_delta_codec(wanted, self._speed, self.host.prices, self.host.timeouts)
+        return self.find_cost(FORMATS[0]).choose_delta_codec(
+            wanted, self.bytes_per_second, self.host.prices, self.host.timeouts
+        )

@@ -1,22 +1,30 @@
 """Warns of mistakes that merges show: identical data, mixed units, faulty machines, and too dear or rare merges."""
 
 import math
+from statistics import median_low
 
+from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL, RESERVE
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
+from gradientmail_core.diloco.job_ledger import read_merged_steps
+from gradientmail_core.diloco.job_traffic import JobTraffic
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_cost import MergeCost, Pace
 from gradientmail_core.diloco.merge_weights import count_per_step, find_mixed_units
 from gradientmail_core.diloco.rejected_updates import WARMUP_VERSIONS
 from gradientmail_core.diloco.suspects import list_alarms
 from gradientmail_core.engine.run import Host, Run
+from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import BudgetLimitsMerges, BudgetTooSmall, IdenticalData, MixedUnits, RareMerges
+from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import RoundRecord
 
 IDENTICAL_COSINE = 0.9999
 """Deltas from different data never agree this well."""
+SETTLED_VERSION = 3
+"""A fragment's first merge comes after one step, and the second one before its delay is known."""
 
 
 class MergeWarnings:
@@ -25,6 +33,28 @@ class MergeWarnings:
     def __init__(self) -> None:
         self._has_reported_data = self._has_reported_units = self._has_reported_shortfall = False
         self._alarms: set[object] = set()
+        self._priced_nodes = 1
+
+    def report_cost(self, run: Run, view: RunView, claims: JobClaims, latest: LatestCommit) -> None:
+        """Say what the rest of the job will cost, once its pace is known, and again when the nodes have doubled."""
+        if not view.job_steps or latest.record is None or len(view.nodes.present_nodes()) < 2 * self._priced_nodes:
+            return
+        host, done, step_seconds = view.host, len(read_merged_steps(latest)), latest.estimates.step_seconds
+        if latest.version < SETTLED_VERSION or latest.record.participant_count < 2 or step_seconds <= 0:
+            return
+        capacity, left = claims.find_capacity(), len(view.job_steps) - done
+        nodes = 1 + len(capacity.others) - (len(capacity.find_spare_nodes()) if claims.may_rest else 0)
+        if (nodes := max(nodes, latest.record.participant_count)) < 2 * self._priced_nodes or left <= 0:
+            return
+        self._priced_nodes, pace = nodes, Pace(host, run, nodes)
+        busy = count_busy_seconds(pace.find_transfer_seconds(FORMATS[0]) * host.uploader.busy_share, 0.0) / step_seconds
+        # The first rounds share the link with the initial model, so the shorter of two measures counts.
+        seen = min(capacity.measures.interval, median_low(one.steps for one in latest.record.participants))
+        cost, shortest = pace.find_cost(FORMATS[0]), max(seen, busy)
+        traffic = JobTraffic(
+            cost, host.prices, host.timeouts, step_seconds, pace.bytes_per_second, shortest, view.list_evaluations
+        )
+        host.emit(traffic.predict_cost(done / nodes, left / nodes))
 
     def check_machines(self, host: Host, latest: LatestCommit) -> None:
         """Name the machines that a commit shows to be faulty."""

@@ -105,6 +105,7 @@ class Node(NodeBase[Learner]):
         self._syncer_election: SyncerElection | None = None
         self._reported_share: int | None = None
         self._warnings = MergeWarnings()
+        self._claims: JobClaims | None = None
         self._merged_steps = Counter[str]()
         self._started_at = self._finished_at = 0.0
         self._base: BaseUploader | None = None
@@ -258,6 +259,8 @@ class Node(NodeBase[Learner]):
             self._report_batch_share()
             if isinstance(message, LoadedCommit):
                 self._warnings.check_interval(self._host, run, message.latest)
+                if self._claims is not None:
+                    self._warnings.report_cost(run, self.run_view, self._claims, message.latest)
                 self.kept.note_commit()
                 self._warnings.check_machines(self._host, message.latest)
 
@@ -392,8 +395,8 @@ class Node(NodeBase[Learner]):
         """Return this node's claims on the run's job, with their pace."""
         assert self._run is not None, "join comes first"
         merges = CommittedSteps(self._run, self.run_view, lambda: [one.state.latest for one in self.fragments])
-        claims = JobClaims(self._run, self.run_view, merges, self._heartbeats.list_nodes, self._start_task)
-        return JobPace(self._run, self._host, claims, merges, self.run_view.nodes)
+        self._claims = JobClaims(self._run, self.run_view, merges, self._heartbeats.list_nodes, self._start_task)
+        return JobPace(self._run, self._host, self._claims, merges, self.run_view.nodes)
 
     def open_evaluations(self, claims: JobClaims) -> JobEvaluations:
         """Return this node's part in the job's evaluations."""

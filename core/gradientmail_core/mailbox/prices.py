@@ -2,29 +2,43 @@
 
 import os
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from ipaddress import ip_address
 from urllib.parse import parse_qs, urlsplit
 
 from gradientmail_core.user_text import read_variable
 
 BYTES_PER_GB = 1e9
+QUOTA_SECONDS = 300.0
 
 
 @dataclass(frozen=True, slots=True)
 class Prices:
     """The prices of a store in dollars: of a write or listing, of a read, and of a byte that leaves the store.
 
-    ``store`` is the provider's name; empty if the store is your own.
+    ``store`` is its name; empty if it is your own. The machine's own provider bills each ``sent_byte`` and
+    ``received_byte``. An account may make ``quota`` requests other than reads in five minutes; 0 if there is no limit.
     """
 
     store: str = ""
     write: float = 0.0
     read: float = 0.0
     egress_byte: float = 0.0
+    sent_byte: float = 0.0
+    received_byte: float = 0.0
+    quota: int = 0
 
     def cost(self, writes: float, reads: float, bytes_down: float) -> float:
-        """Return the price of so many requests and downloaded bytes, in dollars. Uploads are free everywhere."""
+        """Return the dollars that the store charges for requests and downloads. No store charges for uploads."""
         return self.write * writes + self.read * reads + self.egress_byte * bytes_down
+
+    def count_provider_dollars(self, bytes_up: float, bytes_down: float) -> float:
+        """Return the dollars that the machine's own provider charges for this traffic."""
+        return self.sent_byte * bytes_up + self.received_byte * bytes_down
+
+    def with_provider(self, sent_gb: float, received_gb: float) -> "Prices":
+        """Return the prices for a machine whose provider charges these dollars for a GB."""
+        return replace(self, sent_byte=sent_gb / BYTES_PER_GB, received_byte=received_gb / BYTES_PER_GB)
 
 
 OWN_STORE = Prices()
@@ -33,13 +47,27 @@ R2 = Prices("Cloudflare R2", 4.5e-6, 3.6e-7)
 GCS = Prices("Google Cloud Storage", 5e-6, 4e-7, 0.12 / BYTES_PER_GB)
 AZURE = Prices("Azure Blob Storage", 5.5e-6, 4.4e-7, 0.087 / BYTES_PER_GB)
 B2 = Prices("Backblaze B2", 0.0, 4e-7, 0.01 / BYTES_PER_GB)
+HUGGING_FACE = Prices("Hugging Face", quota=1000)
+"""The Hub's limit for a free account. Its documentation doesn't say whether requests to the S3 gateway count."""
+UNKNOWN_STORE = Prices("a typical store", S3.write, S3.read, B2.egress_byte)
+"""A guess for other providers. They compete with cheap downloads, and some charge for requests as Amazon does."""
 
-BY_NAME: Mapping[str, Prices] = {"s3": S3, "r2": R2, "gcs": GCS, "azure": AZURE, "b2": B2, "own": OWN_STORE}
+BY_NAME: Mapping[str, Prices] = {
+    "s3": S3,
+    "r2": R2,
+    "gcs": GCS,
+    "azure": AZURE,
+    "b2": B2,
+    "hf": HUGGING_FACE,
+    "other": UNKNOWN_STORE,
+    "own": OWN_STORE,
+}
 
 _BY_SCHEME = {
     "s3": S3,
     "s3a": S3,
     "r2": R2,
+    "hf": HUGGING_FACE,
     "gs": GCS,
     "gcs": GCS,
     "az": AZURE,
@@ -47,11 +75,18 @@ _BY_SCHEME = {
     "abfss": AZURE,
     "azure": AZURE,
 }
-_BY_ENDPOINT = {"r2.cloudflarestorage.com": R2, "backblazeb2.com": B2, "amazonaws.com": S3, "googleapis.com": GCS}
+_BY_ENDPOINT = {
+    "r2.cloudflarestorage.com": R2,
+    "backblazeb2.com": B2,
+    "amazonaws.com": S3,
+    "googleapis.com": GCS,
+    "s3.hf.co": HUGGING_FACE,
+}
+_PRIVATE_DOMAINS = (".localhost", ".local", ".localdomain", ".lan", ".internal", ".home.arpa", ".svc", ".ts.net")
 
 
 def find_prices(url: str, environment: Mapping[str, str] = os.environ) -> Prices:
-    """Return the prices of the store at a mailbox's URL. A directory, or a server of your own, costs nothing."""
+    """Return the prices of the store at a mailbox's URL. A directory, or a server at a private address, is free."""
     parts = urlsplit(url)
     prices = _BY_SCHEME.get(parts.scheme, OWN_STORE)
     if prices is not S3:
@@ -63,4 +98,12 @@ def find_prices(url: str, environment: Mapping[str, str] = os.environ) -> Prices
     if not endpoint:
         return S3
     host = urlsplit(endpoint).hostname or ""
-    return next((found for domain, found in _BY_ENDPOINT.items() if host.endswith(domain)), OWN_STORE)
+    known = (found for domain, found in _BY_ENDPOINT.items() if host.endswith(domain))
+    return next(known, OWN_STORE if _is_private(host) else UNKNOWN_STORE)
+
+
+def _is_private(host: str) -> bool:
+    try:
+        return not ip_address(host).is_global
+    except ValueError:
+        return "." not in host or host.endswith(_PRIVATE_DOMAINS)

@@ -57,6 +57,7 @@ _ENV_ARGUMENTS: Final = (
     "buffers",
     "follow_run",
     "lease_timeout",
+    "traffic_price",
 )
 SHARED_VARIABLES: Final = tuple(
     ENV_PREFIX + name.upper()
@@ -232,7 +233,7 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
     match setting:
         case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway" | "encrypt" | "evaluate":
             return True
-        case "own_order" | "buffers" | "follow_run" | "lease_timeout":
+        case "own_order" | "buffers" | "follow_run" | "lease_timeout" | "traffic_price":
             return True
         case "grace":  # an argument of the program replaces it
             return used is None

@@ -69,6 +69,7 @@ def summarize(parts: Parts, learner: LearnerInterface, still_training: tuple[str
         bytes_down=usage.bytes_down,
         dollars=prices.cost(usage.puts + usage.creates + usage.lists, usage.gets, usage.bytes_down),
         store=prices.store,
+        provider_dollars=prices.count_provider_dollars(usage.bytes_up, usage.bytes_down),
         tokens_of_others=max(statistics.tokens_of_others, 0) // len(learner.versions),
         other_nodes=tuple(name for name in statistics.other_nodes if name != node),
         refusals=tuple(statistics.refusals),

@@ -23,6 +23,7 @@ from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.signed_objects import protect_mailbox
+from gradientmail_core.session.traffic_price import add_traffic_price
 from gradientmail_core.tensors.model import Model
 
 
@@ -69,7 +70,7 @@ def make_host(
         emit=emit,
         framework=framework,
         has_free_requests=prices == OWN_STORE,
-        prices=prices,
+        prices=add_traffic_price(prices, os.environ),
         splits_work=splits_work,
         trains_on_cpu=trains_on_cpu,
         uploader=PayloadUploader(OWN_STORE_SPEED if prices == OWN_STORE else None),

@@ -9,21 +9,21 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from gradientmail_core.algorithms import job_rhythm
-from gradientmail_core.algorithms.default_codec import FORMATS, count_bytes
+from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, FIRST_LEAD, MAX_CHANGES
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.algorithms.settings_json import change_setting
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
+from gradientmail_core.diloco.job_traffic import REQUESTS_PER_WRITE, JobTraffic
 from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.diloco.merge_warnings import find_budget_limit
-from gradientmail_core.engine.pulse import choose_pulse_interval
 from gradientmail_core.events import BudgetLimitsMerges
 from gradientmail_core.job import capacity
+from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.computing import estimate_work_seconds
 from gradientmail_core.sim.fleet import Fleet
-from gradientmail_core.sim.job_timing import time_job
+from gradientmail_core.sim.job_timing import ALIGN_COPIES, HOST_COPY_SECONDS, time_job
 from gradientmail_core.sim.settings_search import (
     BYTES_MERGED,
     CHOSEN,
@@ -47,12 +47,8 @@ ROUND_LATENCIES: Final = 3
 """A round has so many writes in a row, and as many reads."""
 PARTS, MOST_TRAINING = 50, 1000
 """The nodes that train are counted in so many parts of the job, and up to so many, which keeps a plan quick."""
-GROWTH: Final = 0.05
-"""The rest of a long job is computed in pieces, each of which adds this part to its steps."""
 MAX_CYCLE_SECONDS: Final = 30.0
 """Longer transfers, and the steps with them, are simulated faster: nodes poll while they wait, which takes long."""
-IDLE_REQUESTS: Final = 1.5
-"""For each paid one: a heartbeat and a listing come with a deletion."""
 RARER: Final = (4, 16)
 """The run's own interval is compared with these multiples. Shorter ones are beyond its link or budget, or don't pay."""
 
@@ -72,10 +68,11 @@ class Rhythm:
     requests: float
     egress_dollars: float
     request_dollars: float
+    provider_dollars: float
 
     @property
     def dollars(self) -> float:
-        return self.egress_dollars + self.request_dollars
+        return self.egress_dollars + self.request_dollars + self.provider_dollars
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +81,7 @@ class Forecast:
 
     The last machine trains after ``joining_seconds``, and the last step is ``leaving_seconds`` before the end. The
     machine that trains most makes ``most_steps``. ``merges`` counts those of the whole model with several machines.
-    Dollars are for one machine. Only ``paying_nodes`` can train without harm to the model, and the others rest.
+    Bytes and dollars are for one machine. Only ``paying_nodes`` can train without harm to the model; the others rest.
     ``rhythms`` begins with the run's own, in the middle of the job.
     """
 
@@ -94,12 +91,14 @@ class Forecast:
     leaving_seconds: float
     most_steps: float
     merges: float
-    egress_dollars: float
+    bytes_up: float
+    bytes_down: float
     request_dollars: float
     paying_nodes: int
     simulated_nodes: int
     settings: DiLoCo
     rhythms: tuple[Rhythm, ...]
+    quota_warning: str
 
     @property
     def alone_seconds(self) -> float:
@@ -114,6 +113,14 @@ class Forecast:
     @property
     def is_worth_it(self) -> bool:
         return self.speed_up >= LEAST_SPEED_UP
+
+    @property
+    def egress_dollars(self) -> float:
+        return self.request.prices.cost(0, 0, self.bytes_down)
+
+    @property
+    def provider_dollars(self) -> float:
+        return self.request.prices.count_provider_dollars(self.bytes_up, self.bytes_down)
 
     @property
     def store_dollars(self) -> float:
@@ -154,26 +161,26 @@ def forecast_job(request: PlanRequest) -> Forecast:
     timing = time_job(replace(fleet, stride=stride), strides, request.initial_bits)
     simulated_steps, traffic = strides * stride / nodes, timing.traffic
     pace = _Pace(request, settings, nodes, timing.interval)
-    own_steps, training = pace.count_own_steps(), min(pace.count_training(), nodes)
+    own_steps, training = pace.count_own_steps(), pace.count_training()
     later_steps, interval = max(own_steps - simulated_steps, 0.0), pace.find_interval(training)
-    later_merges, later_bytes = _count_later_merges(
-        replace(request, nodes=training), settings, simulated_steps, later_steps, interval
-    )
-    later_merges += max(timing.merges - 2, 0.0) * (pace.find_interval(nodes) / interval - 1)  # not the first and last
-    affordable = _count_affordable_steps(replace(request, nodes=training), settings, FORMATS[0])
-    middle = max(job_rhythm.find_wanted_interval(request.steps // 2, training), interval, affordable)
+    later = _describe_traffic(replace(request, nodes=training), settings, interval)
+    later_merges, later_up, later_down = later.count_merges(simulated_steps, later_steps)
+    # With another number of nodes, the simulated steps have other merges, except for the first and the last.
+    added = max(timing.merges - 2, 0.0) * (pace.find_interval(nodes) / interval - 1)
+    later_merges, middle = later_merges + added, later.find_merge(request.steps / 2 / training)[0]
     crashed_steps = (later_steps + simulated_steps) * (1 / _find_useful_share(request, middle) - 1)
     later_seconds = (later_steps + crashed_steps) * request.step_seconds + _time_evaluations(request, own_steps)
-    later_seconds += later_merges * timing.interval * timing.pause_seconds * speed
+    copying = 0.0 if request.trains_on_cpu else request.parameters * ALIGN_COPIES * HOST_COPY_SECONDS
+    later_seconds += later_merges * max(timing.interval * timing.pause_seconds * speed, copying)
     seconds = timing.seconds * speed + later_seconds
-    idle_writes = _count_idle_writes(request, settings) / SECONDS_PER_DAY
+    idle_writes = later.idle_writes
     idle_dollars = prices.cost(idle_writes, 0, 0)
     simulated_dollars, training_dollars = (
         prices.cost(each.puts + each.lists, each.gets, 0) / nodes for each in (traffic, timing.training_traffic)
     )
     training_seconds = timing.seconds - timing.joining_seconds - timing.leaving_seconds
     merge_dollars = max(training_dollars - idle_dollars * training_seconds, 0.0) / max(timing.merges, 1.0)
-    busy_requests = timing.training_traffic.requests / nodes - IDLE_REQUESTS * idle_writes * training_seconds
+    busy_requests = timing.training_traffic.requests / nodes - REQUESTS_PER_WRITE * idle_writes * training_seconds
     merge_requests = max(busy_requests, 0.0) / max(timing.merges, 1.0)
     return Forecast(
         request=request,
@@ -186,19 +193,21 @@ def forecast_job(request: PlanRequest) -> Forecast:
             timing.merges + later_merges,
             1 + 2 * own_steps / _count_affordable_steps(simulated, settings, FORMATS[0]),
         ),
-        egress_dollars=prices.cost(0, 0, traffic.bytes_down * speed / nodes + later_bytes),
+        bytes_up=traffic.bytes_up * speed / nodes + later_up + added * later.cost.bytes_up,
+        bytes_down=traffic.bytes_down * speed / nodes + later_down + added * later.cost.bytes_down,
         request_dollars=simulated_dollars + later_merges * merge_dollars + idle_dollars * (seconds - timing.seconds),
         paying_nodes=pace.count_paying(),
         simulated_nodes=nodes,
         settings=settings,
-        rhythms=tuple(_list_rhythms(replace(request, nodes=training), settings, middle, merge_requests, merge_dollars)),
+        rhythms=tuple(_list_rhythms(request, later, merge_requests, merge_dollars)),
+        quota_warning=later.advise_on_quota(0),
     )
 
 
-def _count_idle_writes(request: PlanRequest, settings: DiLoCo) -> float:
-    """Return the heartbeats and listings of a node in a day. Its pulse comes on top of the usual ones."""
-    pulse_seconds = choose_pulse_interval(Timeouts(), request.prices, settings.budget) or math.inf
-    return 2 * SECONDS_PER_DAY * (1 / pulse_seconds + 1 / Timeouts().heartbeat_interval)
+def _describe_traffic(request: PlanRequest, settings: DiLoCo, shortest: float) -> JobTraffic:
+    cost, every = MergeCost(settings, request.parameters, request.nodes, FORMATS[0]), request.eval_every
+    plan = EvaluationPlan(lambda step: step - step % every if every else 0)
+    return JobTraffic(cost, request.prices, Timeouts(), request.step_seconds, request.bandwidth, shortest, plan.between)
 
 
 def _find_useful_share(request: PlanRequest, interval: float) -> float:
@@ -219,28 +228,28 @@ def _time_evaluations(request: PlanRequest, own_steps: float) -> float:
 
 
 def _list_rhythms(
-    request: PlanRequest, settings: DiLoCo, own: float, merge_requests: float, merge_dollars: float
+    request: PlanRequest, traffic: JobTraffic, merge_requests: float, merge_dollars: float
 ) -> Iterator[Rhythm]:
-    """Yield the run's ``own`` interval and some longer ones, from a node's requests in a merge and their price."""
-    cost, prices = MergeCost(settings, request.parameters, request.nodes, FORMATS[0]), request.prices
-    wanted = job_rhythm.find_wanted_interval(request.steps // 2, request.nodes)
-    idle_writes = _count_idle_writes(request, settings)
+    """Yield the run's own interval and some longer ones, from a node's requests in a merge and their price."""
+    (own, cost), prices = traffic.find_merge(request.steps / 2 / traffic.cost.nodes), request.prices
+    idle_writes = traffic.idle_writes * SECONDS_PER_DAY
     for factor in (1, *RARER):
         interval = factor * round(own)
-        seconds = (wanted if factor == 1 else interval) * request.step_seconds
-        codec = cost.choose_delta_codec(seconds, request.bandwidth, prices, Timeouts())
-        merges, delta = SECONDS_PER_DAY / interval / request.step_seconds, count_bytes(codec, request.parameters)
-        copies = max(4 * request.parameters / COPY_EVERY, delta / (MAX_CHANGES - FIRST_LEAD)) / request.nodes
-        bytes_down = merges * replace(cost, delta_codec=codec).bytes_down
+        seconds = (own if factor == 1 else interval) * request.step_seconds
+        if factor > 1:
+            cost = replace(cost, delta_codec=cost.choose_delta_codec(seconds, request.bandwidth, prices, Timeouts()))
+        merges = SECONDS_PER_DAY / seconds
+        bytes_up, bytes_down = merges * cost.bytes_up, merges * cost.bytes_down
         yield Rhythm(
             name=CHOSEN if factor == 1 else f"sync_every={interval}",
             interval=interval,
             useful_share=_find_useful_share(request, interval),
-            bytes_up=merges * (delta + copies),
+            bytes_up=bytes_up,
             bytes_down=bytes_down,
-            requests=merges * merge_requests + IDLE_REQUESTS * idle_writes,
+            requests=merges * merge_requests + REQUESTS_PER_WRITE * idle_writes,
             egress_dollars=prices.cost(0, 0, bytes_down),
             request_dollars=merges * merge_dollars + prices.cost(idle_writes, 0, 0),
+            provider_dollars=prices.count_provider_dollars(bytes_up, bytes_down),
         )
 
 
@@ -313,22 +322,6 @@ def _count_affordable_steps(request: PlanRequest, settings: DiLoCo, codec: str) 
         request.prices, Timeouts()
     )
     return job_rhythm.choose_interval(1, request.step_seconds, 0.0, seconds)
-
-
-def _count_later_merges(
-    request: PlanRequest, settings: DiLoCo, step: float, steps: float, shortest: float
-) -> tuple[float, float]:
-    """Return the merges in so many ``steps`` of a node after ``step``, and the bytes that it downloads for them."""
-    merges, downloaded, last_step = 0.0, 0.0, step + steps
-    cost = MergeCost(settings, request.parameters, request.nodes, FORMATS[0])
-    while step < last_step:
-        piece = min(max(GROWTH * step, 1.0), last_step - step)
-        wanted = job_rhythm.find_wanted_interval(round(step + piece / 2), 1)
-        codec = cost.choose_delta_codec(wanted * request.step_seconds, request.bandwidth, request.prices, Timeouts())
-        count = piece / max(wanted, shortest, _count_affordable_steps(request, settings, codec))
-        downloaded += count * replace(cost, delta_codec=codec).bytes_down
-        merges, step = merges + count, step + piece
-    return merges, downloaded
 
 
 def forecast_budget_limit(request: PlanRequest, settings: DiLoCo) -> BudgetLimitsMerges | None:

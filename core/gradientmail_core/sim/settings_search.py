@@ -13,7 +13,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge_interval import choose_interval
 from gradientmail_core.algorithms.settings_json import change_setting
 from gradientmail_core.diloco.merge_cost import MergeCost
-from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices
+from gradientmail_core.mailbox.prices import AZURE, B2, GCS, HUGGING_FACE, OWN_STORE, R2, S3, UNKNOWN_STORE, Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet
 from gradientmail_core.sim.store import NetworkConditions
@@ -45,6 +45,8 @@ EXAMPLE_URLS: Mapping[Prices, str] = {
     B2: "s3://my-bucket/run-1?endpoint_url=https://s3.REGION.backblazeb2.com",
     GCS: "gs://my-bucket/run-1",
     AZURE: "az://my-container/run-1",
+    HUGGING_FACE: "hf://buckets/NAME/my-bucket/run-1",
+    UNKNOWN_STORE: "s3://my-bucket/run-1?endpoint_url=https://HOST",
     OWN_STORE: "/shared/run-1",
 }
 
@@ -232,6 +234,6 @@ def simulate_default(request: PlanRequest) -> Estimate:
 
 def make_code(request: PlanRequest) -> str:
     """Return the line of code that starts this run with Lightning."""
-    url = request.url or EXAMPLE_URLS[request.prices]
+    url = request.url or EXAMPLE_URLS[request.prices.with_provider(0.0, 0.0)]
     budget = f', max_cost="{request.max_cost:g}/day"' if request.max_cost is not None else ""
     return f"GradientMailStrategy(mailbox={json.dumps(url, ensure_ascii=False)}, split_work=True{budget})"

@@ -7,6 +7,7 @@ import time
 from typing import Final
 
 from gradientmail_core.events import (
+    CostExpected,
     EvaluationSkipped,
     EvaluationTakenOver,
     Event,
@@ -42,6 +43,8 @@ from gradientmail_core.sinks.base import Sink
 
 REPEAT_SECONDS = 600.0
 MAX_NODES_ANNOUNCED = 5
+LEAST_REPORTED_BYTES = 10**9
+"""Less traffic with a store of one's own is of no interest."""
 
 REMEDIES: Final = {
     "corrupt": "Check the memory and the disk of that machine",
@@ -91,6 +94,8 @@ class Reporter(Sink):
             topic += event.node
         elif isinstance(event, NodeFaulty):
             topic += f"{event.node} {event.must_leave}"
+        elif isinstance(event, CostExpected):
+            topic += str(event.nodes)
         elif isinstance(event, TooManyNodes):
             topic += str(event.spare)
         elif isinstance(event, FragmentAligned | GossipRoundFinished) and topic in self._reported_at:
@@ -115,6 +120,8 @@ class Reporter(Sink):
             case SnapshotRefused() if event_level(event) >= logging.WARNING:
                 remedy = REMEDIES.get(event.reason)
                 return f"{event}. {remedy}" if remedy else str(event)
+            case CostExpected() if event.store or event.bytes_down >= LEAST_REPORTED_BYTES:
+                return str(event)
             case SessionEnded(reason=reason) if reason and self._has_joined:
                 return f"left the run early: {reason}"
             case (

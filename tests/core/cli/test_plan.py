@@ -179,3 +179,13 @@ def test_machines_share_all_evaluations_but_the_last(tmp_path, capsys):
     without, plan = (json.loads((tmp_path / name).read_text()) for name in ("without", "plan"))
     assert plan["alone_seconds"] == 4000 and plan["seconds"] - without["seconds"] == pytest.approx(900 / 2 + 100)
     assert plan["recommended"]["sync_every"] == pytest.approx(500 / plan["merges"], abs=1)
+
+
+def test_plan_counts_the_machines_own_provider_and_the_quota(tmp_path, capsys):
+    options = "plan --parameters 1M --steps 1000 --step-seconds 2 --store hf --traffic-price 1/GB --machine-price 1"
+    assert run_command([*options.split(), "--json", str(tmp_path / "plan")]) == 0
+    plan, output = json.loads((tmp_path / "plan").read_text()), " ".join(capsys.readouterr().out.split())
+    dollars = (plan["upload_bytes_per_node"] + plan["download_bytes_per_node"]) / 1e9
+    assert plan["provider_dollars_per_node"] == pytest.approx(dollars) and plan["store_dollars_per_node"] == 0
+    assert f"${2 * (dollars + plan['seconds'] / 86_400):.2f} on 2" in output
+    assert "Rent machines with free traffic" in output and "1,000 API requests" in output

@@ -1,6 +1,17 @@
 import pytest
 
-from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, Prices, find_prices
+from gradientmail_core.mailbox.prices import (
+    AZURE,
+    B2,
+    GCS,
+    HUGGING_FACE,
+    OWN_STORE,
+    R2,
+    S3,
+    UNKNOWN_STORE,
+    Prices,
+    find_prices,
+)
 
 
 @pytest.mark.parametrize(
@@ -11,6 +22,12 @@ from gradientmail_core.mailbox.prices import AZURE, B2, GCS, OWN_STORE, R2, S3, 
         ("s3://bucket/run", "https://abc.eu.r2.cloudflarestorage.com", R2),
         ("s3://bucket/run", "https://s3.us-west-004.backblazeb2.com", B2),
         ("s3://bucket/run", "http://localhost:9000", OWN_STORE),
+        ("s3://bucket/run", "http://192.168.1.4:9000", OWN_STORE),
+        ("s3://bucket/run", "http://[::1]:9000", OWN_STORE),
+        ("s3://bucket/run", "http://minio.default.svc.cluster.local", OWN_STORE),
+        ("s3://bucket/run", "https://s3.example.com", UNKNOWN_STORE),
+        ("s3://bucket/run?endpoint_url=https://s3.hf.co/me", "", HUGGING_FACE),
+        ("hf://buckets/me/bucket/run", "", HUGGING_FACE),
         ("r2://account/bucket/run", "", R2),
         ("gs://bucket/run", "", GCS),
         ("az://container/run", "", AZURE),

@@ -181,14 +181,15 @@ def find_source(environment: Mapping[str, str], firmware: Path = FIRMWARE) -> So
     """Return where a notice would appear; None if this machine is known not to get any."""
     if path := read_variable(FILE_VARIABLE, environment):
         return File(Path(path))
-    names = " ".join(_read_firmware(firmware / name) for name in ("sys_vendor", "product_name", "bios_vendor"))
+    names = " ".join(read_firmware(firmware / name) for name in ("sys_vendor", "product_name", "bios_vendor"))
     for name, kind in (("Amazon", Amazon), ("Google", Google), ("Microsoft", Azure)):
         if name in names:
             return kind()
     return None
 
 
-def _read_firmware(path: Path) -> str:
+def read_firmware(path: Path) -> str:
+    """Return the text of one of the firmware's files; empty if it can't be read."""
     try:
         return path.read_text("utf-8", "replace").strip()
     except OSError:

@@ -1,0 +1,46 @@
+"""A job says early what it will cost."""
+
+from dataclasses import replace
+
+import pytest
+
+from benchmarks.merge_rate import make_job
+from gradientmail_core import DiLoCo
+from gradientmail_core.diloco.job_traffic import advise_on_bill
+from gradientmail_core.events import CostExpected
+from gradientmail_core.mailbox.prices import R2, S3
+from gradientmail_core.sim.forecast import _describe_traffic, make_job_fleet
+from gradientmail_core.sim.job_timing import _JobRun
+from gradientmail_core.sim.virtual_time import run_virtually
+from gradientmail_core.sinks import Reporter
+
+
+def test_each_node_predicts_its_bill_once_within_the_first_merges(caplog):
+    job, said = replace(make_job(2e6, 2, 20, 2.0, 160), prices=S3.with_provider(0.01, 0.01)), []
+
+    class Listening(_JobRun):
+        def _start(self, node):
+            return super()._start(replace(node, on_event=lambda event: said.append((self.loop.time(), event))))
+
+    fleet = make_job_fleet(job, DiLoCo())
+    used = run_virtually(lambda loop: Listening(loop, fleet, job.steps, job.initial_bits).time()).training_traffic
+    _, (seconds, cost) = (one for one in said if isinstance(one[1], CostExpected))
+    assert seconds < 20 and not cost.remedy
+    assert (2 * cost.bytes_up, 2 * cost.bytes_down) == pytest.approx((used.bytes_up, used.bytes_down), rel=0.3)
+    assert 2 * cost.store_dollars == pytest.approx(S3.cost(used.puts + used.lists, used.gets, used.bytes_down), rel=0.3)
+    assert cost.provider_dollars == pytest.approx((cost.bytes_up + cost.bytes_down) * 1e-11)
+    with caplog.at_level("INFO", "gradientmail"):
+        Reporter().write(cost)
+    assert "With 2 machines, this one will send about" in caplog.text
+
+
+def test_endless_job_is_priced_for_a_week():
+    job = make_job(1e6, 2, 100, 1.0, 10**12)
+    cost = _describe_traffic(job, DiLoCo().for_size(job.parameters), 1.0).predict_cost(0, job.steps / 2)
+    assert "next 7 days" in str(cost)
+
+
+def test_remedy_suits_the_largest_item():
+    assert "R2" in advise_on_bill(S3, 4, 3600, 0.3, 0.0)
+    assert "free traffic" in advise_on_bill(R2, 4, 3600, 0.05, 0.3)
+    assert advise_on_bill(S3, 4, 3600, 0.19, 0.0) == advise_on_bill(S3, 4, 60, 0.1, 0.0) == ""
