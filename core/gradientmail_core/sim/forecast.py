@@ -45,6 +45,8 @@ STRIDES_PER_MERGE: Final = 20
 """If more steps lie between two merges, several are simulated at once."""
 ROUND_LATENCIES: Final = 3
 """A round has so many writes in a row, and as many reads."""
+FITTING_STEPS: Final = 0.5
+"""Rounds take about twice their guessed time, so longer ones begin to miss steps. Simulated with 16 and 26 nodes."""
 PARTS, MOST_TRAINING = 50, 1000
 """The nodes that train are counted in so many parts of the job, and up to so many, which keeps a plan quick."""
 MAX_CYCLE_SECONDS: Final = 30.0
@@ -264,7 +266,7 @@ class _Pace:
 
     def find_interval(self, nodes: int) -> float:
         """Return the steps between the merges of so many nodes."""
-        wanted, known = (max(self._guess(count)) for count in (nodes, self.simulated))
+        wanted, known = map(self._guess_load, (nodes, self.simulated))
         return max(wanted * (self.measured / known or 1.0), 1.0)
 
     def count_training(self, progress: float = 1.0) -> int:
@@ -291,6 +293,11 @@ class _Pace:
         (shortest, allowed), interval = self._guess(nodes), self.find_interval(nodes)
         return interval if allowed <= shortest else (max(interval, allowed) + shortest) / 2
 
+    def _guess_load(self, nodes: int) -> float:
+        """Return a number of steps with which the interval grows."""
+        allowed, request = self._guess(nodes)[1], replace(self.request, nodes=nodes)
+        return _guess_shortest_interval(request, self.settings, allowed if allowed > 1 else FITTING_STEPS)
+
     def _guess(self, nodes: int) -> tuple[float, float]:
         """Return the intervals that link and processors need, and that the budget allows."""
         request, settings = replace(self.request, nodes=nodes), self.settings
@@ -308,12 +315,12 @@ def _choose_length(request: PlanRequest, settings: DiLoCo, own_steps: float) -> 
     return max(round(steps * request.nodes / stride), 1), stride
 
 
-def _guess_shortest_interval(request: PlanRequest, settings: DiLoCo) -> float:
+def _guess_shortest_interval(request: PlanRequest, settings: DiLoCo, least: float = 1.0) -> float:
     """Return about how many steps a merge needs if price is no object."""
     link_bytes = MergeCost(settings, request.parameters, request.nodes, FORMATS[0]).link_bytes
     latencies = ROUND_LATENCIES * (request.latency + max(request.write_latency or 0.0, request.latency))
     return max(
-        _count_busy_steps(request, settings, link_bytes / request.bandwidth) + latencies / request.step_seconds, 1.0
+        _count_busy_steps(request, settings, link_bytes / request.bandwidth) + latencies / request.step_seconds, least
     )
 
 
