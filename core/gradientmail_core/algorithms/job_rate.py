@@ -11,17 +11,10 @@ It is positive while the merges lead on in one direction, and negative if they u
 import math
 from typing import Final, NamedTuple
 
-TREND_WEIGHT: Final = 2.0
-"""The trend was 0.1 to 0.3 at recipes' rates, and -0.07 at the best ones. Eight nodes need 4 to 8 there, and 2."""
-TREND_NODES: Final = 8
-"""A trend corrects the rate of fewer nodes by as much as that of so many. It says how far the rate is from the right
-one, whatever their number. Otherwise two nodes fall behind one machine while the loss drops steeply."""
+from gradientmail_core.algorithms.job_rules import RULES, JobRules
+
 FACTORS_PER_DOUBLING: Final = 8
 """Factors are rounded, because a compiled optimizer may be compiled again for each new one."""
-MAX_STRIDE: Final = 8
-"""A ``beta1`` of 0.9 then becomes 0.43. Without any momentum, the loss was much higher."""
-USUAL_MOMENTUM: Final = 0.9
-"""The aggregator doesn't know the optimizer. Nearly all recipes use Adam with this ``beta1``."""
 MERGE_MEMORY: Final = 0.85
 """The default factor by which earlier merges fade."""
 
@@ -30,13 +23,22 @@ class Scaling(NamedTuple):
     """How a node's optimizer step stands for several of the job's. The default changes nothing.
 
     All nodes train ``stride`` steps during it, and are together worth so many ``nodes`` of equal speed. Their
-    merges are ``interval`` steps apart, and have this ``trend``; None until it is measured.
+    merges are ``interval`` steps apart, and have this ``trend``; None until it is measured. The other fields repeat
+    those of :class:`JobRules` as plain numbers, because rank 0 sends a scaling to the other ranks.
     """
 
     stride: int = 1
     nodes: float = 1.0
     trend: float | None = None
     interval: float = 1.0
+    rate_exponent: float = RULES.rate_exponent
+    trend_weight: float = RULES.trend_weight
+    trend_nodes: int = RULES.trend_nodes
+    max_stride: int = RULES.max_stride
+    usual_momentum: float = RULES.usual_momentum
+
+    def with_rules(self, rules: JobRules) -> "Scaling":
+        return self._replace(**{name: getattr(rules, name) for name in self._fields if hasattr(rules, name)})
 
     @property
     def is_active(self) -> bool:
@@ -45,16 +47,17 @@ class Scaling(NamedTuple):
 
     def fade_momentum(self, momentum: float) -> float:
         """Return the ``beta1`` with which Adam remembers as many steps of the job as alone (arXiv 2205.10287)."""
-        return momentum ** min(self.stride, MAX_STRIDE)
+        return momentum ** min(self.stride, self.max_stride)
 
     def choose_rate_factor(self, momentum: float | None = None) -> float:
         """Return the factor of the learning rate, for an optimizer with this ``momentum`` if it isn't the usual one."""
         trend = self.trend or 0.0
         if momentum is not None and self.trend is not None:
-            usual = self.fade_momentum(USUAL_MOMENTUM)
+            usual = self.fade_momentum(self.usual_momentum)
             trend += compute_noise_cosine(usual, self.interval) - compute_noise_cosine(momentum, self.interval)
         most = math.log2(self.nodes)
-        doublings = min(max(most / 2 + TREND_WEIGHT * trend * math.log2(max(self.nodes, TREND_NODES)), 0.0), most)
+        correction = self.trend_weight * trend * math.log2(max(self.nodes, self.trend_nodes))
+        doublings = min(max(self.rate_exponent * most + correction, 0.0), most)
         return math.exp2(round(doublings * FACTORS_PER_DOUBLING) / FACTORS_PER_DOUBLING)
 
 

@@ -11,28 +11,15 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from statistics import median
-from typing import Final
 
 import numpy as np
 
 from gradientmail_core.algorithms.band_steps import Shares, StepArrays, step_bands
-from gradientmail_core.algorithms.outer_optimizers import (
-    DEFAULT_OUTER,
-    MIN_KEPT_COSINE,
-    OVERSHOOT_COSINE,
-    TASK_ELEMENTS,
-    Isotropic,
-)
+from gradientmail_core.algorithms.job_rules import RULES, JobRules
+from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER, TASK_ELEMENTS, Isotropic
 from gradientmail_core.algorithms.whitening import MIN_SQUARES, Band, BandSums, group_bands, measure_group
 from gradientmail_core.tensors.kernels import for_each
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
-
-CONTINUED_GAIN: Final = 1.5
-"""The earlier merges are noisy, so a projection on them underestimates the lasting part of a delta."""
-WHITENED_NODES, STEEP_TREND = 4, 0.15
-"""Whitening slows the few directions of a steep descent: two nodes then fell behind one machine by a third of the job.
-Fewer than so many nodes have little to make up for, so they leave a part of it out as the trend rises to this value.
-At a high rate, whose trend is about 0, they need all of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +38,7 @@ class JobStep:
     nodes: float
     boost: float = 1.0
     trend: float = 0.0
+    rules: JobRules = RULES
 
     def apply(self, arrays: StepArrays) -> float | None:
         """Take the step. Return the usual cosine of the delta with the earlier ones; None if there are none."""
@@ -60,27 +48,30 @@ class JobStep:
             group = groups[index]
             with np.errstate(all="ignore"):  # Apple's BLAS reports floating-point errors that didn't happen
                 roots, sums = measure_group(group, arrays.delta, arrays.earlier)
+                if not self.rules.whitens:
+                    roots[:], sums = np.eye(roots.shape[1]), [own._replace(kept=own.squares) for own in sums]
                 step_bands(group, arrays, roots, list(map(self._choose_shares, group.bands, sums)))
             for band, own in zip(group.bands, sums, strict=True):
                 if (cosine := _find_cosine(own)) is not None:  # the earlier deltas were whitened, which turned them
-                    (of_matrices if band.width > 1 else of_others).append(cosine / max(own.cosine, MIN_KEPT_COSINE))
+                    kept = max(own.cosine, self.rules.min_kept_cosine)
+                    (of_matrices if band.width > 1 else of_others).append(cosine / kept)
 
         for_each(len(groups), step_group, len(groups) if arrays.delta.size <= TASK_ELEMENTS else 1)
         return median(cosines) if (cosines := of_matrices or of_others) else None
 
     def _choose_shares(self, band: Band, sums: BandSums) -> Shares:
-        gain, cosine = self.gains[band.piece], _find_cosine(sums)
+        rules, gain, cosine = self.rules, self.gains[band.piece], _find_cosine(sums)
         scale = self.outer.lr / DEFAULT_OUTER.lr
-        trust = self.boost * min(max(1.0 + (cosine or 0.0) / OVERSHOOT_COSINE, 0.0), 1.0)
-        length = max(gain / math.sqrt(self.nodes), 1.0)
-        white, continued = length / max(sums.cosine, MIN_KEPT_COSINE), 0.0
-        if cosine is not None and cosine > 0 and not _has_token_rows(band.piece):
-            missing = self.deltas / math.sqrt(self.nodes) - length  # up to the sum of all deltas
-            common = CONTINUED_GAIN * (1 - gain / self.deltas) * math.sqrt(self.nodes)
-            continued = min(common, missing / cosine**2) * sums.product / sums.earlier_squares
+        trust = self.boost * min(max(1.0 + (cosine or 0.0) / rules.overshoot_cosine, 0.0), 1.0)
         average = max(gain / self.nodes, 1.0)  # a delta of few steps mustn't shorten one of many
-        steep = min(max(self.trend / STEEP_TREND, 0.0), 1.0)
-        left_out = steep * max(WHITENED_NODES - self.nodes, 0) / (WHITENED_NODES - 1)
+        length = max(gain / math.sqrt(self.nodes), 1.0) if rules.adds_independent else average
+        white, continued = length / max(sums.cosine, rules.min_kept_cosine), 0.0
+        if cosine is not None and cosine > 0 and not (rules.exempts_token_rows and _has_token_rows(band.piece)):
+            missing = self.deltas / math.sqrt(self.nodes) - length  # up to the sum of all deltas
+            common = rules.continued_gain * (1 - gain / self.deltas) * math.sqrt(self.nodes)
+            continued = min(common, missing / cosine**2) * sums.product / sums.earlier_squares
+        steep = min(max(self.trend / rules.steep_trend, 0.0), 1.0)
+        left_out = steep * max(rules.whitened_nodes - self.nodes, 0) / (rules.whitened_nodes - 1)
         white *= 1 - left_out
         lost = steep * (length - white * sums.cosine) + (1 - steep) * left_out * length if left_out else 0.0
         plain = (1 - trust) * average + trust * scale * lost  # the step along the delta keeps its length

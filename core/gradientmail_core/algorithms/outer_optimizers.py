@@ -489,10 +489,10 @@ def parse_outer_optimizer(settings: Mapping[str, object]) -> OuterOptimizer:
     return parse_algorithm(settings, _CLASSES, "outer optimizer")
 
 
-def choose_boost(run_step: int, last_step: int | None) -> float:
+def choose_boost(run_step: int, last_step: int | None, share: float = COOLDOWN_SHARE) -> float:
     """Return 1, or less near the end of a training, where the steps of :class:`Isotropic` approach averaging."""
     # If the run continues long after the expected end, that was not the end.
-    return min(abs(last_step - run_step) / (COOLDOWN_SHARE * last_step), 1.0) if last_step else 1.0
+    return min(abs(last_step - run_step) / (share * last_step), 1.0) if last_step and share else 1.0
 
 
 def _recover_delta(before: CommittedState, after: CommittedState, mu: float) -> FlatArray:

@@ -151,12 +151,12 @@ def merge_snapshots(
         flat_state = large_arrays.empty(layout.size * len(outer_state.arrays))
         state = tuple(flat_state.reshape(-1, layout.size))
         if run.scales_steps and isinstance(settings.outer, Isotropic):
-            boost = 0.0 if is_average else choose_boost(latest.newest_step, last_step)
-            step = plan_step(settings.outer, layout, accepted, weights, _find_squares(layout, merged), boost)
+            boost = 0.0 if is_average else choose_boost(latest.newest_step, last_step, run.rules.cooldown_share)
+            step = plan_step(settings.outer, layout, accepted, weights, _find_squares(layout, merged), boost, run.rules)
             if latest.record is not None and latest.record.measures is not None:
                 step = replace(step, trend=latest.record.measures.trend or 0.0)
             cosine = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, state[0], stepped))
-            trend = None if cosine is None else find_trend(cosine, accepted, settings.outer.momentum)
+            trend = None if cosine is None else find_trend(cosine, accepted, settings.outer.momentum, run.rules)
         else:
             steps = median_low(snapshot.record.steps for snapshot in accepted)
             measured = _measure_merge(layout, accepted, weights, merged)
@@ -354,6 +354,7 @@ def make_round_record(
     start = min(max(published_step, latest.due_step), reached_step)
     if run.has_job_rhythm:
         wanted = job_rhythm.find_wanted_interval(len(read_merged_steps(latest)), len(live_learners), list_evaluations)
+        wanted = wanted if run.rules.spaces_merges else 1
         interval = job_rhythm.choose_interval(wanted, estimates.step_seconds, busy_seconds, least_seconds)
         due_step = job_rhythm.find_next_step(start, latest.fragment, run.fragment_count, interval, estimates)
         due_step = max(due_step, reached_step + 1, step + 1)
@@ -401,7 +402,7 @@ def make_round_record(
         shares=_compute_batch_shares(run, latest, collected, live_learners),
         job_steps=collect_job_steps(latest, collected) if run.splits_work else None,
         checks=(collected.checks or latest.checks) if run.splits_work else None,
-        measures=update_measures(latest.measures, collected.accepted, trend) if run.splits_work else None,
+        measures=update_measures(latest.measures, collected.accepted, trend, run.rules) if run.splits_work else None,
     )
 
 

@@ -140,7 +140,8 @@ class Node(NodeBase[Learner]):
             settings = self._settings or parse_diloco(found.manifest.algorithm)
             if not found.is_own:
                 frozen = await accept_model(self._host, found, schema, frozen, model)
-            self._run = run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
+            run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
+            self._run = run = replace(run, rules=self._host.rules)
             report_adopted(self._host, found, settings, run.settings, schema)
             await run_together(self._apply_store_capabilities(run), self._heartbeats.list_nodes())
             check_split_work(self._host, run, self._role)

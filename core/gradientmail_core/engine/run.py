@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.job_rules import RULES, JobRules
 from gradientmail_core.algorithms.outer_optimizers import Isotropic
 from gradientmail_core.clock import Clock
 from gradientmail_core.engine.reported_loss import TrainingLoss
@@ -57,6 +58,7 @@ class Host:
     """Whether merging can take processor time from training."""
     scale: float = 1.0
     """How many parameters each one of the model stands for. A simulation lets a tiny model behave like a large one."""
+    rules: JobRules = RULES
 
     def can_commit(self, node: str) -> bool:
         """Return False if ``node`` hasn't got the run's secret, which commits need."""
@@ -80,6 +82,8 @@ class Run:
     """The manifest's digest."""
     layouts: tuple[FragmentLayout, ...]
     settings: DiLoCo
+    rules: JobRules = RULES
+    """Those of this node's host. The manifest doesn't have them."""
 
     @property
     def id(self) -> str:

@@ -10,61 +10,41 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from gradientmail_core.algorithms.job_rate import USUAL_MOMENTUM, Scaling, compute_noise_cosine
+from gradientmail_core.algorithms.job_rate import Scaling, compute_noise_cosine
+from gradientmail_core.algorithms.job_rules import RULES, JobRules
 from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.records import JobMeasures
 
-UNKNOWN_SHARE: Final = 0.035
-"""Most fine-tunes are as good as on one machine with this share of their steps unknown. A whole causal model isn't."""
-FIRST_SHARE, RAMP_SHARE = 0.01, 0.18
-"""The model changes fastest at first, and all nodes learn the same. So the share grows during this part of the job."""
-ROOT_SHARE: Final = 0.5
-"""Even without a delay, a larger batch stops helping. 32 nodes were too many for 1,000 and 2,000 steps, and eight were
-fine for 300. So the other nodes are at most this share of the root of the steps."""
-FULL_TREND, TREND_WEIGHT, MIN_TREND_FACTOR = 0.08, 5.0, 0.4
-"""Below this trend, the nodes' rates stay too low to keep up with the schedule. So they become fewer: at a job's best
-rate, whose trend is about -0.07, less than half as many."""
-WARM_UP_SHARE, WARM_UP_TREND = 0.15, 0.15
-"""While a rate warms up, the trend reaches this value even if the full rate is too high. Recipes warm up for a tenth of
-the job at most, and the trend lags. So only its excess counts during this share, and all of it after as much again."""
-ASSUMED_DELAY: Final = 4.0
-"""Until merges were measured: that of a whole model on a good link."""
 MIN_TRAINING: Final = 2
 """Only merges of several nodes measure the delay. If two are too many, the second one waits for a part of the time."""
-TOLERANCE: Final = 1.15
-"""The delay varies, and grows with the nodes. One that trains continues until they are too many by this factor."""
 CLEARLY_FASTER: Final = 1.5
 """A node that is so much faster takes another one's place. Less isn't worth a start with a cold optimizer."""
-UNMERGED_SHARE, MIN_UNMERGED = 0.1, 8
-"""Steps stay unmerged for up to twice the delay, so nodes within the capacity don't reach this share of the job, or so
-many steps each. If they do, they wait."""
-TRIAL_STEPS, TRIAL_SPACING = 3, 0.02
-"""A spare node trains so many steps, because it may be the fastest. Such nodes do so this share of the job apart.
-
-A fresh optimizer makes little of their samples: five trials in 300 steps cost a whole causal model as much as leaving
-out a tenth of the job. So in a short job, they are far enough apart to stay within the unknown share."""
 
 
-def count_carried_nodes(steps: int, delay: float, progress: float = 1.0, trend: float | None = None) -> float:
+def count_carried_nodes(
+    steps: int, delay: float, progress: float = 1.0, trend: float | None = None, rules: JobRules = RULES
+) -> float:
     """Return how many nodes a job of so many ``steps`` carries, when the share ``progress`` of it is trained."""
-    share = FIRST_SHARE + (UNKNOWN_SHARE - FIRST_SHARE) * min(progress / RAMP_SHARE, 1.0)
-    factor = 1.0 if trend is None else min(max(1 + TREND_WEIGHT * (trend - FULL_TREND), MIN_TREND_FACTOR), 1.0)
-    return 1 + min(min(share, factor * UNKNOWN_SHARE) * steps / max(delay, 1.0), factor * ROOT_SHARE * math.sqrt(steps))
+    share = rules.first_share + (rules.unknown_share - rules.first_share) * min(progress / rules.ramp_share, 1.0)
+    factor = 1.0 if trend is None else 1 + rules.low_trend_weight * (trend - rules.full_trend)
+    factor = min(max(factor, rules.min_trend_factor), 1.0)
+    others = min(share, factor * rules.unknown_share) * steps / max(delay, 1.0) if rules.limits_unknown else math.inf
+    return 1 + min(others, factor * rules.root_share * math.sqrt(steps))
 
 
-def count_paying_nodes(carried: float) -> int:
+def count_paying_nodes(carried: float, rules: JobRules = RULES) -> int:
     """Return how many machines are worth having. A second one that waits for most of the time is not."""
-    return max(int(carried), MIN_TRAINING) if carried >= 1 + UNKNOWN_SHARE / UNMERGED_SHARE else 1
+    return max(int(carried), MIN_TRAINING) if carried >= 1 + rules.unknown_share / rules.unmerged_share else 1
 
 
-def count_most_unmerged(steps: int, others: int) -> float:
+def count_most_unmerged(steps: int, others: int, rules: JobRules = RULES) -> float:
     """Return at how many unmerged steps a node waits, if so many ``others`` train."""
-    return max(UNMERGED_SHARE * steps / max(others, 1), MIN_UNMERGED)
+    return max(rules.unmerged_share * steps / max(others, 1), rules.min_unmerged)
 
 
-def count_busy_nodes(steps: int, nodes: int, unmerged: float) -> float:
+def count_busy_nodes(steps: int, nodes: int, unmerged: float, rules: JobRules = RULES) -> float:
     """Return how many of the ``nodes`` don't wait, on average, if the first one has so many ``unmerged`` steps."""
-    return 1 + (nodes - 1) * min(count_most_unmerged(steps, nodes - 1) / max(unmerged, 1.0), 1.0)
+    return 1 + (nodes - 1) * min(count_most_unmerged(steps, nodes - 1, rules) / max(unmerged, 1.0), 1.0)
 
 
 def is_ahead(one: Holder, other: Holder) -> bool:
@@ -85,6 +65,7 @@ class Capacity:
     own: Holder
     others: Sequence[Holder]
     is_like_adam: bool = True
+    rules: JobRules = RULES
 
     @property
     def progress(self) -> float:
@@ -96,13 +77,13 @@ class Capacity:
     def delay(self) -> float:
         """The measured delay. Before that, it is at least the steps that wait for their merge."""
         waiting = (len(one.steps) - one.untrained for one in (self.own, *self.others))
-        return self.measures.delay or max(ASSUMED_DELAY, *waiting)
+        return self.measures.delay or max(self.rules.assumed_delay, *waiting)
 
     def find_trusted_trend(self, caution: float = 1.0) -> float | None:
         """Return the trend as far as it may raise the rates."""
         if (trend := self.measures.trend) is None:
             return None
-        doubt = caution * WARM_UP_TREND * min(max(2 - self.progress / WARM_UP_SHARE, 0.0), 1.0)
+        doubt = caution * self.rules.warm_up_trend * min(max(2 - self.progress / self.rules.warm_up_share, 0.0), 1.0)
         return min(trend, max(trend - doubt, 0.0))
 
     @property
@@ -115,7 +96,7 @@ class Capacity:
         """Whether this node belongs to those that train."""
         carried = self._count_carried(self.progress)
         rivals = self.others if self.own.is_resting else self.training
-        places = max(carried * (1 if self.own.is_resting else TOLERANCE), MIN_TRAINING)
+        places = max(carried * (1 if self.own.is_resting else self.rules.tolerance), MIN_TRAINING)
         return len(self.training) < MIN_TRAINING or sum(is_ahead(one, self.own) for one in rivals) + 1 <= places
 
     @property
@@ -132,30 +113,31 @@ class Capacity:
     @property
     def must_wait(self) -> bool:
         """Whether this node and one ahead of it both have too many unmerged steps. The first node never waits."""
-        most = count_most_unmerged(self.steps, len(self.training))
+        most = count_most_unmerged(self.steps, len(self.training), self.rules)
         has_too_many = len(self.own.steps) - self.own.untrained >= most
         ahead = (one for one in self.training if is_ahead(one, self.own))
         return has_too_many and any(len(one.steps) - one.prefetched >= most for one in ahead)
 
     def _count_carried(self, progress: float) -> float:
-        trend = self.measures.trend if self.progress > WARM_UP_SHARE else None
+        trend = self.measures.trend if self.progress > self.rules.warm_up_share else None
         if trend is not None and not self.is_like_adam:
             # The trend expects Adam's momentum. Without one, mere noise would look like merges that undo each other.
-            momentum = Scaling(len(self.training) + 1).fade_momentum(USUAL_MOMENTUM)
+            momentum = Scaling(len(self.training) + 1).with_rules(self.rules).fade_momentum(self.rules.usual_momentum)
             trend += compute_noise_cosine(momentum, max(self.measures.interval, 1.0))
-        return count_carried_nodes(self.steps, self.delay, progress, trend)
+        return count_carried_nodes(self.steps, self.delay, progress, trend, self.rules)
 
     def needs_trial(self, trained: int) -> bool:
         """Return whether a resting node that has ``trained`` so many steps makes another one, to learn its speed."""
-        spare = self.find_spare_nodes() if trained < TRIAL_STEPS and self.measures.delay else ()
-        spacing = max(TRIAL_SPACING, TRIAL_STEPS / (UNKNOWN_SHARE * self.steps))
-        return self.own.node in spare and self.progress >= TRIAL_SPACING + spare.index(self.own.node) * spacing
+        rules = self.rules
+        spare = self.find_spare_nodes() if trained < rules.trial_steps and self.measures.delay else ()
+        spacing = max(rules.trial_spacing, rules.trial_steps / (rules.unknown_share * self.steps))
+        return self.own.node in spare and self.progress >= rules.trial_spacing + spare.index(self.own.node) * spacing
 
     def find_spare_nodes(self) -> tuple[str, ...]:
         """Return the nodes that the job won't need."""
         holders = [self.own, *self.others]
         ranked = sorted(holders, key=lambda holder: sum(is_ahead(one, holder) for one in holders))
         carried = self._count_carried(1.0)
-        tolerated = min(sum(not one.is_resting for one in holders), int(TOLERANCE * carried))
-        paying = max(count_paying_nodes(carried), tolerated)
+        tolerated = min(sum(not one.is_resting for one in holders), int(self.rules.tolerance * carried))
+        paying = max(count_paying_nodes(carried, self.rules), tolerated)
         return tuple(sorted(one.node for one in ranked[paying:]))

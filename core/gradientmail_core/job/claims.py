@@ -208,7 +208,8 @@ class JobClaims:
     def _describe_capacity(self, assignment: Assignment) -> Capacity:
         own, others = self.describe_own(assignment), self.others.find_working(assignment)
         free = len(assignment.free) + len(self.others.find_overdue(assignment))
-        return Capacity(assignment.job.steps, free, self._merges.find_measures(), own, others, self.is_like_adam)
+        measures = self._merges.find_measures()
+        return Capacity(assignment.job.steps, free, measures, own, others, self.is_like_adam, self._host.rules)
 
     async def refresh(self, seconds: float) -> None:
         """Read the newest assignment, unless that was done within so many seconds."""

@@ -4,7 +4,7 @@ import math
 from collections.abc import Mapping
 from typing import Final
 
-from gradientmail_core.algorithms.job_rate import TREND_NODES, Scaling
+from gradientmail_core.algorithms.job_rate import Scaling
 from gradientmail_core.engine.membership import Membership
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.events import TooManyNodes
@@ -62,14 +62,14 @@ class JobPace:
         if not self._run.scales_steps:
             return Scaling(min(stride, MAX_UNSCALED_STRIDE))
         capacity = self.claims.find_capacity()
-        measures = capacity.measures
+        measures, rules = capacity.measures, capacity.rules
         nodes = count_nodes([*capacity.training, *(() if self.claims.is_resting else (capacity.own,))])
         if self.claims.may_rest:  # nodes that wait for a part of the time count for less
             unmerged = max(2 * measures.delay, len(capacity.own.steps) - capacity.own.untrained)
-            nodes = min(nodes, count_busy_nodes(capacity.steps, len(capacity.training) + 1, unmerged))
+            nodes = min(nodes, count_busy_nodes(capacity.steps, len(capacity.training) + 1, unmerged, rules))
         # The trend can raise the rate of few nodes only a little, so there is less to fear from it.
-        trend = capacity.find_trusted_trend(min(nodes / TREND_NODES, 1.0))
-        return Scaling(stride, nodes, trend, max(measures.interval, 1.0))
+        trend = capacity.find_trusted_trend(min(nodes / rules.trend_nodes, 1.0))
+        return Scaling(stride, nodes, trend, max(measures.interval, 1.0)).with_rules(rules)
 
     def _choose_read_interval(self, capacity: Capacity) -> float:
         speed = sum(1 / one.step_seconds for one in capacity.training if one.step_seconds > 0)

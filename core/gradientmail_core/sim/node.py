@@ -14,6 +14,7 @@ import numpy as np
 
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+from gradientmail_core.algorithms.job_rules import RULES, JobRules
 from gradientmail_core.algorithms.settings_json import AlgorithmSettings
 from gradientmail_core.clock import consume_exception
 from gradientmail_core.diloco.aligner import AlignmentPolicy
@@ -233,6 +234,7 @@ class SimulatedNode(SimulatedProcess):
     handover: Handover | None = None
     expects_preemption: bool = True
     job: Job | None = None
+    rules: JobRules = RULES
     script: Script | None = None
     evaluating: ScriptProcess | None = None
     prefetched: int = 0
@@ -284,6 +286,7 @@ class SimulatedNode(SimulatedProcess):
             has_free_requests=self.has_free_requests,
             splits_work=self.job is not None,
             trains_on_cpu=self.trains_on_cpu,
+            rules=self.rules,
             signer=self.mailbox if isinstance(self.mailbox, ProtectedMailbox) else None,
         )
         self.settings = self.settings.for_model(self.model.schema)
