@@ -53,6 +53,11 @@ class ScaledOptimizers:
             return None
         return Rate(max(map(_read_rate, optimizers)), not any(isinstance(one, SGD) for one in optimizers))
 
+    def find_learning_rate(self) -> float | None:
+        """Return the same without the allowance for a missing bias correction."""
+        rates = (_read_learning_rate(one) for one in self._optimizers if "learning_rate" in one.state)
+        return max(rates, default=None)
+
 
 def _trains(optimizer: Optimizer, module: Module) -> bool:
     """MLX's optimizers hold no parameters. Their state has the names of these, in the model or in a part of it."""
@@ -60,9 +65,13 @@ def _trains(optimizer: Optimizer, module: Module) -> bool:
     return not names or any(f".{name}".endswith(names) for name in dict(tree_flatten(module.parameters())))
 
 
-def _read_rate(optimizer: Any) -> float:
+def _read_learning_rate(optimizer: Any) -> float:
     factor = optimizer.state[KEY].tolist()[0] if KEY in optimizer.state else 1.0
-    rate = float(factor * optimizer.state["learning_rate"].item())
+    return float(factor * optimizer.state["learning_rate"].item())
+
+
+def _read_rate(optimizer: Any) -> float:
+    rate = _read_learning_rate(optimizer)
     return rate if getattr(optimizer, "bias_correction", False) else UNCORRECTED_RATES * rate
 
 

@@ -39,6 +39,7 @@ class ScaledOptimizers:
         # By the id of a group, because DeepSpeed steps one at a time. A change has our value and the script's.
         self._changes: dict[int, list[tuple[dict[str, Any], str, object, object]]] = {}
         self._rates: dict[int, Rate | None] = {}
+        self._learning_rates: dict[int, float] = {}
 
     def begin_step(self, scaling: Scaling) -> None:
         """Scale each optimizer step until :meth:`end_step`."""
@@ -63,6 +64,10 @@ class ScaledOptimizers:
         if not known or len(known) < len(self._rates):
             return None
         return Rate(max(rate.value for rate in known), all(rate.is_adaptive for rate in known))
+
+    def find_learning_rate(self) -> float | None:
+        """Return the highest ``lr`` of this step. Unlike :meth:`find_rate`, it has no allowance for RMSprop."""
+        return max((self._learning_rates[key] for key, rate in self._rates.items() if rate is not None), default=None)
 
     def _hook_if_own(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer not in self._hooks:
@@ -101,7 +106,8 @@ class ScaledOptimizers:
             group.update(values)
             # Reading a rate that is on the GPU would end the capture of a CUDA graph.
             if not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):  # type: ignore[no-untyped-call]
-                self._rates[id(group)] = _read_rate(group)
+                self._rates[id(group)] = rate = _read_rate(group)
+                self._learning_rates[id(group)] = 0.0 if rate is None else float(group["lr"])
 
     def _restore(self, optimizer: Optimizer | None = None, *_: object) -> None:
         for key in list(self._changes) if optimizer is None else map(id, optimizer.param_groups):

@@ -43,6 +43,8 @@ class SessionStatistics:
         """Tokens of other nodes in the merges, summed over the fragments."""
         self.stall_seconds = 0.0
         """Time that training has waited for other nodes."""
+        self.learning_rate: float | None = None
+        """That of this node's last step in a shared job, with its scaling."""
         self._others_training = 0
         self._newest_round: FragmentAligned | None = None
         self._decisions: deque[TokensAccounted] = deque(maxlen=MAX_DECISIONS_KEPT)

@@ -34,6 +34,7 @@ def collect_metrics(parts: Parts, learner: LearnerInterface | None) -> dict[str,
         "stall_seconds": statistics.stall_seconds,
         "global_step": float(learner.state.global_step if learner is not None else 0),
         **statistics.describe_newest_round(),
+        **({} if statistics.learning_rate is None else {"learning_rate": statistics.learning_rate}),
     }
 
 

@@ -55,6 +55,7 @@ class SessionJob:
         worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
         self.share = JobShare(worker)
         self.pauses = JobPauses(parts, engine, learner, joined.waiting)
+        self._statistics = parts.statistics
         self.step_rates = StepRates(getattr(parts.model, "mirrored", parts.model))
         self._rates, self._claims = learner.rates, worker.pace.claims
         self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
@@ -146,6 +147,7 @@ class SessionJob:
                 "Add this before the loop: loader = session.split(loader, epochs=...).",
             )
         self._rates.add(rate := self.step_rates.find_rate())
+        self._statistics.learning_rate = self.step_rates.find_learning_rate()
         self._claims.is_like_adam = rate is not None and rate.is_adaptive
         self.share.count_begun()
         self._learner.defers_merges = self.share.continues_block

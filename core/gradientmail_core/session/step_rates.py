@@ -33,3 +33,6 @@ class StepRates:
 
     def find_rate(self) -> Rate | None:
         return next((rate for part in self._parts if (rate := part.find_rate()) is not None), None)
+
+    def find_learning_rate(self) -> float | None:
+        return next((rate for part in self._parts if (rate := part.find_learning_rate()) is not None), None)

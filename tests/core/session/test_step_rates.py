@@ -5,6 +5,7 @@ import gradientmail_core as gm
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.algorithms.job_rate import Scaling
 from gradientmail_core.events import UpdateUnchecked
+from gradientmail_core.job.pace import JobPace
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.session.step_rates import StepRates
 
@@ -33,9 +34,9 @@ def test_rate_of_mlx() -> None:
     optimizer = optimizers.Adam(1024.0, bias_correction=True)
     scaled = ScaledOptimizers([optimizer])
     scaled.begin_step(Scaling(4, 4))
-    found = scaled.find_rate()
+    found, used = scaled.find_rate(), scaled.find_learning_rate()
     scaled.end_step()
-    assert found.value == 2 * optimizer.learning_rate.item()
+    assert found.value == used == 2 * optimizer.learning_rate.item()
 
 
 @pytest.mark.parametrize("noise", [0.0, 0.1])
@@ -50,3 +51,15 @@ def test_only_machine_is_warned_of_noise(noise) -> None:
             model.weight.data += noise * torch.randn(16, 16)
             session.step()
     assert events.count(UpdateUnchecked("a")) == bool(noise)
+
+
+@pytest.mark.parametrize(("name", "rate"), [("AdamW", 0.5), ("RMSprop", 0.5), ("Rprop", None)])
+def test_metric_has_the_learning_rate_that_was_used(name, rate, monkeypatch) -> None:
+    monkeypatch.setattr(JobPace, "choose_scaling", lambda *_: Scaling(4, 4))
+    model = torch.nn.Linear(1, 1)
+    optimizer = getattr(torch.optim, name)(model.parameters(), 0.25)
+    with gm.Session(model, mailbox=gm.MemoryMailbox(), split_work=True) as session:
+        for _ in session.split(range(2)):
+            optimizer.step()
+            session.step()
+        assert session.metrics().get("learning_rate") == rate and optimizer.param_groups[0]["lr"] == 0.25
