@@ -138,6 +138,7 @@ nav:
       - performance/memory.md
   - Project:
       - architecture.md
+      - job-rules.md
       - Protocol:
           - protocol.md
           - job-protocol.md

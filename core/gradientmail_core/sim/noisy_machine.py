@@ -45,7 +45,7 @@ class NoisyMachine:
             if node.clock.now() - started_at >= self._begins_at and _has_company(node):
                 self._faulty.add(node.name)
                 for values in node.model.values.values():
-                    values += NOISE_RATES * self._rate * self._noise.standard_normal(values.size, np.float32)
+                    values += NOISE_RATES * self._rate * self._noise.standard_normal(values.shape, np.float32)
 
         def note_snapshot(snapshot: Snapshot) -> None:
             on_snapshot(snapshot)

@@ -8,9 +8,11 @@ Each fragment of the model has one value for each step, which only that step cha
 3. No fragment merges a step twice. A step is trained again only if the training before wasn't merged, or was overdue.
 4. The position that trainers show never goes back by more than a step, and ends at the job's last step.
 5. The noise of a faulty machine is never merged, and no healthy one is suspected.
+6. No step is scaled for more nodes than were started.
 """
 
 import asyncio
+import math
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -20,14 +22,16 @@ import numpy as np
 
 from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.job_rate import UNSCALED
 from gradientmail_core.algorithms.merge import WeightedMean
-from gradientmail_core.algorithms.outer_optimizers import SGD
+from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER, SGD
 from gradientmail_core.diloco.messages import Snapshot
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.job_records import Assignment, Job, assignment_key, parse_assignment
 from gradientmail_core.protocol.records import RoundRecord
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.sim import random_runs, scenario
 from gradientmail_core.sim.evaluating_script import check_scripts, draw_script
 from gradientmail_core.sim.node import NodeProcess, SimulatedNode, ToyModel, TrainedStep
@@ -36,11 +40,14 @@ from gradientmail_core.sim.random_runs import DEADLINE_SECONDS, RandomRun, RunRe
 from gradientmail_core.sim.scenario import FAULT_SECONDS, Fault, HangTrainer, Scenario, SlowTrainer
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualLoop
+from gradientmail_core.tensors.schema import Schema
 
 JOB_SHARES = (0.3, 0.7, 1.2)
 """Lengths of a job, as parts of the time with faults: so that these also hit its last steps and merges."""
 PREFETCHED = (0, 0, 3, 16)
 """Steps that the loaders of a scenario draw in advance."""
+COMMON_COLUMNS, COMMON_RATE, COMMON_TARGET = 4, 0.25, 4.0
+"""These values move about as far in a step as its own one does, and arrive after a few merges."""
 
 
 def draw_scenario(seed: int) -> Scenario:
@@ -55,7 +62,7 @@ def draw_scenario(seed: int) -> Scenario:
         master_dtype="F32",
         alignment=Carry(),
         merge=WeightedMean(),
-        outer=SGD(lr=1.0),
+        outer=DEFAULT_OUTER if seed % 5 >= 3 else SGD(lr=1.0),
         global_batch_size=None,
     )
     if seed % 2:  # the job chooses its rhythm, which half of the time nothing else restricts
@@ -90,6 +97,30 @@ class MarkedModel(ToyModel):
             values[step] -= 1.0
 
 
+class DescendingModel(ToyModel):
+    """Matrices with a column for each step, and further ones that all steps train at their scaled learning rate.
+
+    These descend and then overshoot, so the default outer step has something to whiten, to continue and to damp.
+    """
+
+    scaling = UNSCALED
+
+    def __init__(self, steps: int) -> None:
+        shape = 2, steps + COMMON_COLUMNS
+        super().__init__(tensors=4, elements=math.prod(shape))
+        self.schema = Schema.of(replace(one, shape=shape, role="matrix") for one in self.schema.tensors)
+        self.values = {name: values.reshape(shape) for name, values in self.values.items()}
+        self._steps = steps
+
+    def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
+        factor = self.scaling.choose_rate_factor()
+        self.rate = Rate(factor / math.sqrt(self._steps), is_adaptive=True)
+        for values in self.values.values():
+            values[:, step] -= 1.0
+            common = values[:, self._steps :]
+            common -= factor * COMMON_RATE * np.sign(common - noise.normal(COMMON_TARGET, size=common.shape))
+
+
 class RandomJob(RandomRun):
     """A running simulation of a scenario with a job."""
 
@@ -106,12 +137,21 @@ class RandomJob(RandomRun):
     def _make_node(self, number: int) -> SimulatedNode:
         node = super()._make_node(number)
         node.job, node.model = self._job, MarkedModel(tensors=4, elements=self._job.steps)
+        if self._scenario.settings.outer == DEFAULT_OUTER:
+            node.model = DescendingModel(self._job.steps)
         node.scale = self._scenario.parameters / node.model.schema.elements or 1.0
-        node.on_job_step = lambda step: self._trainings.append((node.process, step))
+        node.on_job_step = lambda step: self._note_step(node, step)
         node.prefetched = random.Random(f"loader {self._scenario.seed}").choice(PREFETCHED)
         node.script = draw_script(self._scenario.seed, self._job.steps)
         self._processes.append(node)
         return node
+
+    def _note_step(self, node: SimulatedNode, step: TrainedStep) -> None:
+        self._trainings.append((node.process, step))
+        if isinstance(node.model, DescendingModel):
+            node.model.scaling = step.scaling
+        if not 1 <= round(step.scaling.nodes, 6) <= len(self._processes):
+            self._invariants.report_violation(f"{node.name} scaled step {step.step} for {step.scaling.nodes} nodes")
 
     def launch(self, number: int) -> None:
         super().launch(number)
@@ -121,7 +161,7 @@ class RandomJob(RandomRun):
             check(snapshot)
             round = (snapshot.version + 1) * self._fragments + snapshot.fragment
             self._snapshots[node.process, round] = snapshot.job_steps or NO_STEPS
-            for violation in _check_snapshot(snapshot, self._job.steps):
+            for violation in _check_snapshot(snapshot, self._job.steps, node.model.schema.tensors[0].shape[-1]):
                 self._invariants.report_violation(f"{node.name} {violation}")
 
         node.on_snapshot = note_snapshot
@@ -143,7 +183,7 @@ class RandomJob(RandomRun):
             finished = []  # the job ends before its last step, with a kept model that the scripts compare
         for violation in (
             *check_scripts(scripts),
-            *(_check_models(finished) if finished else ()),
+            *(_check_models(finished, self._job.steps) if finished else ()),
             *self._noisy.find_violations(records, self._processes),
             *self._check_repetitions(records, moved),
             *self._check_positions(finished, moved),
@@ -220,19 +260,19 @@ def _find_moved_steps(assignments: Sequence[Assignment]) -> StepSet:
     return moved
 
 
-def _check_snapshot(snapshot: Snapshot, steps: int) -> Iterator[str]:
+def _check_snapshot(snapshot: Snapshot, steps: int, columns: int) -> Iterator[str]:
     """Check that a snapshot has changed the values of its steps once, and no others, unless a fault has hit them."""
-    if snapshot.values.size % steps or not np.abs([snapshot.base, snapshot.values]).max() < steps:
+    if snapshot.values.size % columns or not np.abs([snapshot.base, snapshot.values]).max() < steps:
         return
-    delta, named = (snapshot.base - snapshot.values).reshape(-1, steps), np.zeros(steps)
+    delta, named = (snapshot.base - snapshot.values).reshape(-1, columns)[:, :steps], np.zeros(steps)
     named[list(snapshot.job_steps or ())] = 1
     if np.abs(delta - delta.round()).max() < 1e-3 and (wrong := (delta.round() != named).any(axis=0)).any():
         yield f"published fragment {snapshot.fragment} with a wrong count of the steps {np.flatnonzero(wrong).tolist()}"
 
 
-def _check_models(finished: Sequence[SimulatedNode]) -> Iterator[str]:
-    models = [np.stack(list(node.model.values.values())) for node in finished]
+def _check_models(finished: Sequence[SimulatedNode], steps: int) -> Iterator[str]:
+    models = [np.vstack(list(node.model.values.values())) for node in finished]
     if any(model.tobytes() != models[0].tobytes() for model in models):
         yield "the nodes ended with different parameters"
-    if missing := np.flatnonzero((models[0] == 0).any(axis=0)).tolist():
+    if missing := np.flatnonzero((models[0][:, :steps] == 0).any(axis=0)).tolist():
         yield f"the merged model lacks the steps {missing}"

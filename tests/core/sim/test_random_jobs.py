@@ -1,5 +1,6 @@
 import pytest
 
+from gradientmail_core import DiLoCo
 from gradientmail_core.diloco import job_ledger
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.job.claims import JobClaims
@@ -41,6 +42,11 @@ def test_node_that_was_gone_before_keeps_its_steps_until_its_newer_snapshots_are
 def test_commit_that_lands_a_whole_lease_after_its_node_crashed_repeats_no_step():
     """The store has no snapshot for that round, because the node merged its own from memory."""
     assert find_violation([627]) is None
+
+
+def test_job_with_the_default_outer_step_and_scaling_survives_faults():
+    assert draw_scenario(44).settings.outer == DiLoCo().outer
+    assert find_violation([44]) is None
 
 
 @pytest.mark.soak

@@ -1,0 +1,115 @@
+"""The rules together: simulated nodes train a noisy quadratic with Adam, and are compared with one machine."""
+
+import math
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from statistics import median
+
+import numpy as np
+import pytest
+
+from gradientmail_core import DiLoCo
+from gradientmail_core.algorithms.job_rules import RULES, WITHOUT
+from gradientmail_core.sim.node import ToyModel, TrainedStep, wait_until_done
+from gradientmail_core.sim.store import NetworkConditions
+from gradientmail_core.sim.virtual_time import run_virtually
+from gradientmail_core.tensors.schema import Schema
+from tests.core.diloco.jobs import Cluster
+
+STEPS, NODES, SHAPE = 160, 4, (4, 64)
+TARGET = np.random.default_rng(0).choice([-1.0, 1.0], 2 * math.prod(SHAPE))
+LOW_RATE, HIGH_RATE = 0.005, 0.5
+
+
+class Quadratic(ToyModel):
+    def __init__(self, rate, length=STEPS):
+        super().__init__(2, math.prod(SHAPE))
+        roles = zip(self.schema.tensors, ("matrix", "embedding"), strict=True)
+        self.schema = Schema.of(replace(one, shape=SHAPE, role=role) for one, role in roles)
+        self.values = {name: values.reshape(SHAPE) for name, values in self.values.items()}
+        self.length = length
+        self.peak, self.steps, self.mean, self.square = rate, [], 0.0, 0.0
+
+    @property
+    def loss(self):
+        return np.mean((self._flat - TARGET) ** 2)
+
+    @property
+    def progress(self):
+        return np.mean(self._flat * TARGET)
+
+    def train_step_of_job(self, step, noise):
+        scaling, position, count = self.steps[-1].scaling, self.steps[-1].position, len(self.steps)
+        gradient = self._flat - np.random.default_rng(step).normal(TARGET)
+        beta = scaling.fade_momentum(0.9)
+        self.mean = beta * self.mean + (1 - beta) * gradient
+        self.square += (gradient**2 - self.square) / count
+        rate = self.peak * (1 - (position - 1) / self.length) * scaling.choose_rate_factor(beta)
+        self._flat -= rate * self.mean / (1 - beta**count) / np.sqrt(self.square)
+
+
+def train_alone(rate):
+    model = Quadratic(rate)
+    for step in range(STEPS):
+        model.steps.append(TrainedStep(step, step, step + 1))
+        model.train_step_of_job(step, None)
+    return model
+
+
+@cache
+def train_shared(rate, rules=RULES, nodes=NODES, latency=0.03, steps=STEPS, **settings):
+    """Return the merged model, and the scalings in the middle of the job."""
+    models = [Quadratic(rate, steps) for _ in range(nodes)]
+
+    async def train(loop):
+        cluster = Cluster(loop, steps, DiLoCo(overlap_steps=None, compression=None, **settings))
+        options = {"min_nodes": nodes, "rules": rules, "rest_seconds": 0.5}
+        started = [
+            cluster.start(f"node-{number}", model=model, on_job_step=model.steps.append, **options)
+            for number, model in enumerate(models)
+        ]
+        for store in cluster.stores.values():
+            store.network = NetworkConditions(latency=latency)
+        await wait_until_done(started)
+
+    run_virtually(train)
+    return models[0], [one.scaling for model in models for one in model.steps if 0.3 < one.position / steps < 0.7]
+
+
+def test_at_a_low_rate_all_nodes_train_and_get_as_far_as_one_machine():
+    model, scalings = train_shared(LOW_RATE)
+    assert 1 <= model.progress / train_alone(LOW_RATE).progress < 1.5
+    assert median(one.choose_rate_factor() for one in scalings) == NODES
+
+
+def test_at_a_high_rate_the_nodes_back_off_and_end_as_well_as_one_machine():
+    model, scalings = train_shared(HIGH_RATE)
+    assert model.loss < train_alone(HIGH_RATE).loss
+    assert median(one.choose_rate_factor() for one in scalings) == 1
+    assert median(one.nodes for one in scalings) < NODES
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("rule", WITHOUT)
+def test_switching_a_rule_off_changes_the_model(rule):
+    job = {
+        "few_nodes": {"rate": 0.1},
+        "warm_up": {"rate": 0.1},
+        "overshoot": {"rate": HIGH_RATE},
+        "rounding_noise": {"rate": 0.1, "delta_codec": "INT2"},
+        "ramp": {"steps": 60},
+        "root_limit": {"rate": HIGH_RATE, "steps": 400, "nodes": 6},
+        "low_trend": {"rate": HIGH_RATE, "steps": 80},
+        "tolerance": {"rate": HIGH_RATE, "steps": 130},
+        "nearly_alone": {"latency": 3.0},
+        "waiting": {"latency": 3.0},
+        "merge_spacing": {"steps": 440, "nodes": 2},
+    }.get(rule, {})
+    job = {"rate": LOW_RATE, "steps": 40, "nodes": 3} | job
+    assert train_shared(rules=WITHOUT[rule], **job)[0].loss != train_shared(**job)[0].loss
+
+
+def test_page_names_each_rule():
+    page = (Path(__file__).parents[3] / "docs" / "job-rules.md").read_text(encoding="utf-8")
+    assert [rule for rule in WITHOUT if f"[{rule}]" not in page] == []
