@@ -1,22 +1,26 @@
 """Measures how much sooner several machines finish real fine-tunes. See docs/time-to-finish.md for the method.
 
 Each finished trial is appended to a file and skipped from then on, so you can stop and continue at any time. Several
-processes with different filters can share the file. Trials with the timing "clock" mostly sleep.
+processes with the same file share the work. Trials with the timing "clock" mostly sleep.
 """
 
 import argparse
 import sys
-from collections.abc import Sequence
-from dataclasses import asdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict, astuple, replace
 from pathlib import Path
 from typing import get_args
 
-from benchmarks.finetune.grid import FLEETS, GRID, LONG, SHORT, list_trials
-from benchmarks.finetune.rows import ROWS, Method, Rows, Timing, Trial, append_row, read_rows
-from benchmarks.finetune.tables import format_grid, format_methods
-from benchmarks.finetune.tasks import TASKS
+from filelock import FileLock, Timeout
 
-FILTERS = {"task": tuple(TASKS), "method": get_args(Method), "timing": get_args(Timing), "nodes": (1, *FLEETS)}
+from benchmarks.finetune.grid import FLEETS, GRID, SEEDS, WHOLE_GRID, estimate_cpu_seconds, list_cells, list_trials
+from benchmarks.finetune.rows import ROWS, Method, Rows, Timing, Trial, append_row, read_rows
+from benchmarks.finetune.tables import format_ablation, format_grid, format_methods, format_whole
+from benchmarks.finetune.tasks import TASKS
+from gradientmail_core.algorithms.job_rules import WITHOUT
+
+FILTERS = {"task": tuple(TASKS), "method": get_args(Method), "timing": get_args(Timing), "nodes": (1, *FLEETS, 16, 32)}
 
 
 def build_parser() -> argparse.ArgumentParser:
@@ -24,11 +28,16 @@ def build_parser() -> argparse.ArgumentParser:
         "python -m benchmarks.finetune", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--data", type=Path, help="folder with banking77/ and gsm8k/ (default: load from the hub)")
-    parser.add_argument("--seed", type=int, default=0, help="decides the new weights and the order of the data")
-    parser.add_argument("--steps", type=int, choices=(SHORT, LONG), help="run only the jobs of this length")
+    parser.add_argument("--whole", action="store_true", help="run the whole models, and not the cut ones")
+    parser.add_argument(
+        "--ablate", nargs="*", choices=WITHOUT, metavar="RULE", help="switch these rules off in turn (default: all)"
+    )
+    parser.add_argument("--seed", type=int, nargs="+", help="of new weights and data order (default: 0; whole: 0 1)")
+    lengths = sorted({series.steps for series in (*GRID, *WHOLE_GRID)})
+    parser.add_argument("--steps", type=int, choices=lengths, help="run only the jobs of this length")
     parser.add_argument("--rows", type=Path, default=ROWS, help="file of finished trials; name a new one to start over")
     parser.add_argument("--logs", type=Path, default=Path("build/finetune"), help="folder for the trainers' output")
-    parser.add_argument("--list", action="store_true", help="only list the missing trials")
+    parser.add_argument("--list", action="store_true", help="only list the missing trials, with their time")
     for name, choices in FILTERS.items():
         flag = "--" + name.replace("_", "-")
         parser.add_argument(flag, type=type(choices[0]), nargs="+", choices=choices, help="run only these trials")
@@ -37,9 +46,26 @@ def build_parser() -> argparse.ArgumentParser:
 
 def list_missing(options: argparse.Namespace, rows: Rows) -> list[Trial]:
     """Return the selected trials that have no row yet. Those at the best rate appear once one machine has found it."""
-    grid = (series for series in GRID if options.steps in (None, series.steps))
-    trials = dict.fromkeys(trial for series in grid for trial in list_trials(series, rows, options.seed))
-    return [trial for trial in trials if trial not in rows and _matches(trial, options)]
+    grid = WHOLE_GRID if options.whole else GRID if options.ablate is None else ()
+    chosen = [series for series in grid if options.steps in (None, series.steps)]
+    trials = [trial for seed in options.seed for series in chosen for trial in list_trials(series, rows, seed)]
+    if options.ablate is not None:
+        cells = (cell for cell in list_cells(ablated=True) if options.steps in (None, cell.steps))
+        rules = "", *(options.ablate or WITHOUT)
+        trials += (replace(cell, seed=seed, without=rule) for cell in cells for rule in rules for seed in options.seed)
+    return [trial for trial in dict.fromkeys(trials) if trial not in rows and _matches(trial, options)]
+
+
+def claim_missing(options: argparse.Namespace) -> Iterator[Trial]:
+    """Yield each missing trial once, unless another process has it. A claim ends with its process, if not before."""
+    locks, seen = options.rows.with_suffix(".locks"), set[Trial]()
+    locks.mkdir(parents=True, exist_ok=True)
+    while missing := [one for one in list_missing(options, read_rows(options.rows)) if one not in seen]:
+        seen.add(trial := missing[0])
+        with suppress(Timeout), FileLock(locks / "-".join(map(str, astuple(trial))), timeout=0):
+            if trial not in (rows := read_rows(options.rows)):
+                print(f"{_describe(trial, rows)} ({_sum_up(missing, rows)})", flush=True)
+                yield trial
 
 
 def measure_missing(options: argparse.Namespace) -> int:
@@ -47,11 +73,8 @@ def measure_missing(options: argparse.Namespace) -> int:
     from benchmarks.finetune.runner import run_trial  # imports the training frameworks
 
     data, failed = options.data and options.data.absolute(), set[Trial]()
-    for folder in (options.logs, options.rows.parent):
-        folder.mkdir(parents=True, exist_ok=True)
-    while missing := [one for one in list_missing(options, read_rows(options.rows)) if one not in failed]:
-        trial = missing[0]
-        print(f"{_describe(trial)} ({len(missing)} to go)", flush=True)
+    options.logs.mkdir(parents=True, exist_ok=True)
+    for trial in claim_missing(options):
         try:
             result = run_trial(trial, data, options.logs)
         except Exception as error:  # one trial's failure shouldn't end a study of hours
@@ -69,11 +92,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if options.data is not None and not options.data.exists():
         parser.error(f"{options.data} doesn't exist")
+    is_cut = not options.whole and options.ablate is None
+    options.seed = options.seed or (SEEDS[:1] if is_cut else SEEDS)
     if options.list:
-        print(*map(_describe, list_missing(options, read_rows(options.rows))), sep="\n")
+        missing = list_missing(options, rows := read_rows(options.rows))
+        print(*(_describe(trial, rows) for trial in missing), sep="\n")
+        print(_sum_up(missing, rows), file=sys.stderr)
         return 0
-    failures = measure_missing(options)
-    print(*(table(read_rows(options.rows), options.seed) for table in (format_grid, format_methods)), sep="\n")
+    failures, rows = measure_missing(options), read_rows(options.rows)
+    if is_cut:
+        print(*(table(rows, seed) for seed in options.seed for table in (format_grid, format_methods)), sep="\n")
+    if options.whole:
+        print(format_whole(rows))
+    if options.ablate is not None:
+        print(format_ablation(rows))
     return 1 if failures else 0
 
 
@@ -82,8 +114,14 @@ def _matches(trial: Trial, options: argparse.Namespace) -> bool:
     return all(getattr(trial, name) in values for name, values in chosen.items())
 
 
-def _describe(trial: Trial) -> str:
-    return ", ".join(f"{name} {value}" for name, value in asdict(trial).items())
+def _describe(trial: Trial, rows: Rows) -> str:
+    text = ", ".join(f"{name} {value}" for name, value in asdict(trial).items() if value != "")
+    return f"{text}: about {estimate_cpu_seconds(trial, rows):.0f} s"
+
+
+def _sum_up(trials: Sequence[Trial], rows: Rows) -> str:
+    minutes = sum(estimate_cpu_seconds(trial, rows) for trial in trials) / 60
+    return f"{len(trials)} to go, about {minutes:.0f} minutes of one core"
 
 
 if __name__ == "__main__":

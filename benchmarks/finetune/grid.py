@@ -1,5 +1,6 @@
 """Which trials the benchmark runs."""
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Final
@@ -17,7 +18,10 @@ FIRST_FACTOR: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """A job on each of the ``fleets``, and with further ``methods`` on the largest."""
+    """A job on each of the ``fleets``, and with further ``methods`` on the largest.
+
+    The fleets in ``ablated`` also run without each of the library's rules, if that is asked for.
+    """
 
     task: str
     steps: int
@@ -26,6 +30,35 @@ class Series:
     fleets: tuple[int, ...] = FLEETS
     methods: tuple[Method, ...] = ()
     timing: Timing = "virtual"
+    like: str = ""
+    ablated: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class PricedJob:
+    """A job on Amazon S3. A trial *like* it takes as long with fewer steps, so a budget buys it as much."""
+
+    parameters: int
+    seconds: float = 30 * 3600.0
+
+
+PRICED_JOBS: Final = {"40M on S3": PricedJob(40 * 10**6), "1B on S3": PricedJob(10**9)}
+SEEDS: Final = (0, 1)
+
+WHOLE_GRID: Final = (
+    Series("whole-causal", SHORT, 0.1, fleets=(2, 4), ablated=(4,)),
+    Series("whole-lora", SHORT, 0.05, ablated=(2, 8)),
+    Series("whole-encoder", 1250, 1, fleets=(4, 8), ablated=(8,)),
+    Series("whole-lora", 2700, 0.05, fleets=(8, 16, 32), ablated=(32,)),
+    Series("whole-lora", 2700, 3, fleets=(8,), ablated=(8,)),
+    Series("whole-lora", 2700, 0.005, fleets=(8,), like="40M on S3"),  # 200 Mbit/s
+    Series("whole-encoder", 1250, 0.012, fleets=(4,), like="1B on S3"),  # 1 Gbit/s
+    Series("whole-long", 10_000, 0.05, fleets=(32,)),
+    Series("whole-bf16", 800, 1, fleets=(4,)),
+    Series("whole-dpo", 800, 0.05, fleets=(8,)),
+    Series("whole-minilm", 600, 1, fleets=(8,)),
+    Series("whole-smol", SHORT, 0.05, fleets=(8,)),
+)
 
 
 GRID: Final = (
@@ -75,10 +108,37 @@ def list_trials(series: Series, rows: Rows, seed: int = 0) -> Iterator[Trial]:
         yield rate
         return
     alone = Trial(task.name, "alone", series.steps, rate, seed)
-    yield from (replace(alone, seed=other) for other in range(3 if series.steps == SHORT else 2))
+    is_cheap = series.steps == SHORT and not task.is_whole
+    yield from (replace(alone, seed=other) for other in range(3 if is_cheap else 2))
     yield from (alone, replace(alone, steps=round(SHORTER_SHARE * series.steps)), replace(alone, timing=series.timing))
-    if task.has_untrained_text and series.steps == SHORT:  # shows what one machine forgets for a lower loss
+    if task.has_untrained_text and is_cheap:  # shows what one machine forgets for a lower loss
         yield replace(alone, steps=2 * SHORT)
-    shared = replace(alone, method="split_work", steps_per_bit=series.steps_per_bit, timing=series.timing)
+    shared = replace(
+        alone, method="split_work", steps_per_bit=series.steps_per_bit, timing=series.timing, like=series.like
+    )
     yield from (replace(shared, nodes=nodes) for nodes in series.fleets)
     yield from (replace(shared, nodes=series.fleets[-1], method=method) for method in series.methods)
+
+
+def list_cells(*, ablated: bool = False) -> list[Trial]:
+    """Return the first seed's trials of whole models on several machines: all, or those that are ``ablated``."""
+    return [
+        trial
+        for series in WHOLE_GRID
+        for trial in list_trials(series, {})
+        if trial.nodes in (series.ablated if ablated else series.fleets)
+    ]
+
+
+def estimate_cpu_seconds(trial: Trial, rows: Rows) -> float:
+    """Return what a trial costs: as much as its cell did before, or else its steps and its nodes' merges."""
+    for seed in SEEDS:
+        if (row := rows.get(replace(trial, seed=seed, without=""))) and row.cpu_seconds:
+            return row.cpu_seconds
+    step, merge = TASKS[trial.task].cpu_seconds
+    if trial.method in ("alone", "synchronous"):
+        return trial.steps * step
+    # A merge takes about four steps for each step per bit. After 100 merges, each interval is 1 % longer than the last.
+    possible = trial.steps / trial.nodes / max(4 * trial.steps_per_bit, 1)
+    merges = possible if possible < 100 else 100 * (1 + math.log(possible / 100))
+    return trial.steps * step + merges * trial.nodes * merge

@@ -23,6 +23,7 @@ Batch: TypeAlias = dict[str, Tensor]
 IGNORED: Final = -100
 # Longer texts are cut or left out, and rare tokens share one row, so that a training takes seconds on one core.
 QUESTION_TOKENS, PROBLEM_TOKENS, VOCABULARY = 16, 128, 2048
+WHOLE_PROBLEM_TOKENS: Final = 140
 RARE: Final = 0
 IMAGE_SIDE: Final = 32
 HELD_OUT_CLASSES, HELD_OUT_TEXTS, HELD_OUT_PROBLEMS, UNTRAINED_TEXTS = 3072, 384, 96, 128
@@ -44,10 +45,20 @@ class Job:
         return [parameter for parameter in self.model.parameters() if parameter.requires_grad]
 
 
+def flatten(tensors: Iterable[Tensor]) -> Tensor:
+    return torch.cat([one.detach().ravel() for one in tensors]).float()
+
+
+def measure_distance(job: Job, seed: int, folder: Path | None) -> float:
+    """Return how far the trained parameters are from those that :func:`load_job` gave."""
+    return round(float(torch.dist(flatten(job.trained), flatten(_load_once(job.task, seed, folder).trained))), 3)
+
+
 def load_job(task: Task, seed: int, folder: Path | None) -> Job:
     """Return the task's job, without dropout. The seed decides the weights that aren't pretrained."""
     job = _load_once(task, seed, folder)
-    return replace(job, model=copy.deepcopy(job.model))
+    frozen = {id(one): one for one in job.model.parameters() if not one.requires_grad}  # all copies share them
+    return replace(job, model=copy.deepcopy(job.model, frozen))
 
 
 @functools.lru_cache(maxsize=3)
@@ -58,6 +69,8 @@ def _load_once(task: Task, seed: int, folder: Path | None) -> Job:
     for module in job.model.modules():
         if isinstance(module, torch.nn.Dropout):
             module.p = 0.0
+    for parameter in job.trained if task.is_bf16 else ():
+        parameter.data = parameter.data.bfloat16()
     return replace(job, samples=random.Random(0).sample(job.samples, task.samples)) if task.samples else job
 
 
@@ -68,9 +81,11 @@ def _cut_layers(model: Any, count: int) -> None:
     model.config.num_hidden_layers = len(layers)
 
 
-def _cut_vocabulary(model: Any, texts: Iterable[Sequence[int]]) -> Callable[[Sequence[int]], list[int]]:
-    """Keep the rows of the most frequent tokens in ``texts``. Return the function that renumbers tokens."""
-    frequent = Counter(token for text in texts for token in text).most_common(VOCABULARY)
+def _cut_vocabulary(task: Task, model: Any, texts: Iterable[Sequence[int]]) -> Callable[[Sequence[int]], list[int]]:
+    """Keep the rows of the tokens in ``texts``, or of the most frequent. Return the function that renumbers them."""
+    counts = Counter(token for text in texts for token in text)
+    unused = min(set(range(len(counts) + 1)) - counts.keys())
+    frequent = [*counts.most_common(), (unused, 0)] if task.is_whole else counts.most_common(VOCABULARY)
     kept = [token for token, _ in reversed(frequent)]  # the last of them stands for all rarer ones
     layers = filter(None, (model.get_input_embeddings(), model.get_output_embeddings()))
     for weight in {layer.weight for layer in layers}:
@@ -92,9 +107,9 @@ def _load_classifier(task: Task, folder: Path | None) -> Job:
     intents, tokenizer = sorted({intent for _, intent in train}), AutoTokenizer.from_pretrained(task.model)
     texts = tokenizer([text for text, _ in train + test], truncation=True, max_length=QUESTION_TOKENS)["input_ids"]
     model = AutoModelForSequenceClassification.from_pretrained(
-        task.model, num_labels=len(intents), num_hidden_layers=task.layers
+        task.model, num_labels=len(intents), **({} if task.is_whole else {"num_hidden_layers": task.layers})
     )
-    renumber = _cut_vocabulary(model, texts)
+    renumber = _cut_vocabulary(task, model, texts)
     samples = [
         {"input_ids": renumber(text), "labels": intents.index(intent)}
         for text, (_, intent) in zip(texts, train + test, strict=True)
@@ -108,23 +123,26 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
     tokenizer = AutoTokenizer.from_pretrained(task.model)
+    longest = WHOLE_PROBLEM_TOKENS if task.is_whole else PROBLEM_TOKENS
 
     def encode(rows: Sequence[tuple[str, str]], longest_question: int) -> list[tuple[list[int], list[int]]]:
         questions, cue = tokenizer([question for question, _ in rows])["input_ids"], tokenizer.encode("\nAnswer:")
         answers = tokenizer([f" {answer.replace('_', ' ')}{tokenizer.eos_token}" for _, answer in rows])["input_ids"]
         pairs = zip((question[:longest_question] + cue for question in questions), answers, strict=True)
-        return [(prompt, answer) for prompt, answer in pairs if len(prompt + answer) <= PROBLEM_TOKENS]
+        return [(prompt, answer) for prompt, answer in pairs if len(prompt + answer) <= longest]
 
     intents = _read_intents(folder, HELD_OUT_TEXTS)
     if task.kind == "solve problems":
-        train = encode(data.read_problems(folder, "train"), PROBLEM_TOKENS)
-        test = encode(data.read_problems(folder, "test"), PROBLEM_TOKENS)[:HELD_OUT_PROBLEMS]
+        train = encode(data.read_problems(folder, "train"), longest)
+        test = encode(data.read_problems(folder, "test"), longest)[:HELD_OUT_PROBLEMS]
     else:
         train, test = (encode(rows, QUESTION_TOKENS) for rows in intents)
     questions = [tokenizer.encode(text)[:QUESTION_TOKENS] for text, _ in intents[1][:UNTRAINED_TEXTS]]
     model: Any = AutoModelForCausalLM.from_pretrained(task.model, dtype=torch.float32, use_cache=False)
-    _cut_layers(model, task.layers)
-    renumber = _cut_vocabulary(model, [*(prompt + answer for prompt, answer in train), *questions])
+    if not task.is_whole:
+        _cut_layers(model, task.layers)
+    known = train + test if task.is_whole else train
+    renumber = _cut_vocabulary(task, model, [*(prompt + answer for prompt, answer in known), *questions])
 
     def make_samples(pairs: Iterable[tuple[list[int], list[int]]]) -> list[Sample]:
         return [
@@ -141,7 +159,8 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
         return [{"chosen": a, "rejected": b} for a, b in zip(make_samples(pairs), make_samples(wrong), strict=True)]
 
     if task.is_lora:
-        lora = LoraConfig(r=16, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM")
+        alpha = 32 if task.is_whole else 16
+        lora = LoraConfig(r=16, lora_alpha=alpha, target_modules="all-linear", task_type="CAUSAL_LM")
         model = get_peft_model(model, lora)
     make, collate = (
         (make_preferences, _collate_pairs) if task.kind == "prefer intents" else (make_samples, collate_text)

@@ -16,6 +16,11 @@ def compute_loss(job: Job, batch: Batch) -> Tensor:
     """Return the loss that the task's trainer computes."""
     if job.task.kind == "prefer intents":
         return -functional.logsigmoid(_compute_margins(job.model, batch)).mean()
+    if job.task.is_whole and batch["labels"].ndim == 2:  # the logits of the prompts would only cost time
+        labels = batch["labels"][:, 1:]
+        needed = (labels != IGNORED).any(0).nonzero()[:, 0]
+        logits = job.model(batch["input_ids"], logits_to_keep=needed).logits  # no token attends to the padding after it
+        return functional.cross_entropy(logits.flatten(0, 1).float(), labels[:, needed].flatten())
     loss: Tensor = job.model(**batch).loss
     return loss
 
@@ -41,7 +46,7 @@ def _score(model: Any, batches: Sequence[Batch]) -> tuple[float, float]:
     loss, correct, count = 0.0, 0, 0
     for batch in batches:
         logits, labels = _predict(model, batch)
-        logits, labels = logits[labels != IGNORED], labels[labels != IGNORED]
+        logits, labels = logits[labels != IGNORED].float(), labels[labels != IGNORED]
         loss += float(functional.cross_entropy(logits, labels, reduction="sum"))
         correct += int((logits.argmax(-1) == labels).sum())
         count += len(labels)

@@ -7,9 +7,10 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.finetune.jobs import Job, load_job
+from benchmarks.finetune.jobs import Batch, Job, load_job, measure_distance
 from benchmarks.finetune.losses import compute_loss, evaluate
 from benchmarks.finetune.rows import Result, Trial
+from benchmarks.finetune.signals import Signals
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import MAX_GRADIENT_NORM, Script
 
@@ -25,16 +26,21 @@ class PlainLoop:
         self._order = [index for _ in range(epochs) for index in draw(range(count), count)]
         job.model.train()
 
-    def step(self, numbers: Sequence[int], done: float) -> None:
-        """Make one step on the batches with these ``numbers``, at the schedule's rate after ``done`` steps."""
+    def make_batch(self, number: int) -> Batch:
         job, size = self._job, self._script.task.batch
+        return job.collate([job.samples[index] for index in self._order[number * size : (number + 1) * size]])
+
+    def step(self, numbers: Sequence[int], done: float) -> float:
+        """Train the batches with these ``numbers``, at the schedule's rate after ``done`` steps. Return the loss."""
         self.optimizer.param_groups[0]["lr"] = self._script.rate * self._script.compute_rate_factor(done)
+        self.optimizer.zero_grad()
+        total = 0.0
         for number in numbers:
-            batch = job.collate([job.samples[index] for index in self._order[number * size : (number + 1) * size]])
-            torch.autograd.backward(compute_loss(job, batch) / len(numbers))
+            torch.autograd.backward(loss := compute_loss(self._job, self.make_batch(number)) / len(numbers))
+            total += loss.item()
         torch.nn.utils.clip_grad_norm_(self._trained, MAX_GRADIENT_NORM, foreach=True)
         self.optimizer.step()
-        self.optimizer.zero_grad()
+        return total
 
 
 def train_synchronously(trial: Trial, folder: Path | None) -> Result:
@@ -45,6 +51,9 @@ def train_synchronously(trial: Trial, folder: Path | None) -> Result:
     task, nodes = TASKS[trial.task], trial.nodes
     job, starts = load_job(task, trial.seed, folder), range(0, trial.steps, nodes)
     loop = PlainLoop(Script(task, trial.steps, trial.rate * math.sqrt(nodes), trial.seed), job)
+    signals = Signals(trial.steps)
     for start in starts:
-        loop.step(range(start, min(start + nodes, trial.steps)), start + (nodes - 1) / 2)
-    return Result(*evaluate(job), seconds=len(starts) * task.step_seconds)
+        loss = loop.step(range(start, min(start + nodes, trial.steps)), start + (nodes - 1) / 2)
+        signals.add(start, training_loss=loss)
+    moved = measure_distance(job, trial.seed, folder)
+    return Result(*evaluate(job), seconds=len(starts) * task.step_seconds, moved=moved, signals=signals.average())

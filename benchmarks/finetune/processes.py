@@ -58,7 +58,7 @@ def run_nodes(prepare_node: PrepareNode, trial: Trial, endpoints: Sequence[str],
 
 def compute_digest(job: Job) -> bytes:
     """Return a hash of the trained parameters."""
-    return hashlib.sha256(b"".join(parameter.detach().numpy().tobytes() for parameter in job.trained)).digest()
+    return hashlib.sha256(b"".join(one.detach().float().numpy().tobytes() for one in job.trained)).digest()
 
 
 class _Padding:

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
@@ -17,7 +17,8 @@ class Trial:
     """One training. ``steps`` counts the batches of all nodes together, and 0 ``steps_per_bit`` is a free link.
 
     With the ``timing`` "virtual", a plain loop and the library's engine run on virtual time. With "clock", each node is
-    a process with the task's trainer, whose steps are padded with sleep.
+    a process with the task's trainer, whose steps are padded with sleep. On virtual time, a trial may run ``without``
+    one of the library's rules, or ``like`` one of the ``PRICED_JOBS``.
     """
 
     task: str
@@ -28,6 +29,8 @@ class Trial:
     nodes: int = 1
     steps_per_bit: float = 0.0
     timing: Timing = "virtual"
+    without: str = ""
+    like: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,12 @@ class Result:
         is_one_model: Whether all nodes that stayed ended with the same parameters.
         alarms: How often a node warned of a faulty machine; only counted on virtual time.
         commit: The version of this repository.
+        moved: The distance of the trained parameters from their start.
+        warning: The first message in which a node said that the model may be worse.
+        merges: The commits of a fragment, on average.
+        bits: Their mean bits for each parameter.
+        signals: Possible signs of harm in each tenth of the job; see ``signals.py``.
+        cpu_seconds: What a trial on virtual time has cost.
     """
 
     loss: float
@@ -51,6 +60,12 @@ class Result:
     hardware: str = ""
     commit: str = ""
     alarms: int | None = None
+    moved: float | None = None
+    warning: str = ""
+    merges: float = 0.0
+    bits: float = 0.0
+    signals: Mapping[str, list[float | None]] = field(default_factory=dict)
+    cpu_seconds: float = 0.0
 
 
 Rows: TypeAlias = Mapping[Trial, Result]
@@ -58,7 +73,8 @@ Rows: TypeAlias = Mapping[Trial, Result]
 
 def read_rows(path: Path = ROWS) -> dict[Trial, Result]:
     """Return the finished rows. A later row replaces an earlier one of the same trial."""
-    lines = map(json.loads, path.read_text(encoding="utf-8").splitlines()) if path.exists() else ()
+    text = path.read_text(encoding="utf-8") if path.exists() else ""
+    lines = map(json.loads, text.split("\n")[:-1])  # another process may be writing the last one
     return {
         Trial(**line["trial"]): Result(**line["result"] | {"node_steps": tuple(line["result"]["node_steps"])})
         for line in lines

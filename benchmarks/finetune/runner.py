@@ -1,12 +1,14 @@
 """Runs one trial. One by the clock gets a new process, an S3 server, and a slow link for each node."""
 
 import contextlib
+import gc
 import logging
 import multiprocessing
 import os
 import platform
 import subprocess
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import astuple, replace
@@ -29,14 +31,17 @@ PRELOADED: Final = [__name__, "gradientmail_hf", "gradientmail_lightning", "peft
 
 def run_trial(trial: Trial, folder: Path | None, logs: Path) -> Result:
     """Return the trial's result. The data is in ``folder``, or on the hub. Trainers write their output to ``logs``."""
-    commit = _find_commit()
+    commit, started = _find_commit(), time.process_time()
+    gc.collect()  # the last trial's nodes
+    gc.set_threshold(100_000)  # with the default, collections take a twentieth of the time
     if trial.timing == "clock":
         result = _run_by_clock(trial, folder, logs / ("-".join(map(str, astuple(trial))) + ".log"))
     elif trial.method in ("alone", "synchronous"):
         result = train_synchronously(trial, folder)
     else:
         result = train_virtually(trial, folder)
-    return replace(result, hardware=_describe_hardware(), commit=commit)
+    cpu_seconds = round(time.process_time() - started, 1)
+    return replace(result, hardware=_describe_hardware(), commit=commit, cpu_seconds=cpu_seconds)
 
 
 def _run_by_clock(trial: Trial, folder: Path | None, log: Path) -> Result:

@@ -1,4 +1,4 @@
-"""The fine-tunes that the benchmark measures: pretrained models, cut so that a step takes one core 10 to 100 ms."""
+"""The fine-tunes that the benchmark measures: small pretrained models, whole or cut to a few layers."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,8 +12,11 @@ class Task:
     """So many ``layers`` of a ``model``, trained with ``batch`` samples in a step at the recipes' usual ``rate``.
 
     Attributes:
+        layers: With 0, the model keeps all layers, and every token that occurs.
         samples: If not 0, the job has only so many, and repeats them in epochs.
         confirms: Whether the task was kept out of the choice of the library's rules.
+        is_bf16: Whether weights, gradients and the optimizer's state are in bf16, without a copy in fp32.
+        cpu_seconds: The processor time of a step, and of one node's part in a merge, for estimates.
     """
 
     name: str
@@ -26,6 +29,12 @@ class Task:
     is_lora: bool = False
     samples: int = 0
     confirms: bool = False
+    is_bf16: bool = False
+    cpu_seconds: tuple[float, float] = (0.05, 0.05)
+
+    @property
+    def is_whole(self) -> bool:
+        return not self.layers
 
     @property
     def step_seconds(self) -> float:
@@ -57,5 +66,22 @@ TASKS: Final[Mapping[str, Task]] = {
         Task("dpo", "Pythia, LoRA DPO", "prefer intents", PYTHIA, 6, 2, 2e-4, is_lora=True, confirms=True),
         Task("minilm", "MiniLM, full", "classify intents", MINILM, 1, 8, 1e-4, confirms=True),
         Task("images", "ResNet-18, full", "classify images", "microsoft/resnet-18", 2, 16, 1e-4, confirms=True),
+        # These end near convergence, where a longer step no longer wins by itself.
+        Task("whole-lora", "Pythia, LoRA SFT", "solve problems", PYTHIA, 0, 1, 2e-4,
+             is_lora=True, cpu_seconds=(0.08, 0.05)),
+        Task("whole-long", "BERT-Tiny, full, small batches", "classify intents", BERT, 0, 4, 1e-4,
+             cpu_seconds=(0.027, 0.06)),
+        Task("whole-encoder", "BERT-Tiny, full, 4 epochs", "classify intents", BERT, 0, 32, 5e-4,
+             cpu_seconds=(0.06, 0.06)),
+        Task("whole-causal", "Pythia, full, 3 epochs", "solve problems", PYTHIA, 0, 2, 1e-4,
+             samples=200, cpu_seconds=(0.17, 0.12)),
+        Task("whole-smol", "SmolLM2, LoRA SFT", "write intents", SMOL, 0, 1, 2e-4,
+             is_lora=True, confirms=True, cpu_seconds=(0.9, 0.2)),
+        Task("whole-dpo", "Pythia, LoRA DPO", "prefer intents", PYTHIA, 0, 2, 2e-4,
+             is_lora=True, confirms=True, cpu_seconds=(0.13, 0.05)),
+        Task("whole-minilm", "MiniLM, full", "classify intents", MINILM, 0, 16, 3e-4,
+             confirms=True, cpu_seconds=(0.34, 0.35)),
+        Task("whole-bf16", "Pythia, full, bf16", "write intents", PYTHIA, 0, 4, 2e-4,
+             confirms=True, is_bf16=True, cpu_seconds=(0.17, 0.1)),
     )
-}
+}  # fmt: skip

@@ -8,24 +8,28 @@ import math
 import random
 from collections.abc import Sequence
 from pathlib import Path
+from statistics import fmean
 from typing import Final
 
 import numpy as np
+import torch
 
-from benchmarks.finetune.jobs import Job, load_job
+from benchmarks.finetune.grid import PRICED_JOBS
+from benchmarks.finetune.jobs import Job, flatten, load_job, measure_distance
 from benchmarks.finetune.link import R2
-from benchmarks.finetune.losses import evaluate
+from benchmarks.finetune.losses import compute_loss, evaluate
 from benchmarks.finetune.plain_loop import PlainLoop
 from benchmarks.finetune.processes import compute_digest
 from benchmarks.finetune.rows import Result, Trial
+from benchmarks.finetune.signals import PROBE_EVERY, Signals
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script
 from gradientmail_core import DiLoCo, FactoredGossip
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_optimizers import ModelOptimizers
 from gradientmail_core.adapters.torch_step_scaling import ScaledOptimizers
+from gradientmail_core.algorithms.job_rules import RULES, WITHOUT
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
-from gradientmail_core.events import Event, NodeFaulty, UpdateUnchecked
 from gradientmail_core.mailbox import prices
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.memory import MemoryMailbox
@@ -50,36 +54,66 @@ JOINS_AT, LEAVES_AT, CRASHES_AT = 0.08, 0.14, 0.18
 class TrainedModel(ToyModel):
     """A job's model in the simulated node with this ``number``. ``steps`` counts those that it has made."""
 
-    def __init__(self, trial: Trial, job: Job, number: int) -> None:
+    def __init__(self, trial: Trial, job: Job, number: int, signals: Signals) -> None:
         self.job, self.steps, self._number, self._nodes = job, 0, number, trial.nodes
         self._loop = PlainLoop(Script(job.task, trial.steps, trial.rate, trial.seed), job)
         self._adapter, self._step = TorchModel(job.model), TrainedStep(0, 0, 0)
         self._scaled = ScaledOptimizers(ModelOptimizers(job.model, lambda: [self._loop.optimizer]))
         self.schema, self.frozen_fingerprint = self._adapter.schema, None
-        self.alarms = 0
+        self.signals, self._trained = signals, job.trained
+        self._views: dict[int, list[torch.Tensor]] = {}
+        self._own: list[torch.Tensor] = []
+        self._has_merged = False
 
     def read(self, layout: FragmentLayout, out: FlatArray) -> None:
-        self._adapter.read(layout, out)
+        torch.cat(self._find_views(layout), out=torch.from_numpy(out))
 
     def write(self, layout: FragmentLayout, values: FlatArray) -> None:
-        self._adapter.write(layout, values)
+        views = self._find_views(layout)
+        torch._foreach_copy_(views, torch.tensor(values).split([one.numel() for one in views]))
+        self._has_merged = True
+
+    def _find_views(self, layout: FragmentLayout) -> list[torch.Tensor]:
+        """Return the pieces as flat tensors. With models this small, the adapter's checks cost more than its copies."""
+        if layout.fragment not in self._views:
+            pieces = ((self._adapter.parameter(one.name).data, one.rows) for one in layout.pieces)
+            self._views[layout.fragment] = [(one[slice(*rows)] if rows else one).view(-1) for one, rows in pieces]
+        return self._views[layout.fragment]
 
     def reset_optimizer(self) -> None:
         self._loop.optimizer.state.clear()
-
-    def count_alarm(self, event: Event) -> None:
-        self.alarms += isinstance(event, NodeFaulty | UpdateUnchecked)
 
     def follow_job(self, step: TrainedStep) -> None:
         """Note how far the job is, which decides the next step's learning rate, and how that step is scaled."""
         self._step = step
 
     def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
-        self._scaled.begin_step(self._step.scaling)
-        self._loop.step([step], self._step.position - 1)
+        position, scaling, signals = self._step.position - 1, self._step.scaling, self.signals
+        before = self._probe(step) if self._own and self._has_merged else None
+        self._scaled.begin_step(scaling)
+        loss = self._loop.step([step], position)
         self.rate = self._scaled.find_rate()
         self._scaled.end_step()
         self.steps += 1
+        signals.add(step, training_loss=loss)
+        signals.add(position, rate_factor=scaling.choose_rate_factor(), nodes=scaling.nodes)
+        signals.add(position, merge_gain=None if before is None else before - loss)
+        gradients = (one.grad for one in self._trained if one.grad is not None)
+        signals.note_gradient(position, self._number, lambda: flatten(gradients).numpy())
+        # A probe stays due until a merge arrives between two steps.
+        is_due = (self._own and before is None) or (self.steps + self._number) % PROBE_EVERY == 0
+        self._own, self._has_merged = [one.detach().clone() for one in self._trained] if is_due else [], False
+
+    @torch.no_grad()
+    def _probe(self, step: int) -> float:
+        """Return the loss that a step would have without the merges since this node's last one."""
+        kept = [(one, one.data) for one in (*self._trained, *self.job.model.buffers())]
+        for (one, _), own in zip(kept, [*self._own, *map(torch.clone, self.job.model.buffers())], strict=True):
+            one.data = own
+        loss = compute_loss(self.job, self._loop.make_batch(step)).item()
+        for one, values in kept:
+            one.data = values
+        return loss
 
     def train(self, noise: np.random.Generator) -> None:
         """Train the next step of an equal share that was made by hand."""
@@ -90,7 +124,8 @@ class TrainedModel(ToyModel):
 
 def train_virtually(trial: Trial, folder: Path | None) -> Result:
     """Return the result of the trial's nodes, each behind a link of its own to a store like Cloudflare R2."""
-    models = [TrainedModel(trial, load_job(TASKS[trial.task], trial.seed, folder), one) for one in range(trial.nodes)]
+    task, signals = TASKS[trial.task], Signals(trial.steps)
+    models = [TrainedModel(trial, load_job(task, trial.seed, folder), one, signals) for one in range(trial.nodes)]
     simulate = _simulate_gossip if trial.method == "gossip" else _simulate
     seconds = run_virtually(lambda loop: simulate(loop, trial, models))
     stayed = models[2:] if trial.method == "changing" else models
@@ -99,12 +134,24 @@ def train_virtually(trial: Trial, folder: Path | None) -> Result:
         seconds=round(seconds, 1),
         node_steps=tuple(model.steps for model in models),
         is_one_model=len({compute_digest(model.job) for model in stayed}) == 1,
-        alarms=sum(model.alarms for model in models),
+        alarms=signals.alarms,
+        moved=measure_distance(stayed[0].job, trial.seed, folder),
+        warning=signals.warning,
+        merges=round(len(signals.bits) / _choose_settings(trial).for_model(models[0].schema).fragments, 1),
+        bits=round(fmean(signals.bits.values() or [0.0]), 1),
+        signals=signals.average(),
     )
 
 
+def _describe_real_job(trial: Trial) -> tuple[int, float, prices.Prices]:
+    """Return the trained parameters, the seconds of a step and the prices of the job for which a trial stands."""
+    if priced := PRICED_JOBS.get(trial.like):
+        return priced.parameters, priced.seconds / trial.steps, prices.S3
+    return TASKS[trial.task].parameters, TASKS[trial.task].step_seconds, prices.R2
+
+
 def _describe_link(trial: Trial, parameters: int) -> NetworkConditions:
-    bits_per_second = parameters / trial.steps_per_bit / TASKS[trial.task].step_seconds
+    bits_per_second = parameters / trial.steps_per_bit / _describe_real_job(trial)[1]
     return NetworkConditions(R2.read, bits_per_second / 8, ordered=True, write_latency=R2.write)
 
 
@@ -114,7 +161,7 @@ def _choose_settings(trial: Trial) -> DiLoCo:
         outer = Nesterov(warmup=0, inner_memory=0)
         return DiLoCo.standard(sync_every=_choose_published_interval(trial), outer=outer, compression=None)
     settings = DiLoCo(prefer="speed" if trial.method == "speed" else "quality", compression=None)
-    return settings.for_size(TASKS[trial.task].parameters)
+    return settings.for_size(_describe_real_job(trial)[0])
 
 
 def _choose_published_interval(trial: Trial) -> int:
@@ -123,7 +170,8 @@ def _choose_published_interval(trial: Trial) -> int:
 
 async def _simulate(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedModel]) -> float:
     task, store, settings = TASKS[trial.task], MemoryMailbox("run"), _choose_settings(trial)
-    scale, link = task.parameters / models[0].schema.elements, _describe_link(trial, task.parameters)
+    (parameters, step_seconds, store_prices), signals = _describe_real_job(trial), models[0].signals
+    scale, link = parameters / models[0].schema.elements, _describe_link(trial, parameters)
     samples, first = len(models[0].job.samples), 2 if trial.method == "changing" else trial.nodes
     job = None if trial.method == "diloco" else SharedSteps(trial.steps, math.ceil(samples / task.batch), samples)
 
@@ -132,19 +180,20 @@ async def _simulate(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedMod
         return header + round(scale * (len(body) - header)) if header < len(body) else len(body)
 
     def launch(number: int) -> SimulatedNode:
-        clock, seed = ComputingClock(loop, task.parameters / settings.fragments), 100 * trial.seed + 10 * number
+        clock, seed = ComputingClock(loop, parameters / settings.fragments), 100 * trial.seed + 10 * number
         return SimulatedNode(
             f"node-{number}", SimulatedStore(store, clock, seed, link, count_bytes), settings, clock, seed,
-            trial.steps // trial.nodes, task.step_seconds * random.Random(seed).uniform(1, 1 + SPEED_SPREAD),
-            task.batch, prices=prices.R2, scale=scale, min_nodes=first, model=models[number], job=job,
+            trial.steps // trial.nodes, step_seconds * random.Random(seed).uniform(1, 1 + SPEED_SPREAD),
+            task.batch, prices=store_prices, scale=scale, min_nodes=first, model=models[number], job=job,
             on_job_step=models[number].follow_job, policy=RetryPolicy(deadline=math.inf), records_events=False,
             uploader=PayloadUploader(simulated_size=count_bytes), expects_preemption=False,
-            rest_seconds=task.step_seconds / 4, on_event=models[number].count_alarm,
+            rest_seconds=step_seconds / 4, on_event=signals.note_event, on_snapshot=signals.note_snapshot,
+            on_commit=signals.note_commit, rules=WITHOUT[trial.without] if trial.without else RULES,
         ).launch()  # fmt: skip
 
     nodes = list(map(launch, range(first)))
     if trial.method == "changing":
-        alone_seconds = trial.steps * task.step_seconds
+        alone_seconds = trial.steps * step_seconds
         await asyncio.sleep(JOINS_AT * alone_seconds)
         nodes += map(launch, range(first, trial.nodes))
         await asyncio.sleep((LEAVES_AT - JOINS_AT) * alone_seconds)
@@ -152,7 +201,7 @@ async def _simulate(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedMod
         await asyncio.sleep((CRASHES_AT - LEAVES_AT) * alone_seconds)
         await nodes.pop(0).kill()
     await wait_until_done(nodes)
-    return loop.time()
+    return loop.time() * task.step_seconds / step_seconds  # as one machine's row counts it
 
 
 async def _simulate_gossip(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedModel]) -> float:

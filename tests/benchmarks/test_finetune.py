@@ -6,15 +6,15 @@ from dataclasses import replace
 
 import pytest
 
-from benchmarks.finetune import jobs, tasks
-from benchmarks.finetune.__main__ import main
-from benchmarks.finetune.grid import find_best_rate
+from benchmarks.finetune import jobs, tasks, virtual
+from benchmarks.finetune.__main__ import build_parser, claim_missing, main
+from benchmarks.finetune.grid import find_best_rate, list_cells
 from benchmarks.finetune.link import Direction, throttle
 from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.picture import draw
 from benchmarks.finetune.plain_loop import train_synchronously
 from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
-from benchmarks.finetune.tables import HEADLINE, format_grid, format_summary
+from benchmarks.finetune.tables import HEADLINE, format_ablation, format_grid, format_summary
 from benchmarks.finetune.verdict import judge
 from benchmarks.finetune.virtual import train_virtually
 from tests.tiny_pretrained import save_tiny_model
@@ -80,6 +80,31 @@ def test_finished_rows_are_skipped(tmp_path, capsys):
     assert [line.split(", ")[5] for line in capsys.readouterr().out.splitlines()] == ["nodes 4", "nodes 8"]
 
 
+def test_processes_share_the_trials_and_take_over_abandoned_ones(tmp_path):
+    arguments = [f"--rows={tmp_path / 'rows.jsonl'}", "--task=whole-causal", "--seed=0", "--ablate", "ramp", "trials"]
+    options = build_parser().parse_args(arguments)
+    first, second = claim_missing(options), claim_missing(options)
+    assert [(done := next(first)).without, next(second).without] == ["", "ramp"]
+    append_row(done, Result(1.0, 0.5), options.rows)
+    second.close()
+    assert [trial.without for trial in first] == ["ramp", "trials"]
+
+
+def test_effect_of_a_rule_counts_if_it_exceeds_the_seeds_in_one_direction():
+    losses = {"": (1.0, 1.1), "ramp": (1.05, 1.15), "whitening": (1.2, 1.3), "trials": (0.9, 1.8), "waiting": (2.0,)}
+    rows = {
+        replace(list_cells(ablated=True)[0], seed=seed, without=rule): Result(loss, 0.5)
+        for rule, seeds in losses.items()
+        for seed, loss in enumerate(seeds)
+    }
+    assert [line.split(",")[0] for line in format_ablation(rows).splitlines()[2:]] == [
+        "| *range of the seeds* | 0.100",
+        "| whitening | **+0.200**",
+        "| ramp | +0.050",
+        "| trials | +0.300",
+    ]
+
+
 def test_connections_share_the_bandwidth():
     direction = Direction(1000)
     ends = [direction.reserve(500, now) for now in (10.0, 10.0, 20.0)]
@@ -114,3 +139,7 @@ def test_every_method_lowers_the_loss(tmp_path, monkeypatch):
     assert all(one.loss < before - 0.5 for one in (ours, *others, train_synchronously(trial, tmp_path)))
     assert sum(ours.node_steps) == trial.steps and ours.is_one_model
     assert trial.steps / 2 <= ours.seconds < trial.steps
+    monkeypatch.setattr(virtual, "PROBE_EVERY", 10**9)
+    unprobed = train_virtually(trial, tmp_path)
+    assert (unprobed.loss, unprobed.moved) == (ours.loss, ours.moved)
+    assert ours.signals.keys() - unprobed.signals.keys() == {"merge_gain"}
