@@ -74,7 +74,7 @@ TASKS: Final[Mapping[str, Task]] = {
         Task("whole-encoder", "BERT-Tiny, full, 4 epochs", "classify intents", BERT, 0, 32, 5e-4,
              cpu_seconds=(0.06, 0.06)),
         Task("whole-causal", "Pythia, full, 3 epochs", "solve problems", PYTHIA, 0, 2, 1e-4,
-             samples=200, cpu_seconds=(0.17, 0.12)),
+             samples=200, cpu_seconds=(0.19, 0.15)),
         Task("whole-smol", "SmolLM2, LoRA SFT", "write intents", SMOL, 0, 1, 2e-4,
              is_lora=True, confirms=True, cpu_seconds=(0.9, 0.2)),
         Task("whole-dpo", "Pythia, LoRA DPO", "prefer intents", PYTHIA, 0, 2, 2e-4,

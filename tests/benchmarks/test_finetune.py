@@ -84,7 +84,8 @@ def test_processes_share_the_trials_and_take_over_abandoned_ones(tmp_path):
     arguments = [f"--rows={tmp_path / 'rows.jsonl'}", "--task=whole-causal", "--seed=0", "--ablate", "ramp", "trials"]
     options = build_parser().parse_args(arguments)
     first, second = claim_missing(options), claim_missing(options)
-    assert [(done := next(first)).without, next(second).without] == ["", "ramp"]
+    done = next(first)
+    assert [done.without, next(second).without] == ["", "ramp"]
     append_row(done, Result(1.0, 0.5), options.rows)
     second.close()
     assert [trial.without for trial in first] == ["ramp", "trials"]

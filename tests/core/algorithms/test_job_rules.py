@@ -96,6 +96,7 @@ def test_switching_a_rule_off_changes_the_model(rule):
     job = {
         "few_nodes": {"rate": 0.1},
         "warm_up": {"rate": 0.1},
+        "independent_sum": {"rate": HIGH_RATE},
         "overshoot": {"rate": HIGH_RATE},
         "rounding_noise": {"rate": 0.1, "delta_codec": "INT2"},
         "ramp": {"steps": 60},
