@@ -34,15 +34,10 @@ class Series:
     ablated: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class PricedJob:
-    """A job on Amazon S3. A trial *like* it takes as long with fewer steps, so a budget buys it as much."""
-
-    parameters: int
-    seconds: float = 30 * 3600.0
-
-
-PRICED_JOBS: Final = {"40M on S3": PricedJob(40 * 10**6), "1B on S3": PricedJob(10**9)}
+PRICED_JOBS: Final = {"40M on S3": 40 * 10**6, "1B on S3": 10**9}
+"""The trained parameters of jobs that take one machine 30 hours. A trial *like* one can afford as many merges."""
+PRICED_SECONDS, PRICED_SHARE = 30 * 3600, 0.1
+"""Virtual hours cost processor time, too. So such a trial has this share of the time, and of the prices."""
 SEEDS: Final = (0, 1)
 
 WHOLE_GRID: Final = (

@@ -7,6 +7,7 @@ import asyncio
 import math
 import random
 from collections.abc import Sequence
+from dataclasses import asdict
 from pathlib import Path
 from statistics import fmean
 from typing import Final
@@ -14,7 +15,7 @@ from typing import Final
 import numpy as np
 import torch
 
-from benchmarks.finetune.grid import PRICED_JOBS
+from benchmarks.finetune.grid import PRICED_JOBS, PRICED_SECONDS, PRICED_SHARE
 from benchmarks.finetune.jobs import Job, flatten, load_job, measure_distance
 from benchmarks.finetune.link import R2
 from benchmarks.finetune.losses import compute_loss, evaluate
@@ -145,8 +146,10 @@ def train_virtually(trial: Trial, folder: Path | None) -> Result:
 
 def _describe_real_job(trial: Trial) -> tuple[int, float, prices.Prices]:
     """Return the trained parameters, the seconds of a step and the prices of the job for which a trial stands."""
-    if priced := PRICED_JOBS.get(trial.like):
-        return priced.parameters, priced.seconds / trial.steps, prices.S3
+    if trial.like:
+        fields = asdict(prices.S3)
+        fields.update({name: PRICED_SHARE * price for name, price in fields.items() if isinstance(price, float)})
+        return PRICED_JOBS[trial.like], PRICED_SHARE * PRICED_SECONDS / trial.steps, prices.Prices(**fields)
     return TASKS[trial.task].parameters, TASKS[trial.task].step_seconds, prices.R2
 
 

@@ -17,6 +17,7 @@ from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
 from benchmarks.finetune.tables import HEADLINE, format_ablation, format_grid, format_summary
 from benchmarks.finetune.verdict import judge
 from benchmarks.finetune.virtual import train_virtually
+from gradientmail_core.mailbox.prices import S3
 from tests.tiny_pretrained import save_tiny_model
 
 ALONE = Trial("sft", "alone", 300, 2e-4)
@@ -104,6 +105,12 @@ def test_effect_of_a_rule_counts_if_it_exceeds_the_seeds_in_one_direction():
         "| ramp | +0.050",
         "| trials | +0.300",
     ]
+
+
+def test_priced_cell_can_afford_what_30_hours_on_s3_can():
+    parameters, step_seconds, prices = virtual._describe_real_job(replace(TWO, like="1B on S3"))
+    assert parameters == 10**9
+    assert TWO.steps * step_seconds / prices.cost(9, 9, 1e6) == pytest.approx(30 * 3600 / S3.cost(9, 9, 1e6))
 
 
 def test_connections_share_the_bandwidth():
