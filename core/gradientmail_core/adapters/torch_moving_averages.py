@@ -58,6 +58,7 @@ def _count_common(one: str, other: str) -> int:
 
 
 def probe(tensor: Tensor) -> tuple[float, ...]:
+    """Return a few evenly spaced values."""
     flat = gather(tensor).reshape(-1)
     return tuple(to_host(flat[:: flat.numel() // _PROBED_VALUES + 1]).float().tolist())
 
