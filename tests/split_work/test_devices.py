@@ -1,7 +1,9 @@
 """The same command makes the first machine's steps on any number of processes."""
 
 import pytest
+from torch.utils.data import DataLoader
 
+from gradientmail_core.plugin.torch import describe_loader
 from tests.split_work.devices import Command, read_records, read_samples, read_steps
 
 CASES = {
@@ -86,3 +88,8 @@ def test_script_that_uses_its_number_of_processes_is_refused(command, text, tmp_
 def test_other_estimate_of_the_packed_steps_follows_the_first(tmp_path):
     Command(data="packs", steps=22).run(tmp_path, 1, until=3)
     assert "All 22 steps are merged" in Command(data="packs", steps=20).run(tmp_path, 1)
+
+
+def test_own_sampler_may_have_the_name_of_accelerates():
+    sampler = type("BatchSamplerShard", (list,), {})([[0, 1], [2, 3]])
+    assert str(describe_loader(DataLoader(range(4), batch_sampler=sampler), 2, 2, 1)).startswith("2 batches")

@@ -380,7 +380,8 @@ def _reading_order(epoch: int) -> Iterator[None]:
 
 
 def _unshard_batches(sampler: Any) -> Any:
-    return sampler.batch_sampler if is_a(sampler, "BatchSamplerShard") else sampler
+    """Unwrap Accelerate's sampler. That of ms-swift has the same name, and wraps nothing."""
+    return getattr(sampler, "batch_sampler", sampler) if is_a(sampler, "BatchSamplerShard") else sampler
 
 
 def _unshard(sampler: Any) -> Any:
