@@ -91,6 +91,7 @@ nav:
       - huggingface.md
       - lightning.md
       - mlx.md
+      - accelerate.md
       - loops.md
       - devices.md
   - Guides:

@@ -2,7 +2,7 @@
 
     accelerate launch --num_processes 2 examples/accelerate_loop.py file:///shared/run
 
-Run this command on every machine, with the same directory or bucket. Open the session after ``accelerator.prepare()``.
+Run this command on every machine, with the same directory or bucket.
 """
 
 import sys
@@ -10,25 +10,26 @@ import sys
 import torch
 from accelerate import Accelerator
 
-import gradientmail_core as gm
-
-STEPS, BATCH = 300, 32
+from gradientmail_hf.accelerate import SharedLoop
 
 
 def main(mailbox: str) -> None:
+    torch.manual_seed(0)
     accelerator = Accelerator()
     model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
-    model, optimizer = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=1e-2))
-    with gm.Session(model, mailbox=mailbox, split_work=True) as session:
-        for step in session.split(range(STEPS)):
-            inputs = torch.randn(BATCH, 16, device=accelerator.device)
-            loss = (model(inputs) - inputs.sin().sum(1, keepdim=True)).pow(2).mean()
-            optimizer.zero_grad()
-            accelerator.backward(loss)
-            optimizer.step()
-            session.step(BATCH)  # on every process, with its own number of tokens or samples
-            if step % 100 == 0:
-                accelerator.print(f"step {step}: loss {loss.item():.3f}, {session.rounds_seen} rounds")
+    loader = torch.utils.data.DataLoader(torch.randn(6400, 16), batch_size=32, shuffle=True)
+    model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=1e-2), loader)
+    for _, epoch in (loop := SharedLoop(accelerator, loader, range(3), mailbox=mailbox)):
+        for step, _, inputs in loop.enumerate(loader):
+            for _ in loop.accumulate(model):  # only in this machine's steps
+                loss = (model(inputs) - inputs.sin().sum(1, keepdim=True)).pow(2).mean()
+                accelerator.backward(loss)
+                optimizer.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:  # once in each step of the job
+                step += 1
+                if step % 100 == 0:
+                    accelerator.print(f"epoch {epoch}, step {step}: loss {loss.item():.3f}")
     accelerator.end_training()
 
 

@@ -31,6 +31,7 @@ PACKAGES: Final = (
     "gradientmail_core.session",
     "gradientmail_core.sinks",
     "gradientmail_hf",
+    "gradientmail_hf.accelerate",
     "gradientmail_lightning",
     "gradientmail_mlx",
 )

@@ -5,6 +5,7 @@ The exit code is 1 unless ``gradientmail compare`` finds that both agree, and th
 
 import argparse
 import json
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -41,15 +42,17 @@ def main() -> int:
         inputs.write_models(done.parent)
         inputs.write_data(done.parent, options.data)
         done.touch()
-    measure = _compare_quickly if options.quick else compare
+    if any(case.environment == "diffusers" for case in cases) and not done.with_name("captioned").exists():
+        python = folder / "environments" / "diffusers" / "bin" / "python"
+        subprocess.run([python, Path(__file__).with_name("pipelines.py"), done.parent], check=True)
     for case in cases:
         started = time.monotonic()
         try:
-            row = measure(case, folder)
+            row = (compare if case.is_scored and not options.quick else _compare_quickly)(case, folder)
         except RunFailed as error:
             row = {"error": str(error)}
         print(json.dumps({"name": case.name, **row, "seconds": round(time.monotonic() - started)}), flush=True)
-        has_passed &= row.get("disagrees") == [] and bool(options.quick or row["as_good"])
+        has_passed &= row.get("disagrees") == [] and bool(row.get("as_good", True))
     return 0 if has_passed else 1
 
 

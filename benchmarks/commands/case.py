@@ -21,6 +21,7 @@ class Case:
         edits: Regular expressions and their replacements in the script, for all runs.
         joining: More of them, with our lines for a script without a trainer.
         unjudged: The row of the comparison that can't be judged for this script.
+        is_scored: Whether it has a held-out loss. Otherwise it is only compared.
     """
 
     name: str
@@ -31,6 +32,7 @@ class Case:
     edits: Mapping[str, str] = field(default_factory=dict)
     joining: Mapping[str, str] = field(default_factory=dict)
     unjudged: str = ""
+    is_scored: bool = True
 
     def read_script(self, downloads: Path, *, is_shared: bool) -> str:
         """Return the edited script. Raises :class:`ValueError` if an edit doesn't apply."""

@@ -13,6 +13,7 @@ PYTHON: Final = "3.12"
 """Axolotl needs it, and with one version, the environments share their files."""
 PACKAGES: Final = {
     "trl": "trl==1.16.0 transformers==5.24.0 peft==0.21.2 sentence-transformers==6.3.0 torchvision pillow",
+    "diffusers": "diffusers==0.43.0 transformers==5.24.0 peft==0.21.2 datasets scikit-learn tensorboardX torchvision",
     "llamafactory": "llamafactory==0.9.5",
     "axolotl": "axolotl==0.21.0",
     "swift": "ms-swift==4.6.0 torch==2.14.1",  # it needs torch.jit.script, which 2.16 lacks

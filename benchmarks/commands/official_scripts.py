@@ -1,4 +1,4 @@
-"""The addresses of four projects' example scripts, and their settings for 200 steps on a CPU."""
+"""The addresses of five projects' example scripts, and their settings for 200 steps on a CPU."""
 
 from typing import Final
 
@@ -8,6 +8,7 @@ _HOST: Final = "https://raw.githubusercontent.com/huggingface"
 _TRANSFORMERS: Final = f"{_HOST}/transformers/d6a6c82680cba9c51decdacac6dd6315ea4a766a/examples/pytorch"
 _PEFT: Final = f"{_HOST}/peft/5d602fdbff04c33c1c4de55cda9d4ae1d7cb7e40/examples"
 _SENTENCES: Final = f"{_HOST}/sentence-transformers/cad211983f36ce458e9b3360f3e11b29fc54cbd8/examples"
+_DIFFUSERS: Final = f"{_HOST}/diffusers/58eb52c0803ea9af3abec60841c2a093bdf1f951/examples"
 
 _FILES: Final = "--train_file $inputs/intents/train.json --validation_file $inputs/intents/test.json"
 _TRAINER: Final = (
@@ -18,6 +19,8 @@ _TRL: Final = (
     f"{_TRAINER} --model_name_or_path $inputs/pythia --use_peft --learning_rate 2e-4 --bf16 false "
     "--gradient_checkpointing false"
 )
+_LOOP: Final = "python script.py --checkpointing_steps 25 --seed $seed --output_dir out"
+_INSTANCES: Final = "--instance_data_dir $inputs/captioned/images --instance_prompt digit"
 _METRICS: Final = {"^import evaluate": "import held_out as evaluate"}
 _SEED: Final = {r"\A": "import held_out, transformers\ntransformers.set_seed($seed)\n"}
 _PAUSE: Final = {r"^( +)optimizer\.step\(\)": r"\1held_out.pause()\n\g<0>"}
@@ -43,7 +46,28 @@ def _script(
     return Case(name, "trl", f"python script.py {arguments}", {}, f"{url}.py", edits, joining or {}, unjudged)
 
 
+def _diffusion(path: str, pipeline: str, arguments: str) -> Case:
+    command = (
+        f"{_LOOP} --pretrained_model_name_or_path $inputs/{pipeline} --resolution 8 --train_batch_size 1 "
+        f"--max_train_steps $steps --lr_scheduler cosine --lr_warmup_steps 5 {arguments}"
+    )
+    return Case(path.rpartition("/")[2], "diffusers", command, url=f"{_DIFFUSERS}/{path}.py", is_scored=False)
+
+
 OFFICIAL_SCRIPTS: Final = (
+    _diffusion("dreambooth/train_dreambooth_lora", "sd", f"{_INSTANCES} --gradient_accumulation_steps 2"),
+    _diffusion(
+        "dreambooth/train_dreambooth_lora_flux", "flux", f"{_INSTANCES} --cache_latents --max_sequence_length 8"
+    ),
+    _diffusion("text_to_image/train_text_to_image_lora", "sd", "--train_data_dir $inputs/captioned"),
+    Case(
+        "run_clm_no_trainer",
+        "trl",
+        f"{_LOOP} --model_name_or_path $inputs/pythia --dataset_name $inputs/texts --block_size 32",
+        url=f"{_TRANSFORMERS}/language-modeling/run_clm_no_trainer.py",
+        edits={r"DistributedType\.TPU": "DistributedType.XLA"},  # Accelerate has dropped that name
+        is_scored=False,
+    ),
     _script(
         f"{_TRANSFORMERS}/text-classification/run_classification",
         f"{_TRAINER} {_FILES} --model_name_or_path $inputs/bert --max_seq_length 24 --learning_rate 1e-4",

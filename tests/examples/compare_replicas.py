@@ -2,28 +2,31 @@
 
 import runpy
 import sys
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
 
 from gradientmail_core.session.distributed_session import DistributedSession
+from gradientmail_core.session.node_session import NodeSession
 
-stock_step = DistributedSession.step
+kind = NodeSession if "SharedLoop" in Path(sys.argv[1]).read_text() else DistributedSession
+stock_step = kind.step
 
 
-def step_and_compare(self: DistributedSession, samples: int = 1) -> bool:
-    changed = stock_step(self, samples)
+def step_and_compare(self: DistributedSession | NodeSession, *args: int, **options: bool) -> bool:
+    changed = stock_step(self, *args, **options)
     adapter = self._processes._model
     values = torch.cat([adapter.parameter(tensor.name).detach().flatten() for tensor in adapter.schema.tensors])
     replicas = [torch.empty_like(values) for _ in range(dist.get_world_size())]
     dist.all_gather(replicas, values)
-    assert all(torch.equal(replica, values) for replica in replicas), f"replicas differ at step {self.global_step}"
+    assert all(torch.equal(replica, values) for replica in replicas), f"replicas differ at step {self._steps}"
     if self._steps == 300 and dist.get_rank() == 0:
         print(f"compared {len(replicas)} replicas")
     return changed
 
 
-DistributedSession.step = step_and_compare  # type: ignore[method-assign]  # for this process
+kind.step = step_and_compare  # type: ignore[method-assign]  # for this process
 sys.argv = sys.argv[1:]
 runpy.run_path(sys.argv[0], run_name="__main__")
 if dist.is_initialized():

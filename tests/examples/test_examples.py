@@ -11,14 +11,17 @@ import pytest
 
 from docs.example_pages import TUTORIALS
 from tests.forked_python import ForkedPython
+from tests.launcher.commands import finish, fork
 
 pytestmark = pytest.mark.timeout(300)
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 SEVERAL_PROCESSES = ("accelerate_loop.py", "fabric_loop.py", "torchrun_loop.py")
+UNCHANGED = "accelerate_diffusion.py"
 OTHERS = sorted(
-    {path.name for path in EXAMPLES.glob("*.py")} - {*SEVERAL_PROCESSES, *(f"{name}.py" for name in TUTORIALS)}
+    {path.name for path in EXAMPLES.glob("*.py")}
+    - {UNCHANGED, *SEVERAL_PROCESSES, *(f"{name}.py" for name in TUTORIALS)}
 )
 SLOW = {"hf_grpo.py", "hf_sft_lora", "hf_text", "lightning_gan.py", "lightning_lora.py", "mlx_text"}
 SLOW |= {"plain_loop", "accelerate_loop.py", "fabric_loop.py"}  # torchrun_loop.py stands for these loops
@@ -75,6 +78,13 @@ def test_processes_of_a_loop_are_one_node(name: str, tmp_path: Path) -> None:
     assert "compared 2 replicas" in printed
     heartbeats = tmp_path / "run" / "live" / "heartbeats"
     assert len(list(heartbeats.iterdir())) == 1, "the processes joined as several nodes"
+
+
+@pytest.mark.soak
+def test_unchanged_loop_learns_its_circle_on_two_machines(tmp_path: Path) -> None:
+    program = f"import runpy; runpy.run_path({str(EXAMPLES / UNCHANGED)!r})"
+    for printed in finish(*[fork(tmp_path, program, nodes=2) for _ in range(2)]):
+        assert float(printed.partition("step 800: radius")[2].split()[0]) == pytest.approx(2, abs=0.15)
 
 
 def test_loop_with_a_counter_ends_and_saves_where_one_machine_would(tmp_path: Path) -> None:

@@ -20,9 +20,11 @@ from tests.launcher.commands import START, make_environment
 WITH_EVALUATION = ("best", "own_best", "evaluate_first", "own_evaluation", "stop")
 FEATURES = {"hf": ("own_saves", "own_counter", "resume", "limit", "unfreeze", *WITH_EVALUATION), "mlx": ("own_best",)}
 FEATURES["lightning"] = (*FEATURES["hf"], "average", "swa")
+FEATURES["accelerate"] = ("own_saves", "own_counter", "resume", "unfreeze", "average")
 SCHEDULES = {"mlx": ("constant", "linear", "cosine")}
 SCHEDULES["hf"] = (*SCHEDULES["mlx"], "cycle", "plateau")
 SCHEDULES["lightning"] = (*SCHEDULES["hf"], "by_epoch")
+SCHEDULES["accelerate"] = (*SCHEDULES["mlx"], "cycle")
 CRASH = """
 import itertools, os, torch
 steps = itertools.count()
@@ -95,15 +97,16 @@ def examples(draw):
         """The first is the simplest, and a repeated one is more likely."""
         return draw(st.sampled_from(choices))
 
-    trainer = pick("hf", "hf", "hf", "lightning", "lightning", "mlx")
+    trainer = pick("hf", "hf", "hf", "lightning", "lightning", "mlx", "accelerate")
     is_torch, evaluate = trainer != "mlx", pick(0, EPOCH_STEPS, 5, 7)
     data, ranks = (pick("list", "list", "ragged", "stream"), pick(1, 1, 1, 1, 1, 2)) if is_torch else ("list", 1)
+    data = "ragged" if (trainer, data) == ("accelerate", "stream") else data  # refused, as are other ranks
     features = {name for name in FEATURES[trainer] if pick(False, False, False, True)}
     # The stock trainers don't support these combinations.
     features -= {*WITH_EVALUATION} if not evaluate else set()
     features -= {"swa"} if data == "stream" or "average" in features else set()
     is_opaque = (trainer, data) == ("lightning", "stream")  # the script divides it in its own way
-    late_ranks = pick(0, 0, 0, 3 - ranks) if is_torch and not is_opaque else 0
+    late_ranks = pick(0, 0, 0, 3 - ranks) if trainer in ("hf", "lightning") and not is_opaque else 0
     features -= {"unfreeze"} if max(ranks, late_ranks) > 1 else set()
     script = Script(
         trainer,

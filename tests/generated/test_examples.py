@@ -18,6 +18,22 @@ def test_script_agrees_in_all_rows(example, tmp_path):
     assert example.compare(tmp_path) == ("agreed", [])
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("options", "fleet"),
+    [
+        ({"data": "ragged", "accumulate": 2, "features": ("average", "own_counter", "own_saves")}, Fleet()),
+        ({"ranks": 2, "features": ("resume",)}, Fleet(signal=None)),
+        ({"features": ("unfreeze",), "trainings": 2}, Fleet(signal="SIGTERM", training=1, has_latecomer=True)),
+        ({"features": ("resume",), "has_checkpoint": True}, Fleet(signal="SIGTERM")),
+    ],
+    ids=["hooks", "ranks", "stages", "checkpoint"],
+)
+def test_unchanged_accelerate_loop_agrees(options, fleet, tmp_path):
+    script = Script("accelerate", schedule="linear", evaluate=7, save=10, **options)
+    assert Example(script, fleet).compare(tmp_path) == ("agreed", [])
+
+
 FOUND = {
     "checkpoint from after unfreezing joins the others": Example(
         Script("lightning", evaluate=7, save=6, features=("resume", "unfreeze")), Fleet(signal="SIGTERM", share=0.5)

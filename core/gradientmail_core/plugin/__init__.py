@@ -7,6 +7,7 @@ needs a framework is in ``plugin.torch`` and ``plugin.mlx``.
 from gradientmail_core.adapters.data_loading.batch_source import Ranks
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource, fingerprint
 from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
+from gradientmail_core.adapters.step_counters.epoch_loop import EpochLoop, read_epochs
 from gradientmail_core.adapters.step_counters.missed_steps import MissedSteps, find_last_periods, find_switches
 from gradientmail_core.adapters.step_counters.step_condition import find_conditions
 from gradientmail_core.algorithms.global_batch import BatchPart

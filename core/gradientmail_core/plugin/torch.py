@@ -59,7 +59,12 @@ from gradientmail_core.adapters.torch_checkpoint import (
 from gradientmail_core.adapters.torch_deepspeed import Untyped
 from gradientmail_core.adapters.torch_distributed import TorchProcesses
 from gradientmail_core.adapters.torch_final_weights import FinalWeights
-from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules, describe_lengths
+from gradientmail_core.adapters.torch_lr_schedules import (
+    ScriptSchedules,
+    TrainerSchedules,
+    describe_lengths,
+    find_schedulers,
+)
 from gradientmail_core.adapters.torch_moving_averages import AverageWatch
 from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.errors import RunMismatch

@@ -110,7 +110,8 @@ class DistributedSession(Session):
                     "Average their gradients, for example with DistributedDataParallel."
                 )
         total = self._processes.sum_samples(samples)
-        return self._run_on_leader(lambda session: session.step(total))
+        changed = self._run_on_leader(lambda session: session.step(total))
+        return self._tell_loop() or changed
 
     @contextmanager
     def pause(self) -> Iterator[None]:

@@ -149,6 +149,7 @@ class Session:
     _process_count = 1
     _saved_run: object = None
     _optimizer: Callable[[], object] = staticmethod(lambda: None)
+    _loop: Callable[[], SplitData[Any] | None] = staticmethod(lambda: None)
 
     def __new__(cls, model: object, **options: object) -> Self:
         """A session for this process, or one that all processes of the node share."""
@@ -438,7 +439,10 @@ class Session:
         joined.patterns.check_rank()
         if TERMINATION.is_requested and not (job and job.share.follows):  # a trainer's hooks see the step first
             self.close()
-        return changed
+        return self._tell_loop() or changed
+
+    def _tell_loop(self) -> bool:
+        return self.is_joined and (loop := self._loop()) is not None and loop._note_step()
 
     def run(self, step: Callable[[T], int | None], data: Iterable[T]) -> None:
         """Train on all of ``data``. Joins the run before and closes the session after it, unless it was joined already.
@@ -544,7 +548,7 @@ class Session:
         """
         if not self.is_joined:
             raise SessionClosed("The session is not joined.", "Use this between join() and close().")
-        return SplitData(
+        loop = SplitData(
             lambda work: self._run_on_leader(lambda session: work(session._get_job())),
             data,
             epochs=epochs,
@@ -559,6 +563,8 @@ class Session:
             note_split=lambda is_over: self._run_on_leader(lambda session: session._note_split(is_over=is_over)),
             adapter=getattr(self.model, "mirrored", self.model),
         )
+        self._loop = weakref.ref(loop)
+        return loop
 
     def _run_on_leader(self, work: Callable[["Session"], T]) -> T:
         return work(self)

@@ -56,8 +56,12 @@ class SplitData(Generic[T]):
     ) -> None:
         self._data, self._module, self._adapter = data, find_module(adapter), adapter
         self._evaluator: LoopEvaluator | None = None
-        self._has_ended = False
-        batches = _count_batches(data)
+        self._has_ended = self._has_waited = self._is_last_batch = False
+        self._abort, self._accumulate, self._batches = abort, accumulate, (batches := _count_batches(data))
+        self._updates, self._usual_updates = 0, 1
+        self._averaged: tuple[int, list[int]] | None = None
+        """The position after the last step, and the updates of each moving average by then."""
+        self._index = 0
         epochs = 1 if isinstance(data, range) and steps is None and epochs is None else epochs
         epoch_steps = -(-batches // accumulate) if batches is not None and accumulate > 0 else 0
         steps = _count_steps(epochs, steps, accumulate, epoch_steps if batches is not None else None)
@@ -98,6 +102,11 @@ class SplitData(Generic[T]):
     def position(self) -> int:
         """The steps that all nodes together have trained, including the one in progress; or the one evaluated."""
         return (self._evaluator.shown_step if self._evaluator else None) or self._shared.position
+
+    @property
+    def batch_index(self) -> int:
+        """The place of the current batch in its epoch. ``enumerate`` counts only this machine's batches."""
+        return self._index
 
     @property
     def steps(self) -> int:
@@ -187,7 +196,9 @@ class SplitData(Generic[T]):
             if self._schedules is not None:
                 self._schedules.begin_step(shared.position)
             try:
-                for batch in self._unfinished:
+                first = shared.current_step % (shared.job.epoch_steps or self.steps) * self._accumulate
+                for place, batch in enumerate(self._unfinished):
+                    self._index, self._is_last_batch = first + place, place + 1 == step.count
                     with shared.data.noise:
                         yield cast(T, batch)
             except BaseException:  # the loop was left, and may go on with another training
@@ -199,6 +210,20 @@ class SplitData(Generic[T]):
                 return
         self._end()
 
+    def _note_step(self) -> bool:
+        """After the optimizer's last step, wait for the job's end if the loop may break. Return whether it has waited.
+
+        If another machine has crashed, ``position`` then goes back, and the loop continues.
+        """
+        self._updates += 1
+        is_complete = self._is_last_batch and self._updates == self._usual_updates
+        if not (self._loop.has_break and is_complete and self._shared.position == self.steps):
+            return False
+        self._has_waited = True
+        self._shared.finish_step()
+        self._shared.wait_for_step()
+        return True
+
     def _end(self) -> None:
         shared = self._shared
         if shared.evaluations is not None:
@@ -209,7 +234,17 @@ class SplitData(Generic[T]):
 
     def _begin(self) -> None:
         self._prepare()
-        self._loop = read_loop(sys._getframe(1), self)
+        self._loop = read_loop(sys._getframe(1), self, self._batches or 0)
+        for cache in self._loop.caches[:1]:
+            error = ConfigurationError(
+                f"The index in `{cache}` counts only this machine's batches, so several machines would all use the "
+                "first entries, and none the others.",
+                "Use loader.batch_index, and fill the list in the same order on every machine.",
+            )
+            if self._shared.data.find_progress().has_company:
+                self._abort(error.cause)
+                raise error
+            logger.warning("GradientMail: no other machine can join. %s", error)
         for text in self._loop.warnings:
             logger.warning("GradientMail: %s", text)
         if "torch" in sys.modules:
@@ -223,13 +258,24 @@ class SplitData(Generic[T]):
                     "rates may differ. Step it in on_result of loader.evaluate(...), which all machines share."
                 )
 
+    def _follow_averages(self) -> None:
+        """Repeat the loop's update of a moving average for the steps that other machines have made since the last."""
+        position, averages = self._shared.position, self._loop.averages
+        before, counts = self._averaged or (position, [])
+        for average, count in zip(averages, counts, strict=False):
+            average.update((average.count_updates() - count) * (position - before - 1))
+        self._averaged = position, [one.count_updates() for one in averages]
+
     def _finish_step(self) -> None:
         for _ in self._unfinished or ():
             pass
         self._unfinished = None
         if self._schedules is not None:
             self._schedules.finish_step()
-        self._shared.finish_step()
+        self._follow_averages()
+        if not self._has_waited:
+            self._shared.finish_step()
+        self._has_waited, self._updates, self._usual_updates = False, 0, self._updates or self._usual_updates
         step, evaluator, evaluations = self.position, self._evaluator, self._shared.evaluations
         if evaluator and evaluations and step < self.steps and evaluator.plan.between(step - 1, step):
             evaluations.offer(step, partial(evaluator.evaluate, step), decides=False)

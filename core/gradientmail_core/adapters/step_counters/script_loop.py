@@ -7,8 +7,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 from gradientmail_core.adapters.step_counters.expression import compute
+from gradientmail_core.adapters.step_counters.loop_average import LoopAverage, find_averages
 from gradientmail_core.adapters.step_counters.source import parse_code
 from gradientmail_core.adapters.step_counters.step_condition import ConditionReader, StepCondition
 
@@ -21,17 +23,25 @@ class ScriptLoop:
     warnings: Sequence[str] = ()
     stepped: Sequence[object] = ()
     """The optimizers and schedulers whose ``step`` it seems to call in each step."""
+    caches: Sequence[str] = ()
+    averages: Sequence[LoopAverage] = ()
+    has_break: bool = False
 
     def is_awaited(self, position: int) -> bool:
         """Return whether the loop does something special at ``position``."""
         return any(one.holds(position) for one in self.conditions if not one.alternates)
 
 
-def read_loop(frame: FrameType | None, data: object) -> ScriptLoop:
-    """Return the loop in or around ``frame`` that is asking ``data`` for a batch."""
-    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:  # such as a progress bar
+def find_consumer(frame: FrameType | None) -> FrameType | None:
+    """Return the frame of the loop that reads a generator, also through others, such as a progress bar."""
+    while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
         frame = frame.f_back
-    if frame is None:
+    return frame
+
+
+def read_loop(frame: FrameType | None, data: object, batches: int = 0) -> ScriptLoop:
+    """Return the loop in or around ``frame`` that is asking ``data`` for one of an epoch's ``batches``."""
+    if (frame := find_consumer(frame)) is None:
         return ScriptLoop()
     code, values = frame.f_code, {**frame.f_globals, **frame.f_locals}
     if (tree := parse_code(code)) is None:
@@ -41,7 +51,7 @@ def read_loop(frame: FrameType | None, data: object) -> ScriptLoop:
     loops = [one for one in loops if one.lineno <= frame.f_lineno <= (one.end_lineno or 0)]
     if not loops:
         return ScriptLoop()
-    file, counters = Path(code.co_filename).name, set(_find_counters(loops[-1]))
+    file, counters = Path(code.co_filename).name, set(find_counters(loops[-1]))
     decisive = {one.id: one.lineno for one in _find_deciding_names(loops[0]) if one.id in counters}
     warnings = [_describe_counter(name, f"{file}:{line}") for name, line in decisive.items()]
     for node in ast.walk(tree):
@@ -53,7 +63,25 @@ def read_loop(frame: FrameType | None, data: object) -> ScriptLoop:
                         "this one sees only its share. For a mean loss, divide by the batches that the loop has seen."
                     )
     conditions = list(ConditionReader(code, values, "position").read(loops[-1]))
-    return ScriptLoop(conditions, warnings, list(_find_stepped(loops[-1], values)))
+    stepped, averages = list(_find_stepped(loops[-1], values)), list(find_averages(loops[-1], values))
+    has_break = any(isinstance(one, ast.Break | ast.Return) for one in ast.walk(loops[-1]))
+    return ScriptLoop(conditions, warnings, stepped, find_caches(loops[-1], values, batches), averages, has_break)
+
+
+def find_caches(loop: ast.AST, values: Mapping[str, Any], batches: int) -> list[str]:
+    """Return where the loop uses the index of ``enumerate`` on something that has an entry for all ``batches``."""
+    found = []
+    match loop:
+        case ast.For(target=ast.Tuple(elts=[*_, ast.Name(id=index), _])) if "enumerate(" in ast.unparse(loop.iter):
+            nodes = [one for line in loop.body for one in ast.walk(line) if isinstance(one, ast.Name | ast.Subscript)]
+            written = {ast.unparse(one) for one in nodes if isinstance(one.ctx, ast.Store)}
+            for one in nodes:
+                if isinstance(one, ast.Subscript) and ast.unparse(one.slice) == index:
+                    is_constant = written.isdisjoint([index, ast.unparse(one), ast.unparse(one.value)])
+                    with suppress(Exception):  # it may exist only with some flag
+                        if is_constant and 0 < batches <= len(compute(one.value, values.__getitem__)):
+                            found.append(ast.unparse(one))
+    return found
 
 
 def _find_stepped(loop: ast.For | ast.While, values: Mapping[str, object]) -> Iterator[object]:
@@ -67,7 +95,7 @@ def _find_stepped(loop: ast.For | ast.While, values: Mapping[str, object]) -> It
                 yield vars(stepped).get("scheduler", stepped)  # Accelerate wraps it
 
 
-def _find_counters(loop: ast.For | ast.While) -> Iterator[str]:
+def find_counters(loop: ast.AST) -> Iterator[str]:
     """Yield the variables that grow by one in the loop."""
     for node in ast.walk(loop):
         match node:

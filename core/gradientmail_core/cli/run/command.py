@@ -61,7 +61,8 @@ def share_command(
 
     Write your usual command after `--`, and run the same line on every machine. It works with any command that ends in
     a trainer of Hugging Face, Lightning or mlx-lm, such as `trl sft`, `axolotl train`, `llamafactory-cli train`,
-    `swift sft` and `torchrun`. Your own loop is stopped, with the lines to add. The exit code is that of your command.
+    `swift sft` and `torchrun`, or in an Accelerate loop like those of diffusers. Any other loop is stopped, with the
+    lines to add. The exit code is that of your command.
 
     Example: `gradientmail run s3://my-bucket/run-1 -- python train.py`
 

@@ -15,7 +15,7 @@ import sys
 import weakref
 import zlib
 from collections.abc import Callable
-from importlib.machinery import ModuleSpec
+from importlib.machinery import ModuleSpec, SourceFileLoader
 from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
@@ -90,6 +90,7 @@ class Hooks(ImportHooks):
     def __init__(self) -> None:
         self.shares = True
         """False in the stock run of ``gradientmail compare``."""
+        self._unedited: list[str] = []
         self._guards = contextlib.ExitStack()
         self._may_step = False
         self._sessions: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -131,6 +132,16 @@ class Hooks(ImportHooks):
             return launched.train(stock, *args, **kwargs)
 
         _wrap(owner, name, train)
+
+    def edit_loops(self) -> None:
+        """Give the Accelerate loops that Python loads from now on our lines."""
+
+        def find_module() -> str:
+            return "gradientmail_hf.accelerate" if self.shares else "gradientmail_observer.stock_loop"
+
+        editor = importlib.import_module("gradientmail_loops.loop_editor").LoopEditor(find_module, self._unedited)
+        _wrap(SourceFileLoader, "get_code", editor.get_code)
+        sys.path_hooks.append(editor.find_script)
 
     def _share_lightning(self, module: Any) -> None:
         # Its tuners make steps that they take back. The strategy joins after them.
@@ -226,7 +237,8 @@ class Hooks(ImportHooks):
             parameters = (one for group in optimizer.param_groups for one in group["params"])
             gradients = [one.grad for one in parameters if one.grad is not None]
             if not gradients or any(one.is_sparse or one.any() for one in gradients):
-                _stop_loop(TORCH_LOOP)
+                reasons = "".join(f"\nThis Accelerate loop has another shape: {one}." for one in self._unedited)
+                _stop_loop(TORCH_LOOP + reasons)
 
         if hasattr(module, "register_optimizer_step_pre_hook"):  # since PyTorch 2.0
             self._guards.callback(module.register_optimizer_step_pre_hook(check).remove)
@@ -246,6 +258,8 @@ def install() -> None:
         return
     hooks = Hooks()
     hooks.install()
+    if _splits_work() and sys.hexversion >= 0x030B0000 and importlib.util.find_spec("gradientmail_hf"):
+        hooks.edit_loops()
     if ORDERS in os.environ:
         importlib.import_module("gradientmail_observer").install(hooks, os.environ[ORDERS])
 
@@ -358,7 +372,8 @@ def _stop_loop(lines: str) -> NoReturn:
     missing = "" if importlib.util.find_spec("gradientmail_core") else f"\n{_advise_installing()}"
     _stop(
         "An optimizer began to step, and nothing has joined the run. Only the trainers of Hugging Face, Lightning and "
-        f"mlx-lm join by themselves. Add these lines to your loop, and run the same command again:\n\n{lines}{missing}"
+        "mlx-lm, and the usual Accelerate loops, join by themselves. "
+        f"Add these lines to your loop, and run the same command again:\n\n{lines}{missing}"
     )
 
 

@@ -29,6 +29,9 @@ class Probes:
             "mlx.optimizers.optimizers": self._watch_mlx_optimizers,
             "mlx_lm.tuner.trainer": self._watch_mlx_lm,
             "gradientmail_mlx.training": self._watch_mlx_train,
+            "gradientmail_hf.accelerate": self._watch_accelerate,
+            "gradientmail_observer.stock_loop": self._watch_accelerate,
+            "diffusers.training_utils": lambda module: self._count_calls(module.EMAModel, "step", "average"),
             # Machines are held while the late one starts. If that looked like a hang, it would repeat their steps.
             "gradientmail_core.job.lateness": lambda module: setattr(module, "LEAST_PATIENCE", float("inf")),
             "gradientmail_core.session.session": self._watch_session,
@@ -104,6 +107,36 @@ class Probes:
                 metrics = {name: value for one in results for name, value in one.items()}
                 recorder.note_evaluation(loop.trainer.global_step, metrics, scored)
             return results
+
+    def _watch_accelerate(self, module: Any) -> None:
+        recorder, batch = self._recorder, None
+
+        def backward(stock: Any, loss: Any, **options: Any) -> None:
+            recorder.note_loss(loss)
+            stock(loss, **options)
+
+        @around(module.SharedLoop, "__iter__")
+        def epochs(stock: Any, loop: Any) -> Any:
+            recorder.begin(sys.modules["torch"].nn.ModuleList(loop._accelerator._models), lambda: loop.position)
+            around(loop._accelerator, "backward")(backward)
+            try:
+                yield from stock(loop)
+            finally:  # the script may break
+                if loop.position >= loop.steps or sys.exc_info()[0] is None:
+                    recorder.end(loop.position)
+
+        @around(module.SharedLoop, "enumerate")
+        def batches(stock: Any, loop: Any, loader: Any) -> Any:
+            nonlocal batch
+            for item in stock(loop, loader):
+                batch = item[-1]
+                yield item
+
+        @around(module.SharedLoop, "accumulate")
+        def train(stock: Any, loop: Any, *models: Any) -> Any:
+            for _ in stock(loop, *models):
+                recorder.note_batch(batch, loop.steps)
+                yield
 
     def _watch_torch(self, torch: Any) -> None:
         recorder, is_inside = self._recorder, False

@@ -1,0 +1,74 @@
+"""Edits the loops of a script or a module while Python loads it. No file changes, and no bytecode is cached."""
+
+import ast
+import os
+import re
+import sys
+from collections.abc import Callable
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import spec_from_file_location
+from types import CodeType
+from typing import Final
+
+_JOINS: Final = rb"(?s)(from|import) gradientmail_.*(Session|SharedLoop)"
+
+
+class LoopEditor:
+    """``find_module`` returns where an edited loop gets its class. ``refusals`` say why others weren't edited."""
+
+    def __init__(self, find_module: Callable[[], str], refusals: list[str]) -> None:
+        self._find_module, self._refusals = find_module, refusals
+
+    def get_code(self, stock: Callable[..., object], loader: SourceFileLoader, name: str) -> object:
+        """Stands for the method of Python's loader."""
+        path = os.fspath(loader.path)
+        is_installed = "-packages" in path or path.startswith(os.path.dirname(os.__file__))
+        tree = None if is_installed or loader.name.startswith("gradientmail") else self._edit(path)
+        return stock(loader, name) if tree is None else compile(tree, path, "exec", dont_inherit=True)
+
+    def find_script(self, path: str) -> "EditedScript":
+        """An entry of ``sys.path_hooks``. Python asks these about a script, because it might be an archive."""
+        if not path.endswith(".py") or (tree := self._edit(path)) is None:
+            raise ImportError(path)
+        return EditedScript(path, tree)
+
+    def _edit(self, path: str) -> ast.Module | None:
+        try:
+            with open(path, "rb") as file:
+                source = file.read()
+            if b".accumulate(" not in source or re.search(_JOINS, source):
+                return None
+            tree = ast.parse(source, path)
+        except (OSError, SyntaxError, ValueError):  # Python reports it
+            return None
+        from .loop_shape import OtherShape, edit_loops
+
+        try:
+            diff = edit_loops(tree, self._find_module())
+        except OtherShape as error:
+            self._refusals.append(f"{path}, {error}")
+            return None
+        if diff and os.environ.get("LOCAL_RANK", "0") == "0" and "multiprocessing" not in " ".join(sys.orig_argv):
+            title = f"GradientMail: {path} runs with these edits. The file stays as it is."
+            print(title, *diff, sep="\n", file=sys.stderr, flush=True)
+        return tree if diff else None
+
+
+class EditedScript(SourceFileLoader):
+    """Finds and loads ``__main__``, and undoes what Python does differently for an archive."""
+
+    def __init__(self, path: str, tree: ast.Module) -> None:
+        super().__init__("__main__", path)
+        # With a __spec__, multiprocessing wouldn't import the script in the processes that it spawns.
+        futures = sum(isinstance(one, ast.ImportFrom) and one.module == "__future__" for one in tree.body)
+        reset = ast.parse("__spec__ = __package__ = __cached__ = None").body[0]
+        tree.body.insert(futures + (ast.get_docstring(tree) is not None), reset)
+        self._code = compile(tree, path, "exec", dont_inherit=True)
+
+    def find_spec(self, name: str, target: object = None) -> ModuleSpec | None:
+        return spec_from_file_location(name, self.path, loader=self) if name == self.name else None
+
+    def get_code(self, fullname: str) -> CodeType:
+        if sys.path[:1] == [self.path]:
+            sys.path[:1] = [] if sys.flags.safe_path else [os.path.dirname(os.path.realpath(self.path))]
+        return self._code

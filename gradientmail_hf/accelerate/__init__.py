@@ -1,0 +1,5 @@
+"""Lets several machines share a training loop that uses Accelerate."""
+
+from gradientmail_hf.accelerate.shared_loop import SharedLoop
+
+__all__ = ["SharedLoop"]

@@ -1,0 +1,33 @@
+"""Everything that the loop uses of an ``Accelerator`` beyond its public interface."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from accelerate import Accelerator
+
+from gradientmail_core.plugin import check_internals, do_nothing, replacing
+
+
+class Prepared(NamedTuple):
+    """What ``prepare`` has returned."""
+
+    models: list[Any]
+    optimizers: list[Any]
+    schedulers: list[Any]
+    loaders: list[Any]
+
+
+def list_prepared(accelerator: Accelerator) -> Prepared:
+    """Return the accelerator's own lists. Raises :class:`ConfigurationError` if its version lacks them."""
+    names = ["_models", "_optimizers", "_schedulers", "_dataloaders"]
+    check_internals(accelerator, [*names, "_do_sync"], "accelerate", "1.0 to 1.16")
+    return Prepared(*(getattr(accelerator, name) for name in names))
+
+
+@contextmanager
+def accumulating(accelerator: Accelerator, models: tuple[object, ...], *, is_last: bool) -> Iterator[None]:
+    """Like ``accumulate``, which can't tell the end of a step by counting: an epoch's short one may come anywhere."""
+    accelerator.sync_gradients = is_last
+    with replacing(accelerator, _do_sync=do_nothing), accelerator.accumulate(*models):
+        yield

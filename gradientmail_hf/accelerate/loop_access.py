@@ -1,0 +1,178 @@
+"""Describes an Accelerate loop to its :class:`Training`, and refuses those that can't take part."""
+
+import logging
+from functools import partial
+from typing import Any, Final
+
+import torch
+from accelerate import Accelerator
+from torch import nn
+from torch.utils.data import SequentialSampler
+
+from gradientmail_core import ConfigurationError, plugin
+from gradientmail_core.plugin import torch as torch_plugin
+from gradientmail_hf.accelerate.internals import Prepared, list_prepared
+
+logger = logging.getLogger("gradientmail")
+
+USE_SESSION: Final = "Share this loop with Session and session.split(); see docs/loops.md."
+MAX_SEED: Final = 2**32
+"""Accelerate's ``set_seed`` takes only smaller ones, and PyTorch's own has 64 bits."""
+
+
+class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
+    """What ``accelerator`` has prepared, and its job. For the arguments, see :class:`SharedLoop`."""
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        loader: Any,
+        epochs: range,
+        step: int,
+        steps: int | None,
+        args: object,
+        options: plugin.TrainerOptions,
+    ) -> None:
+        self.prepared = prepared = list_prepared(accelerator)
+        _check_prepared(accelerator, prepared, loader)
+        self._accelerator, self._loader, self._args, self.optimizer = accelerator, loader, args, prepared.optimizers[0]
+        models = [accelerator.unwrap_model(one) for one in prepared.models]
+        models = [one for one in dict.fromkeys(models) if not self._list_held().isdisjoint(one.parameters())]
+        if not models:
+            raise ConfigurationError("The optimizer trains no prepared model.", "Pass it to accelerator.prepare().")
+        super().__init__(models[0] if len(models) == 1 else nn.ModuleList(models), options)
+        accumulate, self.position = accelerator.gradient_accumulation_steps, step
+        self.shape = torch_plugin.describe_loader(loader, len(loader), accumulate, accelerator.num_processes)
+        length = self.shape.epoch_steps
+        total = epochs.stop * length if steps is None else min(steps, epochs.stop * length)
+        self._job = plugin.Job(total, length, torch_plugin.count_dataset(loader))
+        if epochs.step != 1 or epochs.start != step // length or (not step and any(self.count_scheduled())):
+            raise ConfigurationError(
+                f"The loop's counter is at step {step:,}, which doesn't fit its first epoch, {epochs.start}, or its "
+                "scheduler. So the place in the job is unknown.",
+                "Count epochs from 0, and restore the counter with a checkpoint. To continue a shared job, you need no "
+                "checkpoint: start its first command again.",
+            )
+        schedulers = [one.scheduler for one in prepared.schedulers]
+        self.schedules = torch_plugin.TrainerSchedules(lambda: schedulers, self._skip_schedules, step)
+        self.script = plugin.EpochLoop()
+
+    def open_stage(self) -> plugin.NodeProcesses:
+        accelerator, compared = self._accelerator, dict[str, Any]()
+        if self.script.caches and not isinstance(_find_sampler(self._loader), SequentialSampler):
+            compared["seed"] = torch.initial_seed()
+            if torch.initial_seed() >= MAX_SEED:
+                raise ConfigurationError(
+                    f"`{self.script.caches[0]}` was filled in a random order, which differs between machines. Some "
+                    "samples would be trained twice in an epoch, and others not at all.",
+                    "Give the script the same seed on every machine, such as --seed 0.",
+                )
+        adapter = self.adapt(self.module, [self.optimizer.optimizer], lambda: [self.optimizer])
+        adapter.trainer_description = plugin.Description(model=compared)
+        if accelerator.num_processes == 1:
+            return plugin.SingleProcess(adapter)
+        return torch_plugin.TorchProcesses(adapter, accelerator.device, replicas=accelerator.num_processes)
+
+    def count_steps(self) -> tuple[int, int]:
+        return self.position, self._job.steps
+
+    def identify(self) -> plugin.Identity:
+        settings = {"trainer": "Accelerate", "length": f"{self._job.steps} steps"}
+        arguments = getattr(self._args, "__dict__", {})
+        return self.make_identity(settings, arguments, self._loader.dataset, None, self.shape.size)
+
+    def find_newly_trainable(self) -> list[str]:
+        # For gradient checkpointing, scripts also unfreeze embeddings that they don't train.
+        if not (names := super().find_newly_trainable()) or self.adapter is None:
+            return []
+        frozen, held = self.adapter.frozen_parameters, self._list_held()
+        return [name for name in names if name not in frozen or frozen[name] in held]
+
+    def make_job(self) -> plugin.JobLoop:
+        return self
+
+    def skip_to(self, step: int) -> None:
+        self.position = step
+        self.schedules.move_to(step)
+
+    def tell(self, text: str) -> None:
+        if self._accelerator.is_main_process:
+            logger.warning("GradientMail: %s", text)
+
+    def describe(self) -> plugin.JobPlan:
+        shape, ranks = self.shape, torch_plugin.find_ranks(self._accelerator.num_processes)
+        source = torch_plugin.open_loader(
+            self._loader, batches=shape.epoch_batches, accumulate=shape.accumulate, steps=self._job.steps, ranks=ranks
+        )
+        return plugin.JobPlan(self._job, source, (), self.position)
+
+    def adopt(self) -> None:
+        if (first := self.shared.data.shape) is not None and first != self.shape:
+            raise plugin.refuse_step(self.shape, first, "A script computes its schedule and its caches from these.")
+        if len(self.prepared.loaders) > 1:
+            self.evaluator = ScriptEvaluator(self, self)
+
+    def find_unknown(self) -> list[str]:
+        return ["your loop"]
+
+    def share_averages(self, end: torch_plugin.JobEnd | None) -> None:
+        """After the job's last step, give all machines the moving averages of one that joined first."""
+        if end is None or not self.script.averages:
+            return
+        holder, has_ranks = nn.Module(), self._accelerator.num_processes > 1
+        for number, tensor in enumerate(part for one in self.script.averages for part in one.list_trained()):
+            holder.register_buffer(f"average_{number}", tensor.detach())
+        weights = torch_plugin.FinalWeights(holder, [*holder.state_dict()], has_ranks=has_ranks)
+        weights.share(partial(end.exchange, is_expected=True))
+
+    def count_scheduled(self) -> list[int]:
+        """Return the steps that each scheduler has made."""
+        return [one.scheduler.last_epoch for one in self.prepared.schedulers]
+
+    def _skip_schedules(self, start: int, stop: int) -> None:
+        for one in self.prepared.schedulers:
+            rate = self._accelerator.num_processes if one.step_with_optimizer and not one.split_batches else 1
+            for _ in range(rate * (stop - start)):
+                if one.scheduler.last_epoch != getattr(one.scheduler, "total_steps", None):  # OneCycleLR would raise
+                    one.scheduler.step()
+
+    def _list_held(self) -> set[torch.Tensor]:
+        return {one for group in self.optimizer.param_groups for one in group["params"]}
+
+
+class ScriptEvaluator(torch_plugin.TorchEvaluator):
+    """The script evaluates by itself and keeps its metrics, so the machines only agree on the model."""
+
+    plan = plugin.EvaluationPlan()
+    has_told_cost = True  # that message advises evaluate="once", which needs the metrics
+
+    def evaluate(self, step: int, *, decides: bool = True) -> plugin.Outcome:
+        return plugin.Outcome(plugin.Result(step, {}))
+
+    def replay(self, result: plugin.Result, *, has_model: bool) -> bool:
+        return False
+
+
+def _find_sampler(loader: Any) -> object:
+    batches = getattr(loader.batch_sampler, "batch_sampler", loader.batch_sampler)  # inside Accelerate's
+    return getattr(loader if batches is None else batches, "sampler", None)
+
+
+def _check_prepared(accelerator: Accelerator, prepared: Prepared, loader: Any) -> None:
+    kind, accumulate = accelerator.distributed_type.name, accelerator.gradient_accumulation_steps
+    schedulers = torch_plugin.find_schedulers([part for one in prepared.optimizers for part in (one, one.optimizer)])
+    if not (kind == "NO" or kind.startswith("MULTI_")) or getattr(accelerator, "parallelism_config", None):
+        problem = f"shards its model ({kind})"
+    elif len(prepared.optimizers) != 1:
+        problem = f"has {len(prepared.optimizers)} prepared optimizers"
+    elif loader not in prepared.loaders or not torch_plugin.count_dataset(loader) or not len(loader):
+        problem = "reads a stream, or a loader that is empty or isn't prepared"
+    elif len(loader) % accumulate and not accelerator.gradient_state.sync_with_dataloader:
+        problem = "accumulates across the end of an epoch"
+    elif any(torch_plugin.is_a(one, "ReduceLROnPlateau") for one in schedulers):
+        problem = "uses ReduceLROnPlateau"
+    elif {*schedulers} - {one.scheduler for one in prepared.schedulers if one.step_with_optimizer or accumulate == 1}:
+        problem = "has a scheduler that isn't prepared to step with the optimizer"
+    else:
+        return
+    raise ConfigurationError(f"SharedLoop can't share a loop that {problem}.", USE_SESSION)

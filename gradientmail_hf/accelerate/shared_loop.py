@@ -1,0 +1,248 @@
+"""Takes a script's loop through all steps of a job, and lets it train only in those of this machine."""
+
+import copy
+import inspect
+import operator
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial, wraps
+from typing import Any, Final
+
+from accelerate import Accelerator
+
+from gradientmail_core import ConfigurationError, plugin
+from gradientmail_core.plugin.torch import measure_batch
+from gradientmail_hf.accelerate.internals import accumulating
+from gradientmail_hf.accelerate.loop_access import USE_SESSION, LoopAccess
+from gradientmail_hf.accelerate.script_outputs import ScriptOutputs
+from gradientmail_hf.callback import GradientMailCallback
+
+_SKIPPED: Final = "The loop has skipped a batch, or has left accumulate() early."
+_UNSUPPORTED: Final = frozenset({"split_work", "follow_run", "max_batch_size", "remote_checkpoint_every"})
+
+
+class SharedLoop:
+    """Shares a loop over ``epochs`` of a prepared ``loader`` with other machines.
+
+        for global_step, epoch in (loop := SharedLoop(accelerator, loader, range(3), step=global_step)):
+            for global_step, index, batch in loop.enumerate(loader):
+                for _ in loop.accumulate(model):
+                    ...  # the forward and backward pass, and the steps of optimizer and scheduler
+                if accelerator.sync_gradients:
+                    global_step += 1
+
+    * ``step``: the optimizer steps in the checkpoint that the script has loaded.
+    * ``steps``: the job's last step, if the loop breaks there.
+    * ``args``: the script's arguments. Only one machine keeps their ``push_to_hub``, and one on each disk their
+      ``output_dir``.
+    * ``options``: ``mailbox`` and the others of :class:`gradientmail_core.plugin.TrainerOptions` that apply to a shared
+      job, except for remote checkpoints.
+
+    Raises :class:`ConfigurationError` for a loop that can't be shared, and what :meth:`Session.join` raises.
+    """
+
+    def __init__(
+        self,
+        accelerator: Accelerator,
+        loader: Any,
+        epochs: range,
+        *,
+        step: int = 0,
+        steps: int | None = None,
+        args: object = None,
+        **options: Any,
+    ) -> None:
+        if names := sorted(options.keys() & _UNSUPPORTED):
+            raise ConfigurationError(f"SharedLoop doesn't support {plugin.join_names(names)}.", "Leave that out.")
+        given = inspect.signature(GradientMailCallback).bind(**options, split_work=True)
+        given.apply_defaults()
+        run = plugin.TrainerOptions()
+        run.set_options(given.arguments)
+        self._accelerator, self._loader, self._epochs, self._tokens = accelerator, loader, epochs, options.get("tokens")
+        self._job = LoopAccess(accelerator, loader, epochs, step, steps, args, run)
+        self._training, self._name = plugin.Training(run), run.fixed_name or plugin.new_node_name()
+        self._outputs = ScriptOutputs(args, self._name, self._training, self._job.tell)
+        self._batch: object = None
+        self._epoch_end = self._batches_left = self._before = 0
+        self._has_stepped = False
+
+    @property
+    def position(self) -> int:
+        """The steps that all machines together have trained, including the one in progress."""
+        return self._job.position
+
+    @property
+    def steps(self) -> int:
+        """The steps of the whole job."""
+        return self._job.count_steps()[1]
+
+    def __iter__(self) -> Iterator[tuple[int, int]]:
+        """Join the run, and yield the counter and each epoch from where the job is. If it is over, that is the last."""
+        job, length = self._job, self._job.shape.epoch_steps
+        job.script = plugin.read_epochs(inspect.currentframe(), len(self._loader))
+        with self._aborting(), ExitStack() as patches:
+            self._join()
+            for one in job.prepared.loaders:
+                if one is not self._loader:
+                    patches.enter_context(plugin.replacing(one, begin=partial(self._begin_evaluation, one.begin)))
+            first = max(min(self.position, self.steps - 1) // length, self._epochs.start)
+            for epoch in range(first, -(-self.steps // length)):
+                self._epoch_end = min((epoch + 1) * length, self.steps)
+                try:
+                    yield self.position, epoch
+                except GeneratorExit:  # the session closes at the exit, where it can tell a break from an exception
+                    if self._training.node is not None:
+                        job.tell(f"the loop was left at step {self.position:,} of {self.steps:,}, before the result.")
+                    raise
+                if self.position < self._epoch_end:
+                    raise ConfigurationError(
+                        f"The loop has left epoch {epoch} early, at step {self.position:,}.",
+                        "Break only at the job's last step, and give that to SharedLoop as steps=.",
+                    )
+
+    def enumerate(self, loader: Any) -> Iterator[tuple[int, int, Any]]:
+        """Yield the counter, the batch's place in its epoch, and the batch. ``loader`` may skip its first batches.
+
+        A step of another machine comes once, with this machine's latest batch.
+        """
+        job, accelerator = self._job, self._accelerator
+        with self._aborting(), ExitStack() as after_hooks:
+            after_hooks.callback(lambda: job.share_averages(self._training.end))  # also at the closing break
+            if getattr(loader, "dataset", None) is not self._loader.dataset:
+                raise ConfigurationError("The loop reads other data than SharedLoop has got.", USE_SESSION)
+            while self.position < self._epoch_end:
+                self._training.wait_for_step()
+                if not job.shared.has_trained and self._skip_to_job():
+                    continue
+                self._before = self.position
+                if not job.shared.is_behind:
+                    yield from self._train_step()
+                    continue
+                job.shared.position += 1
+                with plugin.replacing(accelerator, log=partial(_log_without_zeros, accelerator.log)):
+                    place = min((self._before % job.shape.epoch_steps + 1) * job.shape.accumulate, len(self._loader))
+                    yield self._before, place - 1, copy.copy(self._batch)
+                if self.position != job.shared.position:
+                    raise ConfigurationError(_SKIPPED, USE_SESSION)
+
+    def accumulate(self, *models: object) -> Iterator[None]:
+        """Stands for ``with accelerator.accumulate(*models)``. The block is left out for another machine's step."""
+        accelerator, job, training = self._accelerator, self._job, self._training
+        with self._aborting():
+            if self._batches_left:
+                has_stepped = yield from self._train_batch(models)
+                self._batches_left -= 1
+                if self._batches_left:
+                    return
+                if has_stepped:
+                    training.step()
+                training.finish_step()
+            self._skip_to_job()
+            # After a crash, steps are made again while the counter stands still. The script mustn't count them.
+            if self.position == self._before:
+                job.optimizer.zero_grad()
+            accelerator.sync_gradients = self.position > self._before
+
+    def _join(self) -> None:
+        job, start = self._job, self.position
+        if job.script.misplaced:
+            raise ConfigurationError(
+                f"accumulate() runs only for this machine's steps, but {job.script.misplaced[0]} needs all.",
+                "Move it behind that block, under `if accelerator.sync_gradients`.",
+            )
+        self._training.join(job, self._name, from_checkpoint=start > 0)
+        job.warn_about_buffers()
+        if self._training.wait_for_step():
+            reached, script = job.shared.position, job.script
+            epochs = range(self._epochs.start, reached // job.shape.epoch_steps)
+            missed = [text for text, epoch in script.epoch_switches if epoch in epochs]
+            missed += [text for text, step in script.step_switches if start <= step <= reached > start]
+            if missed:
+                raise ConfigurationError(
+                    f"The job is at step {reached:,}, so this machine would miss what the loop sets at {missed[0]}.",
+                    "Test that with >=, or start all machines before then.",
+                )
+            for name in script.sums:
+                job.tell(f"`{name}` adds up only this machine's batches, so a mean over the epoch is too low.")
+            self._outputs.assign("the checkpoints")
+        elif start < self.steps:
+            for average in job.script.averages:  # if the run has none, the script would save an untrained one
+                average.update(1)
+        self._skip_to_job()
+
+    def _skip_to_job(self) -> bool:
+        """Move to the job's position, and leave the run at its end. Return whether that was a move."""
+        job, before = self._job, self.position
+        is_over = job.shared.position == self.steps and not self._training.wait_for_step()
+        job.skip_to(job.shared.position)
+        if is_over:
+            self._training.finish(job)
+            self._outputs.assign(f"the result of step {self.steps}")
+        return self.position != before
+
+    def _train_step(self) -> Iterator[tuple[int, int, Any]]:
+        job = self._job
+        if not (step := job.shared.begin_step()).count:
+            return
+        job.position, self._batches_left = job.shared.position, step.count
+        job.schedules.begin_step(job.position)
+        first = job.shared.current_step % job.shape.epoch_steps * job.shape.accumulate
+        for place, batch in enumerate(step.batches):
+            self._batch = copy.copy(batch)  # the script may take it apart
+            yield self._before, first + place, batch
+            if self._batches_left != step.count - place - 1:
+                raise ConfigurationError(_SKIPPED, USE_SESSION)
+
+    def _train_batch(self, models: tuple[object, ...]) -> Generator[None, None, bool]:
+        """Run the script's block, and return whether the optimizer has made a step."""
+        accelerator, job, node, is_last = self._accelerator, self._job, self._training.node, self._batches_left == 1
+        assert node is not None, "it has a batch"
+        node.add_samples(*measure_batch(self._batch, self._tokens))
+        stock_backward, stock_step = accelerator.backward, job.optimizer.step
+        scheduled, steps = job.count_scheduled(), 0
+
+        def backward(loss: Any, **options: object) -> None:
+            node.report_loss(loss.detach())
+            stock_backward(loss, **options)
+
+        def step(*args: object, **options: object) -> None:
+            nonlocal steps
+            steps += 1
+            stock_step(*args, **options)
+
+        with (
+            accumulating(accelerator, models, is_last=is_last),
+            plugin.replacing(accelerator, backward=backward),
+            plugin.replacing(job.optimizer, step=wraps(stock_step)(step)),
+            self._training.step_noise(),
+        ):
+            yield
+        if not is_last or job.optimizer.step_was_skipped:
+            return False
+        if steps != 1 or not (self._has_stepped or all(map(operator.lt, scheduled, job.count_scheduled()))):
+            raise ConfigurationError(
+                "The optimizer and its schedulers must step inside accumulate(), once in each step.", USE_SESSION
+            )
+        self._has_stepped = True
+        return True
+
+    def _begin_evaluation(self, stock: Callable[[], None]) -> None:
+        """Load the model that all machines evaluate, until the next step, unless the script has swapped in its own."""
+        evaluations, evaluator = self._job.shared.evaluations, self._job.evaluator
+        is_between_steps = self._training.node is not None and self._has_stepped and not self._batches_left
+        if evaluations and evaluator and is_between_steps and not evaluations.is_changed:
+            evaluations.offer(self.position, partial(evaluator.evaluate, self.position, decides=True))
+        stock()
+
+    @contextmanager
+    def _aborting(self) -> Iterator[None]:
+        try:
+            yield
+        except (Exception, KeyboardInterrupt, SystemExit) as error:
+            self._training.abort(error)
+            raise
+
+
+def _log_without_zeros(stock: Callable[..., None], values: Mapping[str, object], *args: object, **more: object) -> None:
+    """Scripts log a sum of losses and reset it. In another machine's step, nothing was added."""
+    stock({name: one for name, one in values.items() if not isinstance(one, int | float) or one}, *args, **more)

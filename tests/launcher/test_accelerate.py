@@ -1,0 +1,123 @@
+"""An unchanged Accelerate loop comes out as its stock run does, or is refused."""
+
+import json
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.forked_python import ForkedPython
+from tests.launcher.commands import PIPES, finish, fork, launch
+
+PROGRAM = Path(__file__).with_name("accelerate_program.py")
+
+
+def start(folder, nodes=1, program=PROGRAM, **args):
+    return fork(folder, f"import runpy; runpy.run_path({str(program)!r})", json.dumps(args), nodes=nodes)
+
+
+def read(*processes):
+    return [SimpleNamespace(**json.loads(text)) for text in re.findall("seen: (.*)", "".join(finish(*processes)))]
+
+
+def change(folder, old, new):
+    assert old in PROGRAM.read_text()
+    (path := folder / "changed.py").write_text(PROGRAM.read_text().replace(old, new))
+    return path
+
+
+@pytest.fixture(scope="module")
+def stock():
+    return read(ForkedPython([str(PROGRAM), "{}"], **PIPES))[0]
+
+
+def test_two_machines_see_all_steps_and_train_each_cached_sample_once(stock, tmp_path):
+    first, second = both = read(start(tmp_path, 2), start(tmp_path, 2))
+    assert first.samples and second.samples and sorted(first.samples + second.samples) == sorted(stock.samples)
+    assert first.hooks == second.hooks == stock.hooks
+    assert first.scores == second.scores and len(first.scores) == len(stock.scores)
+    assert first.weights == second.weights == first.saved == second.saved
+    assert [log["loss"] > 0 for one in both for log in one.logs if log] == [True] * len(stock.logs)
+    assert sorted(one.folder == "out" for one in both) == sorted(one.uploads for one in both) == [False, True]
+    (late,) = read(start(tmp_path))
+    assert (late.hooks, late.uploads, late.end, late.scores) == ([], False, stock.end, first.scores[-1:])
+    assert late.weights == first.weights != late.average == first.average == second.average
+
+
+@pytest.mark.soak
+def test_lone_machine_is_the_stock_run(stock, tmp_path):
+    (alone,) = read(start(tmp_path))
+    assert (alone.samples, alone.hooks, alone.logs, alone.uploads) == (stock.samples, stock.hooks, stock.logs, True)
+    assert alone.weights == pytest.approx(stock.weights, abs=1e-6)
+
+
+@pytest.mark.soak
+def test_break_waits_for_the_steps_of_a_crashed_machine(stock, tmp_path):
+    (survivor,) = read(*[start(tmp_path, 2, crash=23, push_to_hub=False) for _ in range(2)])
+    (late,) = read(start(tmp_path, crash=23, push_to_hub=False))
+    assert survivor.hooks == stock.hooks
+    assert (late.samples, late.weights) == ([], survivor.saved)
+
+
+@pytest.mark.soak
+def test_resumed_loop_ends_within_an_epoch(stock, tmp_path):
+    both = read(*[start(tmp_path, 2, resume=13, steps=27) for _ in range(2)])
+    assert sorted(both[0].samples + both[1].samples) == sorted(stock.samples[19 + 6 : 38 + 14])
+    assert all([hook[:3] for hook in one.hooks] == [hook[:3] for hook in stock.hooks[13:27]] for one in both)
+
+
+@pytest.mark.soak
+def test_machine_that_would_miss_a_switch_or_has_another_cache_is_refused(tmp_path):
+    finish(start(tmp_path, resume=20, crash=22, pivot=1))
+    assert "would miss what the loop sets at `epoch == args.pivot`" in finish(start(tmp_path, pivot=1), code=1)[0]
+    assert re.search("Mismatch.*seed", finish(start(tmp_path, resume=20, pivot=1, seed=1), code=1)[0], re.S)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "message"),
+    [
+        ("torch.manual_seed(args.seed)", "", "`cache[step]` was filled in a random order"),
+        ("global_step // 10", "1", "doesn't fit its first epoch"),
+        ("cache =", "own = torch.optim.lr_scheduler.StepLR(optimizer, 1); cache =", "scheduler that isn't prepared"),
+        ("            scheduler.step()", "", "must step inside accumulate()"),
+        ("time.sleep(0.02)", "if global_step == 5: warm = True", "runs only for this machine's steps"),
+        ("global_step >= args.steps", "loss < 0", "changed.py, line 53: this `break` may be taken by one machine"),
+    ],
+)
+def test_loop_that_would_be_wrong_is_stopped(old, new, message, tmp_path):
+    assert message in finish(start(tmp_path, program=change(tmp_path, old, new)), code=1)[0]
+
+
+SCRIPT = '''\
+"""Its docstring."""
+from __future__ import annotations
+import multiprocessing, os, sys
+
+def train(accelerator, step):
+    for epoch in range(2):
+        for batch in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(batch)
+            if accelerator.sync_gradients:
+                step += 1
+
+def report():
+    print("edited" * ("shared_loop" in train.__code__.co_varnames), __doc__, sys.argv[1:], sys.path[0] == os.getcwd())
+
+if __name__ == "__main__":
+    report()
+    child = multiprocessing.get_context("spawn").Process(target=report)
+    child.start(), child.join()
+    raise ValueError
+'''
+
+
+@pytest.mark.parametrize("command", [["train.py"], pytest.param(["-m", "train"], marks=pytest.mark.soak)])
+def test_edited_script_keeps_its_file_lines_and_surroundings(command, tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    (printed,) = finish(launch(tmp_path, "--", "python", *command, "a", PYTHONDONTWRITEBYTECODE=""), code=1)
+    assert printed.count("edited Its docstring. ['a'] True") == 2
+    assert printed.count("@@ line 7 @@\n-for batch in loader:\n+for step, _, batch in shared_loop.enumerate(") == 1
+    assert 'train.py", line 20, in <module>\n    raise ValueError' in printed
+    assert (tmp_path / "train.py").read_text() == SCRIPT and not list(tmp_path.rglob("*.pyc"))
