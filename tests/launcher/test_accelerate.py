@@ -89,6 +89,20 @@ def test_loop_that_would_be_wrong_is_stopped(old, new, message, tmp_path):
     assert message in finish(start(tmp_path, program=change(tmp_path, old, new)), code=1)[0]
 
 
+def test_loop_whose_session_is_in_another_file_runs_as_written(tmp_path):
+    (tmp_path / "loop.py").write_text(SCRIPT.replace("backward(batch)", "backward(batch); session.step()"))
+    program = """
+import sys, accelerate, gradientmail_core, torch
+sys.path.insert(0, ".")
+import loop
+loop.model = torch.nn.Linear(1, 1)
+with gradientmail_core.Session(loop.model, mailbox="run") as loop.session:
+    loop.loader = loop.session.split([torch.ones((), requires_grad=True)] * 3, epochs=2)
+    loop.train(accelerate.Accelerator(cpu=True), 0)
+"""
+    assert "All 6 steps are merged" in finish(fork(tmp_path, program))[0]
+
+
 SCRIPT = '''\
 """Its docstring."""
 from __future__ import annotations

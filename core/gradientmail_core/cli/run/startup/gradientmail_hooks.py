@@ -110,6 +110,7 @@ class Hooks(ImportHooks):
             "datasets.iterable_dataset": _seed_stream_shuffle,
             "transformers.utils.chat_template_utils": self._keep_first_day,
             "torch.utils.data.dataset": _seed_random_split,
+            "gradientmail_hf.accelerate": self._yield_to_session,
             "axolotl.utils.trainer": _seed_step_estimate,
             "gradientmail_core.session.session": self._prepare_session,
             "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
@@ -142,6 +143,16 @@ class Hooks(ImportHooks):
         editor = importlib.import_module("gradientmail_loops.loop_editor").LoopEditor(find_module, self._unedited)
         _wrap(SourceFileLoader, "get_code", editor.get_code)
         sys.path_hooks.append(editor.find_script)
+
+    def _yield_to_session(self, module: Any) -> None:
+        """If another file of the script has joined with a ``Session``, an edited loop runs as it was written."""
+
+        def create(kind: Any, *args: object, **kwargs: object) -> object:
+            if self._is_joined() and "mailbox" not in kwargs:
+                return importlib.import_module("gradientmail_observer.stock_loop").SharedLoop(*args, **kwargs)
+            return object.__new__(kind)
+
+        module.SharedLoop.__new__ = staticmethod(create)
 
     def _share_lightning(self, module: Any) -> None:
         # Its tuners make steps that they take back. The strategy joins after them.

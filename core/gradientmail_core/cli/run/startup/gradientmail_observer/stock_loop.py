@@ -9,7 +9,9 @@ from typing import Any
 class SharedLoop:
     """Only counts the steps, for the probes."""
 
-    def __init__(self, accelerator: Any, loader: Any, epochs: range, step: int, steps: int = 0, **_: object) -> None:
+    def __init__(
+        self, accelerator: Any, loader: Any, epochs: range, step: int = 0, steps: int = 0, **_: object
+    ) -> None:
         self._accelerator, self._epochs, self.steps = accelerator, epochs, steps
         self.position = self._counter = step
 
