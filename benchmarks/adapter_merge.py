@@ -51,7 +51,7 @@ def train(folder: str, steps: int, step_seconds: float, seed: int) -> dict[str, 
         session = Session(
             model, mailbox=folder, algorithm=settings, split_work=True, min_nodes=2, callbacks=[events.append]
         )
-    copying, readings, script_seconds, merge_seconds = [], [], 0.0, 0.0
+    copying, readings, script_seconds, merge_seconds = [], list[tuple[float, ...]](), 0.0, 0.0
     with session:
         for _ in session.split(range(steps), epochs=1):
             started, merges = time.thread_time(), sum(isinstance(one, FragmentAligned) for one in events)

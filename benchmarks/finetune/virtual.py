@@ -71,7 +71,7 @@ class TrainedModel(ToyModel):
 
     def write(self, layout: FragmentLayout, values: FlatArray) -> None:
         views = self._find_views(layout)
-        torch._foreach_copy_(views, torch.tensor(values).split([one.numel() for one in views]))
+        torch._foreach_copy_(views, torch.tensor(values).split_with_sizes([one.numel() for one in views]))
         self._has_merged = True
 
     def _find_views(self, layout: FragmentLayout) -> list[torch.Tensor]:

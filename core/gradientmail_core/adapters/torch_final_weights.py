@@ -69,5 +69,5 @@ class FinalWeights:
 
 def _split(weights: Weights, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     names = dict.fromkeys(weights[0])
-    parts = torch.from_numpy(weights[1]).split([tensors[name].numel() for name in names])
+    parts = torch.from_numpy(weights[1]).split_with_sizes([tensors[name].numel() for name in names])
     return {name: part.view(tensors[name].shape) for name, part in zip(names, parts, strict=True)}
