@@ -210,8 +210,8 @@ class TrainerJob(JobLoop):
 
     def watch_end(self) -> Callable[[], None]:
         """See :meth:`TorchAccess.watch_end`. A best model stays as it was scored, unless a hook may replace it."""
-        args, has_hooks = self._trainer.args, has_end_hooks(self._trainer)
-        end = self._training.end if has_hooks or not args.load_best_model_at_end else None
+        args, has_hooks, end = self._trainer.args, has_end_hooks(self._trainer), self._training.take_end()
+        end = end if has_hooks or not args.load_best_model_at_end else None
         return self._access.watch_end(end, args.world_size, has_hooks=has_hooks)
 
     def show_stop(self) -> None:

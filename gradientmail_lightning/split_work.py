@@ -275,7 +275,7 @@ class TrainerJob(JobLoop):
         has_average = any(is_a(one, "WeightAveraging") for one in hooked) or (
             self.shared.stop_step is None and any(is_a(one, "StochasticWeightAveraging") for one in hooked)
         )
-        end, processes = self._training.end, self._trainer.world_size
+        end, processes = self._training.take_end(), self._trainer.world_size
         return self._access.watch_end(end, processes, has_hooks=bool(hooked), has_average=has_average)
 
     def _read_batches(self) -> Iterator[object]:

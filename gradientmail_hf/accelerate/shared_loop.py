@@ -107,7 +107,7 @@ class SharedLoop:
         """
         job, accelerator = self._job, self._accelerator
         with self._aborting(), ExitStack() as after_hooks:
-            after_hooks.callback(lambda: job.share_averages(self._training.end))  # also at the closing break
+            after_hooks.callback(lambda: job.share_averages(self._training.take_end()))  # also at the closing break
             if getattr(loader, "dataset", None) is not self._loader.dataset:
                 raise ConfigurationError("The loop reads other data than SharedLoop has got.", USE_SESSION)
             while self.position < self._epoch_end:

@@ -99,14 +99,16 @@ def examples(draw):
 
     trainer = pick("hf", "hf", "hf", "lightning", "lightning", "mlx", "accelerate")
     is_torch, evaluate = trainer != "mlx", pick(0, EPOCH_STEPS, 5, 7)
-    data, ranks = (pick("list", "list", "ragged", "stream"), pick(1, 1, 1, 1, 1, 2)) if is_torch else ("list", 1)
+    # All trainers make the same draws, so that shrinking can exchange them.
+    data, ranks = pick("list", "list", "ragged", "stream"), pick(1, 1, 1, 1, 1, 2)
+    data, ranks = (data, ranks) if is_torch else ("list", 1)
     data = "ragged" if (trainer, data) == ("accelerate", "stream") else data  # refused, as are other ranks
-    features = {name for name in FEATURES[trainer] if pick(False, False, False, True)}
+    features = {name for name in FEATURES["lightning"] if pick(False, False, False, True)} & {*FEATURES[trainer]}
     # The stock trainers don't support these combinations.
     features -= {*WITH_EVALUATION} if not evaluate else set()
     features -= {"swa"} if data == "stream" or "average" in features else set()
     is_opaque = (trainer, data) == ("lightning", "stream")  # the script divides it in its own way
-    late_ranks = pick(0, 0, 0, 3 - ranks) if trainer in ("hf", "lightning") and not is_opaque else 0
+    late_ranks = pick(0, 0, 0, 3 - ranks) * (trainer in ("hf", "lightning") and not is_opaque)
     features -= {"unfreeze"} if max(ranks, late_ranks) > 1 else set()
     script = Script(
         trainer,
@@ -122,8 +124,8 @@ def examples(draw):
         ranks=ranks,
         late_ranks=late_ranks,
         # A stock run on two processes pads its epochs with samples that one process doesn't repeat.
-        drop_last=is_torch and (pick(False, True) or late_ranks == 1),
-        dated=is_torch and pick(False, False, True),
+        drop_last=(pick(False, True) or late_ranks == 1) and is_torch,
+        dated=pick(False, False, True) and is_torch,
     )
     signal = pick("SIGTERM", None, "SIGKILL")
     fleet = Fleet(pick(False, True), signal, not signal or pick(True, False), pick(0.4, 0.2, 0.5))

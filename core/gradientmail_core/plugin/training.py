@@ -55,8 +55,7 @@ class Training:
         self._resumed_at: int | None = None
         self._has_hooks, self._is_late, self._steps = False, False, 0
         self._elders, self._first_step = set[str](), 0
-        self.end: JobEnd | None = None
-        """After :meth:`leave`, the end of the job, if that is finished."""
+        self._end: JobEnd | None = None
 
     def join(
         self,
@@ -73,7 +72,7 @@ class Training:
         ``stage`` and ``saved``, the session's state, come from a checkpoint. Each training has its own run in the
         mailbox. Raises what :meth:`Session.join` raises.
         """
-        self._trainer, self._name, self.end, is_job = trainer, name, None, self._options.split_work
+        self._trainer, self._name, self._end, is_job = trainer, name, None, self._options.split_work
         weights, (step, _) = trainer.sample_weights(), trainer.count_steps()
         notice = self._stages.choose(
             stage, trainer.module, weights, step, from_checkpoint=from_checkpoint, is_job=is_job, recipe=recipe
@@ -326,6 +325,11 @@ class Training:
                 self.node.close(within=within)
         self._forget_run()
 
+    def take_end(self) -> JobEnd | None:
+        """After :meth:`leave`, return the end of a finished job. It refers to the trainer, so it isn't kept."""
+        end, self._end = self._end, None
+        return end
+
     def _end_job(self, trainer: TrainerAccess, node: NodeSession, job: JobLoop) -> None:
         def close(session: Session) -> tuple[str, bool] | None:
             own = session._get_job()
@@ -334,7 +338,7 @@ class Training:
             return (own.name_end(), bool(self._elders & {*others, *own.finishers})) if own.finishers else None
 
         if (end := node.run_on_leader(close)) is not None:
-            self.end = JobEnd(*end, job.shared.has_trained, self._options, trainer.tell)
+            self._end = JobEnd(*end, job.shared.has_trained, self._options, trainer.tell)
 
     def finish(self, trainer: TrainerAccess) -> None:
         """Leave, and remember the result for later trainings of this process."""

@@ -149,7 +149,8 @@ class Hooks(ImportHooks):
 
         def create(kind: Any, *args: object, **kwargs: object) -> object:
             if self._is_joined() and "mailbox" not in kwargs:
-                return importlib.import_module("gradientmail_observer.stock_loop").SharedLoop(*args, **kwargs)
+                stock = importlib.import_module("gradientmail_core.cli.run.startup.gradientmail_observer.stock_loop")
+                return stock.SharedLoop(*args, **kwargs)
             return object.__new__(kind)
 
         module.SharedLoop.__new__ = staticmethod(create)
