@@ -31,7 +31,7 @@ async def test_slow_nodes_merge_each_last_round_once(place: Place, monkeypatch: 
 
     async def compute_slowly(clock: VirtualClock, work: Callable[[], object]) -> object:
         async with threads[clock]:
-            await clock.sleep(TIMEOUTS.lease / 3 if "_merge" in repr(work) else 0.0)
+            await clock.sleep(TIMEOUTS.lease / 3 if "._merge." in repr(work) else 0.0)
             return work()
 
     monkeypatch.setattr(VirtualClock, "compute", compute_slowly)
