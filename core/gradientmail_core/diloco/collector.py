@@ -348,6 +348,7 @@ class SnapshotRequests:
         for task in self._tasks.values():
             task.cancel()
             task.add_done_callback(consume_exception)
+        self._tasks.clear()  # the result of a cancelled one would cancel the round's own task
 
 
 def choose_requests(missing: Collection[str], listed: Collection[str]) -> tuple[list[str], bool]:

@@ -45,6 +45,23 @@ async def test_slow_nodes_merge_each_last_round_once(place: Place, monkeypatch: 
     assert all((a.model.values[name] == values).all() for name, values in b.model.values.items())
 
 
+async def test_queued_round_asks_again_for_a_snapshot_that_took_too_long(place, monkeypatch):
+    threads = defaultdict(asyncio.Lock)
+
+    async def compute_slowly(clock, work):
+        name = getattr(work, "func", work).__qualname__
+        async with threads[clock]:
+            await clock.sleep(TIMEOUTS.lease / 3 * ("._merge." in name or name == "encode_snapshot"))
+            return work()
+
+    monkeypatch.setattr(VirtualClock, "compute", compute_slowly)
+    monkeypatch.setattr(merge_queue, "MAX_MERGING_ELEMENTS", 1)
+    settings = replace(SETTINGS, sync_every=80, fragments=8, in_flight=8, quorum_size=2)
+    a, b = (place.launch(name, settings=settings, steps=35, min_nodes=2) for name in "ab")
+    await asyncio.wait_for(asyncio.gather(a.task, b.task), 300)
+    assert {one.fragment for one in place.events(RoundCommitted) if "a" in one.participants} == {*range(8)}
+
+
 def test_merge_time_is_shared_by_the_fragments_and_ignores_accidents():
     small, large = (FragmentLayout(index, (Piece("w", (size,), 0),)) for index, size in enumerate((100, 300)))
     queue = MergeQueue([small, large])
