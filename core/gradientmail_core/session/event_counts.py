@@ -43,6 +43,8 @@ class SessionStatistics:
         """Tokens of other nodes in the merges, summed over the fragments."""
         self.stall_seconds = 0.0
         """Time that training has waited for other nodes."""
+        self.joined_at = 0
+        """The steps of a shared job that the run had merged when this node joined."""
         self.learning_rate: float | None = None
         """That of this node's last step in a shared job, with its scaling."""
         self._others_training = 0
@@ -60,6 +62,7 @@ class SessionStatistics:
             case GossipRoundFinished():
                 self._count_merge(len(event.partners) + 1, event.others_training)
             case RunJoined():
+                self.joined_at = event.job_step
                 self.other_nodes.update(dict.fromkeys(event.live_nodes))
             case RunResumed():
                 self.has_resumed = True

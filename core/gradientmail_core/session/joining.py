@@ -18,7 +18,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, parse_live_key
-from gradientmail_core.session.environment_variables import read_switch
+from gradientmail_core.session.environment_variables import LAUNCHED, read_switch
 from gradientmail_core.session.pattern_requests import SessionPatterns
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.stages.arrival import Arrival
@@ -62,8 +62,10 @@ def join_run(
     learner = engine.start_training(model, waiting.loop, waiting.wake)
     getattr(model, "note_joined", bool)()
     resuming.start_saving()
-    if engine.rounds_seen and not earlier.is_training and not parts.statistics.has_resumed:
-        waiting.run(_report_old_run(host, earlier, learner.state.global_step))
+    # Under the launcher, another training gets a run of its own, so an old job is no mistake.
+    is_meant = parts.statistics.has_resumed or (host.splits_work and LAUNCHED in os.environ)
+    if engine.rounds_seen and not earlier.is_training and not is_meant:
+        waiting.run(_report_old_run(host, earlier, parts.statistics.joined_at or learner.state.global_step))
     return Joined(learner, waiting, SessionPatterns(host, engine, waiting.loop, pause_and_wait), first_processes)
 
 

@@ -153,8 +153,11 @@ class Reporter(Sink):
         others = [name for name in dict.fromkeys((*event.live_nodes, *self._joining)) if name != event.node]
         self._announced.update(others)
         text = f"joined the run{f' at {event.url}' if event.url else ''} as node {event.node}"
+        if event.job_step:  # the job may have begun at a checkpoint, and may be finished
+            company = f", together with {join_names(others)}" if others else ". No other node is training now"
+            return f"{text}{company}. Steps merged in this run so far: {event.job_step:,}"
         if others:
-            position = f". The run is at step {event.job_step or event.step:,}" if event.step else ""
+            position = f". The run is at step {event.step:,}" if event.step else ""
             return f"{text}, together with {join_names(others)}{position}"
         alone = "No other node is training now" if event.step else "Nobody else has joined yet"
         return f"{text}. {alone}. Start the same script on another machine with the same mailbox"

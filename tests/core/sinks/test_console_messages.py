@@ -169,3 +169,9 @@ def test_attack_is_reported_once(lines: Callable[..., list[str]]) -> None:
 def test_long_run_has_one_first_merge(lines: Callable[..., list[str]], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(console_messages, "REPEAT_SECONDS", 0.0)
     assert len(lines(MERGED, MERGED)) == 1
+
+
+def test_late_node_of_a_job_counts_merged_steps_and_asks_for_no_machine(caplog):
+    with caplog.at_level("INFO", "gradientmail"):
+        Reporter().write(RunJoined("run", "a", 65, 9, (), "s3://bucket/run", 101))
+    assert caplog.text.endswith("No other node is training now. Steps merged in this run so far: 101.\n")
