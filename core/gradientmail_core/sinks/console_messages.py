@@ -44,7 +44,7 @@ from gradientmail_core.sinks.base import Sink
 REPEAT_SECONDS = 600.0
 MAX_NODES_ANNOUNCED = 5
 LEAST_REPORTED_BYTES = 10**9
-"""Less traffic with a store of one's own is of no interest."""
+"""With a free store, the expected traffic is printed only from 1 GB on."""
 
 REMEDIES: Final = {
     "corrupt": "Check the memory and the disk of that machine",

@@ -1,4 +1,4 @@
-"""Reads an Accelerate loop for what depends on its earlier steps, or on the order of its batches."""
+"""Finds the caches, moving averages, sums and tests of the step in an Accelerate loop's source."""
 
 import ast
 from collections.abc import Container, Iterator, Mapping, Sequence
