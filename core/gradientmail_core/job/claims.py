@@ -1,10 +1,12 @@
 """Claims steps of a shared job for this node, also those of nodes that are gone or stalled."""
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
 
+from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.job import claim_sizes
@@ -12,7 +14,7 @@ from gradientmail_core.job.assignment_log import AssignmentLog
 from gradientmail_core.job.blocks import Blocks
 from gradientmail_core.job.capacity import Capacity
 from gradientmail_core.job.other_holders import Merges, OtherHolders, Process
-from gradientmail_core.job.step_times import StepTimes
+from gradientmail_core.job.step_times import SLOWDOWN_FACTOR, StepTimes
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.job_records import Assignment, Holder, Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
@@ -52,6 +54,7 @@ class JobClaims:
         self._claiming: asyncio.Task[None] | None = None
         self._reserve = NO_STEPS
         self.taken = self.trained = 0
+        self._checked_at: float | None = None
         self.is_like_adam = True
         self._has_run_out = self.is_asking = False
 
@@ -153,7 +156,18 @@ class JobClaims:
         idle = len(assignment.free) + sum(len(one.steps) for one in gone) + len(active) - len(training)
         share, others = claim_sizes.compute_share(own, training), claim_sizes.count_untrained(idle, training)
         trained_since = self.times.count_steps_since_assignment() * (1 / share - 1)
+        if self._checked_at == self.times.stepped_at:
+            trained_since = min(trained_since, others - idle)
         return own.untrained + round(max(others - trained_since, 0.0)), share
+
+    async def check_progress(self) -> None:
+        """After a step in which the others may have got far, read how far. They may have paused for just as long."""
+        others = (one for one in self.assignment.holders if one.process != self._process and not one.is_resting)
+        seconds, patience = self.times.usual, claim_sizes.FIRST_CLAIM_SECONDS
+        if seconds > patience and any(0 < SLOWDOWN_FACTOR * one.step_seconds < seconds for one in others):
+            with contextlib.suppress(DeadlineExceeded):
+                await self._host.clock.within(patience, self.refresh(PAID.floor))
+                self._checked_at = self.times.stepped_at
 
     @property
     def _needs_steps(self) -> bool:

@@ -225,6 +225,7 @@ class JobShare:
         self._last_step, self.upcoming = next(iter(self.upcoming), -2), self.upcoming[1:]
         self._trainers_turn = self.position
         self._claims.finish_step(seconds)
+        await self._claims.check_progress()
         self.should_publish = self._needs_merge()
         self._estimate = self._estimate_position()
 

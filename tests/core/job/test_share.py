@@ -41,3 +41,16 @@ async def test_job_ends_although_merges_overwrite_steps(loop):
     await wait_until_done([cluster.start("a", 0.05), cluster.start("b", 0.05)])
 
     assert set(cluster.steps) == set(range(200))
+
+
+async def test_position_stays_while_all_nodes_pause(loop):
+    cluster = Cluster(loop, 200)
+    first = cluster.start("a", 0.1)
+    await asyncio.sleep(2)
+    first.step_seconds = 9.0
+    second = cluster.start("b", 8.0)
+    await asyncio.sleep(5)
+    first.step_seconds = second.step_seconds = 0.1
+    await wait_until_done([first, second])
+
+    assert max(step.position - count for count, (_, step) in enumerate(cluster.trained, 1)) <= 15
