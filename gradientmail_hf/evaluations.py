@@ -38,7 +38,7 @@ class TrainerEvaluator(TorchEvaluator):
     def offer(self, shared: plugin.SharedEvaluations, evaluate: Callable[[], Any], *, is_start: bool) -> object:
         """The trainer wants to ``evaluate``. Return the metrics, or None if they come later."""
         trainer, step, returned = self._trainer, 0 if is_start else self._trainer.state.global_step, [None]
-        if is_start and self._is_resumed and shared.is_alone:
+        if is_start and self._is_resumed and (shared.is_alone or shared.begins_after(trainer.state.global_step)):
             return evaluate()
         if is_start and trainer.state.global_step:
             return None

@@ -67,6 +67,10 @@ class SharedEvaluations:
         """Whether a node has begun an evaluation, and not finished it."""
         return self._ask(lambda job: bool(job.evaluations.decisions.open_claims))
 
+    def begins_after(self, step: int) -> bool:
+        """Return whether the run's evaluations follow ``step``, as when the job began with a checkpoint of it."""
+        return self._ask(lambda job: job.share.evaluated_before == step)
+
     def is_pending(self, step: int) -> bool:
         """Return whether the script is still to get a result for a step up to this one."""
         return self._ask(lambda job: job.evaluations.is_pending(step))
