@@ -107,3 +107,10 @@ def test_only_a_resumed_epoch_may_lack_its_short_batch(first, verdict):
         for batch, samples in zip(record.find("batch"), (rest, [1, 2], [3, 4], [5]), strict=True):
             batch.samples = samples
     assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]
+
+
+def test_earlier_checkpoint_may_only_get_the_weights_scored_at_its_step(late):
+    late.files["step-2.pt"] = SavedFile(5, frozenset([2]))
+    assert find_faults(late) == {}
+    late.files["step-2.pt"] = SavedFile(5, frozenset([4]))
+    assert find_faults(late) == {"saved files": (DIFFERS, 2)}

@@ -44,6 +44,12 @@ FOUND = {
     ),
 }
 FOUND_SLOWLY = {
+    "replacement evaluates on start": Example(
+        Script(evaluate=10, save=6, features=("evaluate_first", "resume")), Fleet(False, "SIGTERM", share=0.5)
+    ),
+    "job that begins with a checkpoint evaluates on start": Example(
+        Script(evaluate=10, save=10, features=("evaluate_first", "resume"), has_checkpoint=True), Fleet(signal=None)
+    ),
     "late machine gets the rate of SWA": Example(
         Script("lightning", schedule="linear", features=("swa",)), Fleet(False, "SIGTERM", share=0.8)
     ),

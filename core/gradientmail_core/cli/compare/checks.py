@@ -1,6 +1,7 @@
 """Judges the records of the shared run by that of the stock run."""
 
 import math
+import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
@@ -152,6 +153,8 @@ def _check_evaluations(stock: Record, shared: Sequence[Record]) -> Row | None:
     expected, made = (
         sorted({one.step for one in find_all(run, "evaluation") if one.step <= last}) for run in ([stock], shared)
     )
+    if _find_opening_steps(stock):  # the script evaluates at each start, so also where a machine resumes
+        made = sorted({*made} - ({step for one in shared[1:] for step in _find_opening_steps(one)} - {*expected}))
     row = Row("evaluations", str(len(expected)), str(len(made)))
     for right, step in zip_longest(expected, made, fillvalue=last + 2):
         if step not in (right, right + 1):  # one that is due amid accumulated batches follows their step
@@ -160,6 +163,12 @@ def _check_evaluations(stock: Record, shared: Sequence[Record]) -> Row | None:
                 reason, "Evaluate less often, at an interval in the trainer's settings.", min(right, step)
             )
     return row if expected else None
+
+
+def _find_opening_steps(record: Record) -> list[int]:
+    """Return the step of the first evaluation, if it came before the first batch."""
+    begun = min((one.time for one in record.find("batch")), default=math.inf)
+    return [one.step for one in record.find("evaluation")[:1] if one.time < begun]
 
 
 def _check_average(stock: Record, shared: Sequence[Record]) -> Row | None:
@@ -267,7 +276,11 @@ def _check_files(stock: Record, shared: Sequence[Record]) -> Row:
             path in before and late.files.get(path) not in (None, before[path]),
         )
         if is_changed and _is_numbered(path) and (0, 0) < (batch.training, batch.step) < joined:
-            return row.reject(f"The replacement has written {path} again.", OWN_COUNTER, batch.step)
+            # A result that came after the restart gives its checkpoint the weights that were scored.
+            folder = os.path.dirname(path) if not _is_numbered(os.path.basename(path)) else path
+            tensors = {one for name, file in late.files.items() if _is_inside(name, folder) for one in file.tensors}
+            if not _holds(tensors, (one for one in find_all(shared, "evaluation") if one.step == batch.step)):
+                return row.reject(f"The replacement has written {path} again.", OWN_COUNTER, batch.step)
     # Names with a time or a score differ between any two runs.
     missing = Counter(map(_mask_numbers, paths)) - Counter(map(_mask_numbers, saved))
     for path in paths:
