@@ -114,3 +114,12 @@ def test_earlier_checkpoint_may_only_get_the_weights_scored_at_its_step(late):
     assert find_faults(late) == {}
     late.files["step-2.pt"] = SavedFile(5, frozenset([4]))
     assert find_faults(late) == {"saved files": (DIFFERS, 2)}
+
+
+@pytest.mark.parametrize(("ranks", "verdict"), [(1, DIFFERS), (2, UNJUDGED)])
+def test_only_several_processes_pad_an_epoch(ranks, verdict):
+    records = [make_record(name, range(1, 9)) for name in ("stock", "late")]
+    for record, padding in zip(records, ([1, 2], [3, 3]), strict=True):
+        for batch, sample in zip(record.find("batch"), [1, 2, 3] * 2 + padding, strict=True):
+            batch.samples, batch.rank = [sample], batch.step % ranks
+    assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]

@@ -121,6 +121,11 @@ def _check_samples(stock: Record, shared: Sequence[Record]) -> Row:
         if max(kept.values(), default=0) <= epochs and missing.total() <= epochs * len(expected) - expected.total():
             reason = "An epoch is incomplete, and has another order."
             return row.doubt(reason, "Train whole epochs, without drop_last.", step)
+        epochs, ranks = min(expected.values()), len({one.rank for one in stock.find("batch")})
+        is_padded = ranks > 1 and expected.total() < epochs * (len(expected) + largest * ranks)
+        if is_padded and min(seen[one] for one in expected) >= epochs:
+            reason = "The processes fill each epoch's last batch with samples, which are others in another order."
+            return row.doubt(reason, "Use a multiple of all processes' batch size as the number of samples.", step)
     reason = f"{missing.total()} samples are missing, and {extra.total()} were trained too often."
     return row.reject(reason, "Take all data from the loader's batch, and end no loop with break.", step)
 
