@@ -81,6 +81,12 @@ def test_counter_that_runs_ahead_is_found():
     assert [row.verdict for row in rows if row.name == "learning rate"] == [DIFFERS]
 
 
+def test_schedule_of_a_few_steps_is_not_judged_after_a_kill():
+    shared = [make_record("first", [2], is_replaced=True), make_record("late", [4, 6, 8, 8, 8, 8, 8])]
+    rows = judge(make_record("stock", range(1, 9)), shared)
+    assert [row.verdict for row in rows if row.name == "learning rate"] == [UNJUDGED]
+
+
 @pytest.mark.parametrize(("weights", "verdicts"), [(20, []), (21, [UNJUDGED])])
 def test_converted_model_must_be_the_same_on_all_machines(late, weights, verdicts):
     stock, partner = make_record("stock", range(1, 9)), make_record("partner", [1, 2, 3, 5])

@@ -19,6 +19,8 @@ CLEAR_GAIN, LEAST_GAIN = 6.0, 0.25
 """If the stock loss falls by six standard errors, the shared one must fall a quarter as far. Less is no lag."""
 RATE_FACTOR: Final = 1.25
 """A shared counter may be off by a few steps, which changes the sum of a short schedule by less than this."""
+COUNTED_AFTER_KILL: Final = 3
+"""Until a kill is noticed, the schedule also counts the steps that the machine had claimed: about this many."""
 LEAST_AVERAGED: Final = 0.9
 """An average that lacks the steps of one other machine gets about half of its updates."""
 
@@ -149,7 +151,11 @@ def _check_rates(stock: Record, shared: Sequence[Record]) -> Row | None:
             found, right = (_join(f"{rate:.6g}" for rate in rates) for rates in (one.rates, expected[one.step][0]))
             return row.reject(f"The rate is {found}, instead of {right}.", OWN_COUNTER, one.step)
     if not kept / RATE_FACTOR <= total <= seen * RATE_FACTOR and not _is_stopped(stock, shared):
-        return row.reject(f"The rates of all steps add up to {seen:.3g}, instead of {total:.3g}.", REPORT)
+        reason = f"The rates of all steps add up to {seen:.3g}, instead of {total:.3g}."
+        highest = max(max(one.rates) for one in stock.find("update"))
+        if any(one.is_replaced for one in shared) and 0 < total - seen <= COUNTED_AFTER_KILL * highest:
+            return row.doubt(f"{reason} The killed machine's steps can explain that.", "Compare a longer schedule.")
+        return row.reject(reason, REPORT)
     return row
 
 
