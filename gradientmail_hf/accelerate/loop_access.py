@@ -1,6 +1,7 @@
 """Describes an Accelerate loop to its :class:`Training`, and refuses those that can't take part."""
 
 import logging
+import math
 from functools import partial
 from typing import Any, Final
 
@@ -128,6 +129,14 @@ class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
     def count_scheduled(self) -> list[int]:
         """Return the steps that each scheduler has made."""
         return [one.scheduler.last_epoch for one in self.prepared.schedulers]
+
+    def have_schedules_moved(self, before: list[int]) -> bool:
+        """Return whether each scheduler has made a step. Accelerate leaves OneCycleLR alone after its last one."""
+        schedulers = (one.scheduler for one in self.prepared.schedulers)
+        return all(
+            one.last_epoch > count or one._step_count > getattr(one, "total_steps", math.inf)
+            for one, count in zip(schedulers, before, strict=True)
+        )
 
     def _skip_schedules(self, start: int, stop: int) -> None:
         for one in self.prepared.schedulers:

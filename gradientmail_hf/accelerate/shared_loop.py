@@ -2,7 +2,6 @@
 
 import copy
 import inspect
-import operator
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -219,7 +218,7 @@ class SharedLoop:
             yield
         if not is_last or job.optimizer.step_was_skipped:
             return False
-        if steps != 1 or not (self._has_stepped or all(map(operator.lt, scheduled, job.count_scheduled()))):
+        if steps != 1 or not (self._has_stepped or job.have_schedules_moved(scheduled)):
             raise ConfigurationError(
                 "The optimizer and its schedulers must step inside accumulate(), once in each step.", USE_SESSION
             )

@@ -44,6 +44,15 @@ FOUND = {
     ),
 }
 FOUND_SLOWLY = {
+    "replacement joins after the end of a cycle": Example(
+        Script("accelerate", schedule="cycle", save=6, features=("resume",), ranks=2), Fleet(False, share=0.8)
+    ),
+    "restarted machine and its partner don't wait for each other's average": Example(
+        Script("lightning", epochs=4, save=6, features=("resume", "swa")), Fleet(signal="SIGTERM", share=0.2)
+    ),
+    "state of Accelerate from after unfreezing joins the others": Example(
+        Script("accelerate", save=10, features=("resume", "unfreeze")), Fleet(signal="SIGTERM", share=0.5)
+    ),
     "replacement evaluates on start": Example(
         Script(evaluate=10, save=6, features=("evaluate_first", "resume")), Fleet(False, "SIGTERM", share=0.5)
     ),

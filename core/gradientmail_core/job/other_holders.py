@@ -110,6 +110,17 @@ class OtherHolders:
         nodes = self._run_view.nodes
         return {*nodes.live_trainers()} - nodes.silent - nodes.late - {self._host.node}
 
+    def find_incarnations(self) -> dict[str, str]:
+        """Return the latest known process of each node."""
+        return {node: beat.incarnation for node, beat in self._run_view.nodes.known.heartbeats.items()}
+
+    def find_elders(self) -> dict[str, str]:
+        """Return those of the working nodes. If this one has steps, it leaves out others that are just as new."""
+        holders, nodes = self._assignment.holders, self.find_working_nodes()
+        if any(one.node == self._host.node for one in holders):
+            nodes &= {one.node for one in holders if one.step_seconds > 0}
+        return {node: one for node, one in self.find_incarnations().items() if node in nodes}
+
     def find_working(self, assignment: Assignment) -> list[Holder]:
         """Return the other nodes of the job. If the known steps of one are merged, it has claimed free ones since."""
         others, holding = (

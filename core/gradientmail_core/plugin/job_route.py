@@ -38,8 +38,8 @@ class JobRoute:
             self._request = self._make_request(processes, saved)
             return self.finder.find(self._request)
 
-        stage, first, may_pass = processes.run(lambda: astuple(find()))
-        self.destination = Destination(Stage(*stage), first and Beginning(*first), may_pass)
+        stage, first, *flags = processes.run(lambda: astuple(find()))
+        self.destination = Destination(Stage(*stage), first and Beginning(*first), *flags)
         self._stages.current = self.destination.stage
         if (beginning := self.destination.beginning) is not None and self._step < beginning.step:
             self._past.adopt(parse_decisions(beginning))

@@ -54,7 +54,7 @@ class Training:
         self._route: JobRoute | None = None
         self._resumed_at: int | None = None
         self._has_hooks, self._is_late, self._steps = False, False, 0
-        self._elders, self._first_step = set[str](), 0
+        self._elders, self._first_step = dict[str, str](), 0
         self._end: JobEnd | None = None
 
     def join(
@@ -96,7 +96,7 @@ class Training:
                 is_founder = resolve_min_nodes(self._options.min_nodes, os.environ) > 1
                 job.shared.follow(plan.position, has_trained=False, is_founder=is_founder)
                 self._resumed_at, self._has_hooks, self._steps = plan.position, bool(job.find_unknown()), 0
-                self._elders, self._first_step = set(), len(earlier)
+                self._elders, self._first_step = {}, len(earlier)
                 job.adopt()
                 self._share_evaluations(trainer, job)
                 shared = job.shared
@@ -199,7 +199,7 @@ class Training:
         self._follow_stages(trainer, job)
         if job.shared.data.look_up(_UNSHARED):
             raise ConfigurationError(f"In this run, a {_SHORT_EPOCH}", _SHORT_EPOCH_REMEDY)
-        self._elders = self._list_others() if job.shared.position > self._first_step else set()
+        self._elders = self._find_elders() if job.shared.position > self._first_step else {}
         self._resumed_at, self._is_late = None, job.shared.position > 0 and self._has_hooks
         if job.shared.position > resumed_at and (unknown := job.find_unknown()):
             trainer.tell(
@@ -208,9 +208,9 @@ class Training:
                 "lack them. The trainer's own best model and early stopping have all."
             )
 
-    def _list_others(self) -> set[str]:
+    def _find_elders(self) -> dict[str, str]:
         assert self.node is not None, "join comes first"
-        return {*self.node.run_on_leader(lambda session: session._get_job().list_others())}
+        return self.node.run_on_leader(lambda session: session._get_job().find_elders())
 
     def follow_unfreezing(self) -> None:
         """If parameters became trainable, leave the run, and continue in one that merges them, too."""
@@ -264,6 +264,7 @@ class Training:
 
     def _continue_job(self, trainer: TrainerAccess, node: NodeSession, job: JobLoop, done: StepSet) -> None:
         plan, has_trained = job.describe(), job.shared.has_trained
+        self._elders = dict.fromkeys(self._elders, "")  # each stage has new incarnations
         plan.source.continue_after(job.shared.source)
         job.shared = self._share(node, plan, done)
         job.shared.follow(plan.position, has_trained=has_trained, is_founder=False)
@@ -334,8 +335,11 @@ class Training:
         def close(session: Session) -> tuple[str, bool] | None:
             own = session._get_job()
             others = own.list_others() if session.is_joined else []  # a signal may have ended it
+            now = own.find_incarnations() if session.is_joined else {}
+            # An elder that has restarted is the younger one now, and waits for this node.
+            elders = {name for name, one in self._elders.items() if one in ("", now.get(name, one))}
             session.close()
-            return (own.name_end(), bool(self._elders & {*others, *own.finishers})) if own.finishers else None
+            return (own.name_end(), bool(elders & {*others, *own.finishers})) if own.finishers else None
 
         if (end := node.run_on_leader(close)) is not None:
             self._end = JobEnd(*end, job.shared.has_trained, self._options, trainer.tell)
@@ -372,7 +376,9 @@ class Training:
                 patience = 0.0
             else:
                 patience = self._options.progress_timeout if self.stage_number else math.inf
-            node = self._open(trainer, processes, Arrival(patience, can_move=self._route is not None))
+            is_ahead = route is not None and route.destination.is_left_behind
+            arrival = Arrival(patience, can_move=self._route is not None, is_ahead=is_ahead)
+            node = self._open(trainer, processes, arrival)
             node.join(saved if isinstance(saved, dict) else None)
         if route is not None and self._is_replaced():
             self._leave_replaced()

@@ -52,7 +52,7 @@ def join_run(
     model, host, engine = parts.model, parts.host, parts.engine
     large_arrays.leave_room_for_checkpoints(sum(math.prod(tensor.shape) for tensor in model.schema.tensors))
     earlier = waiting.run(find_earlier_nodes(host))
-    _enter_run(parts, waiting, is_resumed=resuming.has_own_checkpoint)
+    _enter_run(parts, waiting, is_resumed=resuming.has_own_checkpoint or arrival.is_ahead)
     if (processes := find_finished(model, engine.run_id)) is not None:
         waiting.run(engine.wait_for_new_sessions(processes))
     waiting.loop.call(lambda: engine.add_background_task(arrival.watch(host)))

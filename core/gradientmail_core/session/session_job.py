@@ -85,6 +85,13 @@ class SessionJob:
         """Return the other nodes that work on the job now."""
         return sorted(self.call(self._claims.others.find_working_nodes))
 
+    def find_elders(self) -> dict[str, str]:
+        """Before this node's first step, return the incarnation of each node that has trained before it."""
+        return self.call(self._claims.others.find_elders)
+
+    def find_incarnations(self) -> dict[str, str]:
+        return self.call(self._claims.others.find_incarnations)
+
     def name_end(self) -> str:
         """Return a name that no other job in the mailbox has, nor this one with more steps."""
         return f"final-{self._claims.assignment.run}-{self.share.job.steps}"

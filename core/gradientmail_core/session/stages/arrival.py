@@ -12,10 +12,13 @@ _POLLING = Polling(share=0.05, floor=0.5)
 
 
 class Arrival:
-    """A node waits ``patience`` seconds for ``min_nodes``. If it ``can_move``, it notices that its run is replaced."""
+    """A node waits ``patience`` seconds for ``min_nodes``. If it ``can_move``, it notices that its run is replaced.
 
-    def __init__(self, patience: float = math.inf, *, can_move: bool = False) -> None:
-        self.patience, self.can_move = patience, can_move
+    A node that ``is_ahead`` may have a later stage's checkpoint, in which the parameters that are frozen here differ.
+    """
+
+    def __init__(self, patience: float = math.inf, *, can_move: bool = False, is_ahead: bool = False) -> None:
+        self.patience, self.can_move, self.is_ahead = patience, can_move, is_ahead
         self.is_replaced = False
 
     async def watch(self, host: Host) -> None:

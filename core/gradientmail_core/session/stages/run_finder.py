@@ -58,6 +58,8 @@ class Destination:
     stage: Stage
     beginning: Beginning | None = None
     may_pass: bool = False
+    is_left_behind: bool = False
+    """Whether the node has a checkpoint, and the job has gone on to a stage with more trainable parameters."""
 
     @property
     def patience(self) -> float:
@@ -227,7 +229,8 @@ class RunFinder:
         is_passed = any(one.beginning.stage > first.stage for one in log.records)
         if request.identity.step < first.step:
             self._tell(f"the job continues after step {first.step:,}, from another machine's checkpoint.")
-        return Destination(stage or Stage(first.stage, tag=first.tag), first, self._is_launched or is_passed)
+        may_pass, is_left_behind = self._is_launched or is_passed, request.identity.is_resumed and len(stages) > 1
+        return Destination(stage or Stage(first.stage, tag=first.tag), first, may_pass, is_left_behind)
 
     def _is_ahead(self, log: TrainingLog, request: Request, training: str) -> bool:
         """Whether the node's checkpoint is from elsewhere, and further than the training."""
