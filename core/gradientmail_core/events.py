@@ -455,9 +455,9 @@ class BudgetLimitsMerges:
 
     def __str__(self) -> str:
         return (
-            f"the model is merged every {self.steps:,} steps instead of every {self.wanted_steps:,}, so that the store "
+            f"the model is merged every {self.steps:,} steps instead of every {self.wanted_steps:,}, so that merging "
             f"costs at most ${self.budget:,.0f} a day for each node. Nodes learn more from each other with "
-            f'max_cost="{int(self.needed) + 1}/day", or on a store with free downloads, such as Cloudflare R2'
+            f'max_cost="{int(self.needed) + 1}/day", or with free traffic at the store (Cloudflare R2) and the machines'
         )
 
 

@@ -106,10 +106,10 @@ class DiLoCo(RemembersArguments):
 
     What it may cost:
 
-    * ``max_cost``: most dollars for each node, such as ``"20/day"`` or ``"0.5/hour"``, at the store's list prices for
-      requests and downloads. If need be, the run merges less often. It holds for the average of the nodes, whose
-      traffic is on one bill. Loading the model when a node joins, and remote checkpoints, are extra. None means $25 a
-      day, unless you set ``sync_every``.
+    * ``max_cost``: most dollars for each node, such as ``"20/day"`` or ``"0.5/hour"``, at the list prices of the store
+      and of the machine's traffic. If need be, the run merges less often. It holds for the average of the nodes.
+      Loading the model when a node joins, and remote checkpoints, are extra. None means $25 a day, unless you set
+      ``sync_every``.
 
     How the result is computed:
 

@@ -144,7 +144,7 @@ def plan_run(
         cpu: The machines train on processors like this computer's, so merging takes time from training.
         store: Whose prices count: s3, r2, gcs, azure, b2, hf, other, or own for a directory or a server of yours.
         measure: Measure this machine's connection to a mailbox, such as s3://my-bucket/test, and use its prices.
-        max_cost: Budget of each machine for the store, such as 20/day.
+        max_cost: Budget of each machine for store and traffic, such as 20/day.
         machine_price: What it costs to rent a machine, such as 2/hour. A number alone is the price of a day.
         traffic_price: What the machines' own provider charges: 0.01/GB for both directions, or "0.09/GB sent".
         mtbf: Mean time between failures of a machine, such as 6h. By default, none fails.
@@ -304,7 +304,7 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
         )
     if request.trains_on_cpu:
         lines.append("Merging is timed for this computer's processor. If the machines differ, plan on one of them.")
-    if request.max_cost is not None and chosen.dollars - chosen.provider_dollars > request.max_cost:
+    if request.max_cost is not None and chosen.dollars > request.max_cost:
         lines.append(f"The run can't keep a budget of ${request.max_cost:g} a day.")
     if nodes > (simulated := forecast.simulated_nodes):
         lines.append(f"Simulated with {simulated} machines, and extrapolated to {nodes}.")

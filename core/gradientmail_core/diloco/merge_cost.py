@@ -62,7 +62,8 @@ class MergeCost:
         """Return the price for each node, on average."""
         fragments = self.settings.fragments
         writes = fragments * (1 + AGGREGATOR_WRITES / max(self.nodes, 1))
-        return prices.cost(writes, fragments * READS_PER_ROUND, self.bytes_down)
+        store = prices.cost(writes, fragments * READS_PER_ROUND, self.bytes_down)
+        return store + prices.count_provider_dollars(self.bytes_up, self.bytes_down)
 
     def find_affordable_interval(self, prices: Prices, timeouts: Timeouts) -> float:
         """Return how many seconds must pass between two merges; 0 without a budget, or if merging costs nothing."""

@@ -30,6 +30,12 @@ def test_budget_spaces_merges(max_cost, dollars) -> None:
     assert cost.find_affordable_interval(find_prices("file:///shared/run"), Timeouts()) == 0
 
 
+def test_budget_counts_the_machines_own_provider():
+    cost = make_cost(2)
+    added = cost.count_dollars(R2.with_provider(0.09, 0.0)) - cost.count_dollars(R2)
+    assert added == pytest.approx(0.09 * cost.bytes_up / 1e9)
+
+
 def test_fixed_interval_has_no_default_budget():
     assert make_cost(2, sync_every=10).find_affordable_interval(S3, Timeouts()) == 0
 
