@@ -51,7 +51,7 @@ class JobTraffic:
         cost, terms = self.cost, (self.prices, self.timeouts)
         wanted = job_rhythm.find_wanted_interval(round(step * cost.nodes), cost.nodes, self.list_evaluations)
         wanted = cost.settings.sync_every or wanted
-        codec = cost.choose_delta_codec(wanted * self.step_seconds, self.bytes_per_second, *terms)
+        codec = cost.choose_job_codec(wanted * self.step_seconds, self.bytes_per_second, *terms)
         cost = replace(cost, delta_codec=codec)
         interval = job_rhythm.choose_interval(wanted, self.step_seconds, 0.0, cost.find_affordable_interval(*terms))
         return max(interval, self.shortest), cost

@@ -4,7 +4,13 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from gradientmail_core.algorithms import default_codec, job_rhythm
-from gradientmail_core.algorithms.default_codec import EXACT, FORMATS, count_bytes, find_change_codec
+from gradientmail_core.algorithms.default_codec import (
+    EXACT,
+    FORMATS,
+    MAX_EXACT_PARAMETERS,
+    count_bytes,
+    find_change_codec,
+)
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, MAX_CHANGES
 from gradientmail_core.algorithms.max_cost import RESERVE, space_merges
@@ -86,6 +92,13 @@ class MergeCost:
             has_feedback=self.settings.feedback_decay is not None,
         )
 
+    def choose_job_codec(self, wanted: float, bytes_per_second: float, prices: Prices, timeouts: Timeouts) -> str:
+        """As :meth:`choose_delta_codec`, for a job's own rhythm. Its next merge soon sends what two bits leave out."""
+        is_automatic = self.settings.delta_codec == AUTOMATIC and not self.settings.sync_every
+        if is_automatic and self.settings.feedback_decay is not None and self.parameters > MAX_EXACT_PARAMETERS:
+            return FORMATS[0]
+        return self.choose_delta_codec(wanted, bytes_per_second, prices, timeouts)
+
     def find_daily_cost(self, interval_seconds: float, prices: Prices, timeouts: Timeouts) -> float:
         """Return the dollars for each node and day if merges are so many seconds apart."""
         return estimate_idle_cost(prices, timeouts) + self.count_dollars(prices) * SECONDS_PER_DAY / interval_seconds
@@ -141,6 +154,6 @@ class Pace:
         """Return the format of this node's delta, if so many seconds are ``wanted`` between two merges."""
         if is_alone and self.run.settings.delta_codec == AUTOMATIC:
             return default_codec.choose_lone_codec(self._parameters)
-        return self.find_cost(FORMATS[0]).choose_delta_codec(
-            wanted, self.bytes_per_second, self.host.prices, self.host.timeouts
-        )
+        cost = self.find_cost(FORMATS[0])
+        choose = cost.choose_job_codec if self.run.splits_work else cost.choose_delta_codec
+        return choose(wanted, self.bytes_per_second, self.host.prices, self.host.timeouts)

@@ -36,6 +36,11 @@ def test_budget_counts_the_machines_own_provider():
     assert added == pytest.approx(0.09 * cost.bytes_up / 1e9)
 
 
+def test_job_buys_no_more_bits_with_a_fast_link():
+    costs = make_cost(2), make_cost(2, parameters=10**6), make_cost(2, sync_every=50), make_cost(2, delta_codec="INT4")
+    assert [one.choose_job_codec(100.0, 1e9, S3, Timeouts()) for one in costs] == ["INT2", "BF16", "INT8", "INT4"]
+
+
 def test_fixed_interval_has_no_default_budget():
     assert make_cost(2, sync_every=10).find_affordable_interval(S3, Timeouts()) == 0
 
