@@ -14,6 +14,8 @@ from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, STEPS_
 from gradientmail_core.protocol.records import Estimates
 
 ListSteps = Callable[[int, int], Sequence[int]]
+FORESIGHT = 10
+"""The model changes fastest at first. So the interval grows during the first tenth of the job, a usual warmup."""
 ROUND_REQUEST_SECONDS = 0.016
 """The processor time of a node's requests in one round: eight of 2 ms. For a small model, that is most of a merge."""
 
@@ -23,12 +25,17 @@ def estimate_request_seconds(fragments: int, latency: float) -> float:
     return fragments * min(latency, ROUND_REQUEST_SECONDS)
 
 
-def find_wanted_interval(job_steps: int, nodes: int, list_evaluations: ListSteps = lambda *_: ()) -> int:
-    """Return in how many steps of their own the ``nodes`` add a hundredth to the ``job_steps`` so far; at least one.
+def find_wanted_interval(
+    job_steps: int, nodes: int, list_evaluations: ListSteps = lambda *_: (), total: int = 0
+) -> int:
+    """Return in how many steps of their own the ``nodes`` train a hundredth of the job's ``total``; at least one.
 
+    A job whose hundredth exceeds the longest interval may be endless, so only its ``job_steps`` so far count.
     Each evaluation needs a new merge, and some merges come late. So at least two lie between two evaluations.
     """
-    span = min(job_steps // STEPS_PER_INTERVAL, LONGEST_INTERVAL * max(nodes, 1))
+    longest = LONGEST_INTERVAL * max(nodes, 1)
+    known = min(total, FORESIGHT * job_steps) if total <= STEPS_PER_INTERVAL * longest else 0
+    span = min(max(job_steps, known) // STEPS_PER_INTERVAL, longest)
     gaps = ((later - one) // 2 for one, later in pairwise(list_evaluations(job_steps - 2 * span, job_steps + 2 * span)))
     return max(min([span, *gaps]) // max(nodes, 1), 1)
 

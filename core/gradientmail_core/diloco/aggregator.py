@@ -136,6 +136,7 @@ class Aggregator:
             skipped_version=state.skipped_version,
             live_learners=self._run_view.nodes.live_learners(),
             list_evaluations=self._run_view.list_evaluations,
+            total_steps=len(self._run_view.job_steps or ()),
             least_seconds=least_seconds,
             busy_seconds=busy_seconds,
             last_step=self._run_view.last_step if self._run.splits_work else None,

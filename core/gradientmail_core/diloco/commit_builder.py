@@ -332,6 +332,7 @@ def make_round_record(
     skipped_version: int | None = None,
     live_learners: Collection[str] = (),
     list_evaluations: job_rhythm.ListSteps = lambda *_: (),
+    total_steps: int = 0,
     least_seconds: float = 0.0,
     busy_seconds: float = 0.0,
     last_step: int | None = None,
@@ -353,7 +354,9 @@ def make_round_record(
     step = min(latest.due_step, newest_step) if collected.accepted else latest.due_step  # it may be merged early
     start = min(max(published_step, latest.due_step), reached_step)
     if run.has_job_rhythm:
-        wanted = job_rhythm.find_wanted_interval(len(read_merged_steps(latest)), len(live_learners), list_evaluations)
+        wanted = job_rhythm.find_wanted_interval(
+            len(read_merged_steps(latest)), len(live_learners), list_evaluations, total_steps
+        )
         wanted = wanted if run.rules.spaces_merges else 1
         interval = job_rhythm.choose_interval(wanted, estimates.step_seconds, busy_seconds, least_seconds)
         due_step = job_rhythm.find_next_step(start, latest.fragment, run.fragment_count, interval, estimates)

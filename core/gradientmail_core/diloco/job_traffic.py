@@ -34,6 +34,7 @@ class JobTraffic:
     bytes_per_second: float
     shortest: float
     list_evaluations: job_rhythm.ListSteps
+    total: int
 
     @property
     def idle_writes(self) -> float:
@@ -49,7 +50,9 @@ class JobTraffic:
     def find_merge(self, step: float) -> tuple[float, MergeCost]:
         """Return the interval and the cost of merges when each node has made ``step`` steps."""
         cost, terms = self.cost, (self.prices, self.timeouts)
-        wanted = job_rhythm.find_wanted_interval(round(step * cost.nodes), cost.nodes, self.list_evaluations)
+        wanted = job_rhythm.find_wanted_interval(
+            round(step * cost.nodes), cost.nodes, self.list_evaluations, self.total
+        )
         wanted = cost.settings.sync_every or wanted
         codec = cost.choose_job_codec(wanted * self.step_seconds, self.bytes_per_second, *terms)
         cost = replace(cost, delta_codec=codec)

@@ -51,8 +51,9 @@ class MergeWarnings:
         # The first rounds share the link with the initial model, so the shorter of two measures counts.
         seen = min(capacity.measures.interval, median_low(one.steps for one in latest.record.participants))
         cost, shortest = pace.find_cost(FORMATS[0]), max(seen, busy)
+        speed, total = pace.bytes_per_second, done + left
         traffic = JobTraffic(
-            cost, host.prices, host.timeouts, step_seconds, pace.bytes_per_second, shortest, view.list_evaluations
+            cost, host.prices, host.timeouts, step_seconds, speed, shortest, view.list_evaluations, total
         )
         host.emit(traffic.predict_cost(done / nodes, left / nodes))
 

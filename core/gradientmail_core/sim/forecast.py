@@ -209,7 +209,9 @@ def forecast_job(request: PlanRequest) -> Forecast:
 def _describe_traffic(request: PlanRequest, settings: DiLoCo, shortest: float) -> JobTraffic:
     cost, every = MergeCost(settings, request.parameters, request.nodes, FORMATS[0]), request.eval_every
     plan = EvaluationPlan(lambda step: step - step % every if every else 0)
-    return JobTraffic(cost, request.prices, Timeouts(), request.step_seconds, request.bandwidth, shortest, plan.between)
+    return JobTraffic(
+        cost, request.prices, Timeouts(), request.step_seconds, request.bandwidth, shortest, plan.between, request.steps
+    )
 
 
 def _find_useful_share(request: PlanRequest, interval: float) -> float:
@@ -335,7 +337,7 @@ def forecast_budget_limit(request: PlanRequest, settings: DiLoCo) -> BudgetLimit
     """Return what the default budget takes from the middle of the training, if that is much."""
     cost = MergeCost(settings, request.parameters, request.nodes, FORMATS[0])
     shortest = min(math.ceil(_guess_shortest_interval(request, settings)), LONGEST_INTERVAL)
-    wanted = max(job_rhythm.find_wanted_interval(request.steps // 2, request.nodes), shortest)
+    wanted = max(job_rhythm.find_wanted_interval(request.steps // 2, request.nodes, total=request.steps), shortest)
     return find_budget_limit(cost, wanted, request.step_seconds, request.prices, Timeouts())
 
 

@@ -30,6 +30,11 @@ def test_interval_is_a_hundredth_of_the_job(steps, nodes, interval):
     assert find_wanted_interval(steps, nodes) == interval
 
 
+@pytest.mark.parametrize(("steps", "total", "interval"), [(400, 8000, 20), (4000, 8000, 40), (400, 10**12, 2)])
+def test_known_length_spaces_merges_after_the_first_tenth(steps, total, interval):
+    assert find_wanted_interval(steps, 2, total=total) == interval
+
+
 @pytest.mark.parametrize(("busy", "affordable", "interval"), [(2.4, 0, 1), (0, 2.4, 2), (9.9, 2.4, 5), (1e9, 0, 500)])
 def test_work_and_budget_stretch_the_interval(busy, affordable, interval):
     assert choose_interval(1, 2.0, busy, affordable) == interval
