@@ -117,7 +117,7 @@ def _check_samples(stock: Record, shared: Sequence[Record]) -> Row:
     filled = (largest - 1) * (stock.find("batch")[0].step > 1)
     if kept.total() <= expected.total() <= seen.total() + filled:
         if seen.keys() - expected.keys():
-            reason = "The number of samples is right, but they are others, as with random augmentation or no seed."
+            reason = "The number of samples is right, but their contents differ, as with augmentation or no seed."
             return row.doubt(reason, "Seed the script, turn augmentation off, and train whole epochs.", step)
         epochs = max(expected.values())
         if max(kept.values(), default=0) <= epochs and missing.total() <= epochs * len(expected) - expected.total():
@@ -240,7 +240,8 @@ _OF_EACH_TRAINING: Final = (
 
 
 def _check_best(stock: Record, shared: Sequence[Record]) -> Row | None:
-    row, scored = Row("best and saved weights", "as scored", "as scored"), find_all(shared, "evaluation")
+    scored, right = find_all(shared, "evaluation"), "as scored" if stock.find("evaluation") else "final"
+    row = Row("best and saved weights", right, right)
     wrong, claims = replace(row, shared="others"), _verify_scores(stock, stock.find("evaluation"))
     if not all(claims.values()):
         reason = "Even in the stock run, the best checkpoint can't be matched with an evaluation."

@@ -30,6 +30,9 @@ Each run gets a temporary copy of this folder, and is stopped before Python writ
 Uploads to the Hub and to the usual loggers are off. Not redirected: your script's own uploads, and what shell
 commands and native libraries write outside this folder, or into its large files and folders.
 """
+LEGEND: Final = """\
+"stock" is your command alone. "shared" has a number for each machine, and may save more files. A loss that is only
+"shown" isn't judged: a run this short doesn't predict the quality of the whole job. See docs/compare.md."""
 RESULTS: Final = {
     "differs": (1, "red", "The shared run differs from the stock run."),
     "can't judge": (3, "yellow", "No difference was found, but not everything could be judged."),
@@ -115,6 +118,7 @@ def _print_rows(rows: Sequence[Row]) -> None:
     for row in rows:
         table.add_row(row.name, row.stock, row.shared, row.verdict, style=RESULTS[row.verdict][1] if row.reason else "")
     console.print("", table)
+    console.print(f"\n{LEGEND}", style="dim")
     for row in rows:
         if row.reason:
             console.print(f"\n{row.name}{f', at step {row.step}' if row.step else ''}: {row.reason} {row.remedy}")

@@ -64,8 +64,9 @@ def run_stock(command: Command, folder: Path, timeout: float, show: Show = lambd
     if not record.find("batch") or not record.find("end"):
         raise GradientMailError(
             "The command has ended, and no whole training was seen.",
-            "It needs a trainer of Hugging Face, Lightning or mlx-lm, or a loop over session.split() that calls the "
-            "model and closes the session. If it resumes a finished training, give it a new output folder.",
+            "It needs a trainer of Hugging Face, Lightning or mlx-lm, an Accelerate loop, or a loop over "
+            "session.split() that calls the model and closes the session. If it resumes a finished training, give it "
+            "a new output folder. --keep keeps its output.",
         )
     return record
 
