@@ -44,6 +44,8 @@ class SharedEvaluations:
         self._own_step: int | None = None
         self._seen: set[int] = set()
         """The steps after which the trainer has evaluated and saved by itself."""
+        self._merged_step: int | None = None
+        """The last of them at which it has scored a merged model instead of its own."""
         self._has_concluded, self._paused_at = False, 0.0
         self._ask(lambda job: job.call(lambda: job.share.follow_evaluations(evaluator.plan, evaluator.decided_step)))
 
@@ -98,6 +100,7 @@ class SharedEvaluations:
                 self.wait_for_results(step - 1)
             if not self._ask(lambda job: _hold_merged(job, step)):
                 return False
+            self._merged_step = step
         self._held = _Held(Result(step, {}), self._read_rates())
         self._seen.add(step)
         return True
@@ -186,7 +189,7 @@ class SharedEvaluations:
         self._ask(lambda job: job.wait_for(job.evaluations.release_models()))
         self._ask(lambda job: job.wait_for(job.evaluations.averages.flush()))
         stop = self._ask(lambda job: None if job.evaluations.decisions.final_model is None else job.share.stop_step)
-        if stop is not None and not (stop in self._seen and self.is_alone):
+        if stop is not None and not (stop in self._seen and stop != self._merged_step and self.is_alone):
             self.end_with(stop)
         for step, save in self._evaluator.plan_saves(self.find_best()).items():
             if step not in self._seen and self._hold_scored(step):
