@@ -16,6 +16,8 @@ ADAPTIVE_FACTOR: Final = 2.5
 """Adam evens out the gradients, so nodes of a fine-tune differ little."""
 PLAIN_FACTOR: Final = 10.0
 """SGD follows the size of each gradient."""
+REACHED_FACTOR: Final = 2.0
+"""A pace near one that the job has had is healthy, even if a newcomer without momentum moves far less."""
 UNKNOWN_FACTOR: Final = 100.0
 """Without the rate, this has to cover a schedule and a fresh optimizer too."""
 FREE_RATES, FREE_EXPONENT = 1.5, 0.75
@@ -48,7 +50,8 @@ def compute_excess(size: UpdateSize, groups: Sequence[Sequence[UpdateSize]], hig
         limits.append(free)
     elif limits and size.pace:
         # A model that fits most batches has tiny gradients, and now and then one as large as at the start.
-        limits.append(min(PLAIN_FACTOR * highest_pace / size.pace * size.distance, free))
+        reached = highest_pace / size.pace * size.distance
+        limits += min(PLAIN_FACTOR * reached, free), REACHED_FACTOR * reached
     limit = max(limits, default=math.inf)
     return size.distance / limit if limit else math.inf if size.distance else 0.0
 

@@ -74,6 +74,13 @@ def test_newcomers_easy_batch_does_not_speak_against_the_first_node() -> None:
     assert not rounds.refuse(a=0.01, b=0.0001) and rounds.refuse(a=0.2, b=0.0001) == "a"
 
 
+def test_newcomer_without_momentum_does_not_speak_against_the_first_node() -> None:
+    rounds = Rounds("a", SGD)
+    rounds.refuse(a=4.5)
+    rounds.nodes = "ab"
+    assert not rounds.refuse(a=5, b=0.04) and rounds.refuse(a=20, b=0.04) == "a"
+
+
 def test_rare_refusals_are_forgotten() -> None:
     rounds = Rounds("ab")
     for _ in range(5):
