@@ -44,6 +44,9 @@ FOUND = {
     ),
 }
 FOUND_SLOWLY = {
+    "checkpoint that Lightning resumes and saves again is not overwritten": Example(
+        Script("lightning", accumulate=2, schedule="cycle", evaluate=6, save=6, features=("resume",)), Fleet(False)
+    ),
     "replacement joins after the end of a cycle": Example(
         Script("accelerate", schedule="cycle", save=6, features=("resume",), ranks=2), Fleet(False, share=0.8)
     ),

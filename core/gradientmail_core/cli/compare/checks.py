@@ -287,6 +287,8 @@ def _check_files(stock: Record, shared: Sequence[Record]) -> Row:
             _find_batch(stock, path),
             path in before and late.files.get(path) not in (None, before[path]),
         )
+        if is_changed and frozenset() < before[path].tensors <= late.files[path].tensors:
+            continue  # with accumulation, Lightning saves the checkpoint that it resumes once more
         if is_changed and _is_numbered(path) and (0, 0) < (batch.training, batch.step) < joined:
             # A result that came after the restart gives its checkpoint the weights that were scored.
             folder = os.path.dirname(path) if not _is_numbered(os.path.basename(path)) else path
