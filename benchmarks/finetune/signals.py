@@ -3,7 +3,8 @@
 * ``training_loss``: by the batch's number, so one machine's row with the same seed has the same batches.
 * ``merge_gain``: a new batch's loss with a node's weights just before merges arrived, minus that just after.
 * ``gradient_cosine``: of two nodes' gradients. The gradient noise scale is about ``1 / cosine - 1`` batches.
-* ``delta_cosine``, ``trend``, ``delay``: as the commits have them.
+* ``delta_cosine``, ``trend``, ``delay``, ``overlap``: as the commits have them.
+* ``redundant``: the same, as a share of the job.
 * ``path_ratio``: the length of a commit's change, divided by that of the round's first delta.
 * ``nodes``, ``rate_factor``: how the steps were scaled.
 """
@@ -31,7 +32,7 @@ def warns_of_harm(event: events.Event) -> bool:
     """Return whether an event says that the model may be worse than one machine's."""
     if isinstance(event, events.TooManyNodes):
         return event.prefers_speed and bool(event.spare)
-    return isinstance(event, events.RareMerges | events.BudgetLimitsMerges)
+    return isinstance(event, events.ModelMayBeWorse | events.RareMerges | events.BudgetLimitsMerges)
 
 
 class Signals:
@@ -78,6 +79,8 @@ class Signals:
         if record.measures is not None and len(record.participants) > 1:
             step, measures = len(record.job_steps or ()), record.measures
             self.add(step, delta_cosine=record.cosine, trend=measures.trend, delay=measures.delay or None)
+            if measures.overlap is not None:
+                self.add(step, overlap=measures.overlap, redundant=measures.redundant / self._steps)
             version, base, length = self._deltas[commit.fragment]
             if length and version + 1 == commit.latest.version:
                 self.add(step, path_ratio=float(norm(commit.parameters - base)) / length)

@@ -649,6 +649,20 @@ class TooManyNodes:
 
 
 @dataclass(frozen=True, slots=True)
+class ModelMayBeWorse:
+    """With ``split_work``: the ``redundant_share`` of the job's steps is too large. Emitted once, near its end."""
+
+    redundant_share: float
+
+    def __str__(self) -> str:
+        return (
+            f"the model may be worse than on one machine: about {self.redundant_share:.0%} of the steps only repeated "
+            "what other machines learned at the same time. Check it on held-out data. To make up for that, train "
+            "longer or on fewer machines"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class JobSummary:
     """With ``split_work``: what the run bought, emitted when the session ends.
 
@@ -1045,6 +1059,7 @@ Event: TypeAlias = (
     | EvaluationTakenOver
     | EvaluationSkipped
     | TooManyNodes
+    | ModelMayBeWorse
     | JobSummary
     | TokensAccounted
     | SyncerRoleChanged
@@ -1095,6 +1110,7 @@ def event_level(event: Event) -> int:
             | MixedUnits()
             | RareMerges()
             | TooManyNodes()
+            | ModelMayBeWorse()
             | BudgetLimitsMerges()
             | BudgetTooSmall()
             | IdenticalData()

@@ -255,12 +255,18 @@ def write_format_8():
 
 
 def write_format_9():
-    yield from ("fence.fence_9", f"assignment has format {records.JOB_FORMAT}", f"result.calls.hook may be {SWAPPED}")
+    yield from ("fence.fence_9", "assignment has format 9", f"result.calls.hook may be {SWAPPED}")
     yield f"key {LOGS}0"
     yield from list_fields("log", json.loads(LoggedNumbers().add({"reward": 1.0}, 1, 1, 1).encode()))
     weights = ScriptWeights(None, "name")
     yield from (f"key {weights.key}", f"key {weights.part_key('0', 0)}")
     yield from (f"weights.{name}" for name in WeightsRecord.__slots__)
+    yield from _list_content(keys.MANIFEST, replace(records.parse_manifest(_write_job_manifest()), format=9).encode())
+
+
+def write_format_10():
+    yield from ("fence.fence_10", f"assignment has format {records.JOB_FORMAT}")
+    yield from (line for line in (*write_format_5(), *write_format_6()) if line.endswith(SINCE_FORMAT_10))
     yield from _list_content(keys.MANIFEST, _write_job_manifest())
 
 
@@ -280,11 +286,13 @@ WRITERS = {
     7: write_format_7,
     8: write_format_8,
     9: write_format_9,
+    10: write_format_10,
 }
+SINCE_FORMAT_10 = "measures.overlap", "measures.redundant", "rate.momentum"
 
 
 def list_stored_fields(number):
-    return sorted(set(WRITERS[number]()))
+    return sorted({line for line in WRITERS[number]() if number >= 10 or not line.endswith(SINCE_FORMAT_10)})
 
 
 def list_path(number):

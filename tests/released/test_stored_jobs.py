@@ -51,7 +51,7 @@ def test_stored_job_is_finished(commit, trainer, checkpoint, tmp_path):
     export(mailbox)
     assert find_missing_samples(mailbox) == []
     old, new = json.loads(manifest), json.loads((mailbox / "manifest.json").read_text())
-    changed = {"format": 9, "readable_since": "0.7.0", "origin": {"format": old["format"], "digest": digest(manifest)}}
+    changed = {"format": 10, "readable_since": "0.8.0", "origin": {"format": old["format"], "digest": digest(manifest)}}
     assert new == {"base": [], "splits_work": True} | old | changed
 
 

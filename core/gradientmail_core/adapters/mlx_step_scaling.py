@@ -51,7 +51,8 @@ class ScaledOptimizers:
         optimizers = list(self._optimizers)
         if not optimizers or any("learning_rate" not in one.state for one in optimizers):
             return None
-        return Rate(max(map(_read_rate, optimizers)), not any(isinstance(one, SGD) for one in optimizers))
+        fastest = max(optimizers, key=_read_rate)
+        return Rate(_read_rate(fastest), not any(isinstance(one, SGD) for one in optimizers), _read_momentum(fastest))
 
     def find_learning_rate(self) -> float | None:
         """Return the same without the allowance for a missing bias correction."""
@@ -75,6 +76,11 @@ def _read_rate(optimizer: Any) -> float:
     return rate if getattr(optimizer, "bias_correction", False) else UNCORRECTED_RATES * rate
 
 
+def _read_momentum(optimizer: Any) -> float:
+    faded = optimizer.state[KEY].tolist()[1:] if KEY in optimizer.state else ()
+    return float((faded or getattr(optimizer, "betas", [getattr(optimizer, "momentum", 0.0)]))[0])
+
+
 def without_scaling(state: Any) -> Any:
     """Return an optimizer's state as it is between two steps."""
     if isinstance(state, dict):
@@ -84,11 +90,10 @@ def without_scaling(state: Any) -> Any:
 
 def _choose_factors(optimizer: Any, scaling: Scaling) -> list[float]:
     """Return the factor of the rate, and Adam's betas."""
+    factor = scaling.choose_rate_factor()
     if not isinstance(optimizer, Adam):
-        momentum = getattr(optimizer, "betas", [getattr(optimizer, "momentum", 0.0)])[0]
-        return [scaling.choose_rate_factor(momentum)]
+        return [factor]
     first, second = scaling.fade_momentum(optimizer.betas[0]), optimizer.betas[1]
-    factor = scaling.choose_rate_factor(first)
     # MLX's Adam takes longer steps until its second moment has filled, which must take as many of the job's as alone.
     faded = second**scaling.stride
     if not optimizer.bias_correction:

@@ -10,6 +10,7 @@ import re
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
@@ -63,7 +64,7 @@ class ScaledOptimizers:
         known = [rate for rate in self._rates.values() if rate is not None]
         if not known or len(known) < len(self._rates):
             return None
-        return Rate(max(rate.value for rate in known), all(rate.is_adaptive for rate in known))
+        return replace(max(known, key=lambda rate: rate.value), is_adaptive=all(rate.is_adaptive for rate in known))
 
     def find_learning_rate(self) -> float | None:
         """Return the highest ``lr`` of this step. Unlike :meth:`find_rate`, it has no allowance for RMSprop."""
@@ -122,13 +123,14 @@ def _read_rate(group: dict[str, Any]) -> Rate | None:
     rate = float(group["lr"])
     if {"alpha", "centered", "momentum"} <= group.keys():  # RMSprop corrects no bias, and adds up its momentum
         rate /= max(math.sqrt(abs(1 - group["alpha"])) * (1 - group["momentum"]), 1e-6)
-    return Rate(rate, is_adaptive="betas" in group or "eps" in group)
+    momentum, *_ = group.get("betas") or (group.get("momentum") or group.get("beta1") or 0.0,)
+    is_number = isinstance(momentum, numbers.Real | torch.Tensor)
+    return Rate(rate, "betas" in group or "eps" in group, float(momentum) if is_number else None)
 
 
 def _choose_values(optimizer: Optimizer, group: dict[str, Any], scaling: Scaling) -> Iterator[tuple[str, object]]:
-    momentum, *others = group.get("betas") or (group.get("momentum") or group.get("beta1") or 0.0,)
     if "betas" in group and any(_ADAM.fullmatch(kind.__name__) for kind in type(optimizer).__mro__):
-        momentum = scaling.fade_momentum(momentum)
-        yield "betas", (momentum, *others)
+        momentum, *others = group["betas"]
+        yield "betas", (scaling.fade_momentum(momentum), *others)
     if scaling.nodes > 1 and group.get("lr") is not None and _OWN_RATE_KEYS.isdisjoint(group):
-        yield "lr", group["lr"] * scaling.choose_rate_factor(momentum if isinstance(momentum, int | float) else None)
+        yield "lr", group["lr"] * scaling.choose_rate_factor()

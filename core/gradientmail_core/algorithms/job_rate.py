@@ -4,7 +4,7 @@ The schedule counts the steps of all ``n`` nodes, but their mean moves only as f
 ``sqrt(n)``, goes into each node's own rate, as it does for a larger batch with Adam (Pollux, arXiv 2008.12260). The
 other half goes into the merge: see :mod:`gradientmail_core.algorithms.job_step`.
 
-The *trend* corrects the exponent. It is the cosine of a merge with the earlier ones, minus what pure noise would give.
+The *trend* corrects that factor. It is the cosine of a merge with the earlier ones, minus what pure noise would give.
 It is positive while the merges lead on in one direction, and negative if they undo each other, as at a high rate.
 """
 
@@ -23,19 +23,16 @@ class Scaling(NamedTuple):
     """How a node's optimizer step stands for several of the job's. The default changes nothing.
 
     All nodes train ``stride`` steps during it, and are together worth so many ``nodes`` of equal speed. Their
-    merges are ``interval`` steps apart, and have this ``trend``; None until it is measured. The other fields repeat
+    merges have this ``trend``; None until it is measured. The other fields repeat
     those of :class:`JobRules` as plain numbers, because rank 0 sends a scaling to the other ranks.
     """
 
     stride: int = 1
     nodes: float = 1.0
     trend: float | None = None
-    interval: float = 1.0
     rate_exponent: float = RULES.rate_exponent
-    trend_weight: float = RULES.trend_weight
-    trend_nodes: int = RULES.trend_nodes
+    trend_doublings: float = RULES.trend_doublings
     max_stride: int = RULES.max_stride
-    usual_momentum: float = RULES.usual_momentum
 
     def with_rules(self, rules: JobRules) -> "Scaling":
         return self._replace(**{name: getattr(rules, name) for name in self._fields if hasattr(rules, name)})
@@ -49,14 +46,9 @@ class Scaling(NamedTuple):
         """Return the ``beta1`` with which Adam remembers as many steps of the job as alone (arXiv 2205.10287)."""
         return momentum ** min(self.stride, self.max_stride)
 
-    def choose_rate_factor(self, momentum: float | None = None) -> float:
-        """Return the factor of the learning rate, for an optimizer with this ``momentum`` if it isn't the usual one."""
-        trend = self.trend or 0.0
-        if momentum is not None and self.trend is not None:
-            usual = self.fade_momentum(self.usual_momentum)
-            trend += compute_noise_cosine(usual, self.interval) - compute_noise_cosine(momentum, self.interval)
-        most = math.log2(self.nodes)
-        correction = self.trend_weight * trend * math.log2(max(self.nodes, self.trend_nodes))
+    def choose_rate_factor(self) -> float:
+        """Return the factor of the learning rate."""
+        most, correction = math.log2(self.nodes), self.trend_doublings * (self.trend or 0.0)
         doublings = min(max(self.rate_exponent * most + correction, 0.0), most)
         return math.exp2(round(doublings * FACTORS_PER_DOUBLING) / FACTORS_PER_DOUBLING)
 

@@ -18,30 +18,22 @@ class JobRules:
     # -- a node's step: algorithms/job_rate.py
     rate_exponent: float = 0.5
     """The learning rate grows with the root of the nodes, as for a larger batch with Adam."""
-    trend_weight: float = 2.0
-    """The trend was 0.1 to 0.3 at recipes' rates, and -0.07 at the best ones. Eight nodes need 4 to 8 there, and 2."""
-    trend_nodes: int = 8
-    """A trend corrects the rate of fewer nodes by as much as that of this number. It says how far the rate is from the
-    right one, whatever their number. Otherwise two nodes fall behind one machine while the loss drops steeply."""
+    trend_doublings: float = 6.0
+    """The rate doubles with each sixth of trend. Eight nodes then reach eight times the rate in a steady descent."""
+    ignored_trend: float = 0.2
+    """Warm-up, or a delay of two steps or more, causes this trend even if the rate is too high."""
     warm_up_share: float = 0.15
     """Recipes warm up for a tenth of the job at most, and the trend lags."""
-    warm_up_trend: float = 0.15
-    """While a rate warms up, the trend reaches this value even if the full rate is too high."""
     max_stride: int = 8
     """A ``beta1`` of 0.9 then becomes 0.43. Without any momentum, the loss was much higher."""
 
     # -- the outer step: algorithms/job_step.py
     adds_independent: bool = True
-    continued_gain: float = 1.5
+    continued_gain: float = 2.5
     """The earlier merges are noisy, so a projection on them underestimates the lasting part of a delta."""
     exempts_token_rows: bool = True
     whitens: bool = True
     min_kept_cosine: float = MIN_KEPT_COSINE
-    whitened_nodes: int = 4
-    steep_trend: float = 0.15
-    """Whitening slows the few directions of a steep descent: two nodes then fell behind one machine by a third of the
-    job. Fewer than ``whitened_nodes`` have little to make up for, so they leave a part of it out as the trend rises to
-    this value. At a high rate, whose trend is about 0, they need all of it."""
     overshoot_cosine: float = OVERSHOOT_COSINE
     cooldown_share: float = COOLDOWN_SHARE
     lone_exponent: int = 2
@@ -49,10 +41,10 @@ class JobRules:
 
     # -- what a merge measures: diloco/job_measures.py
     usual_momentum: float = 0.9
-    """The aggregator doesn't know the optimizer. Nearly all recipes use Adam with this ``beta1``."""
+    """For an optimizer that doesn't show its momentum. Nearly all recipes use Adam with this ``beta1``."""
     subtracts_momentum: bool = True
-    rounding_share: float = 0.12
-    """Two bits leave out a third of a delta's length. With more bits, the share of its square is negligible."""
+    rounding_share: float = 0.2
+    """Two bits leave out this share of a heavy-tailed delta's squared length. With more bits, it is negligible."""
     new_weight: float = 0.3
     """A short job has only 30 merges, so the measures follow the last few."""
     max_growth: float = 2.0
@@ -60,21 +52,20 @@ class JobRules:
 
     # -- how many nodes train: job/capacity.py
     limits_unknown: bool = True
-    unknown_share: float = 0.035
-    """Most fine-tunes are as good as alone with this share of their steps unknown. A whole causal model isn't."""
+    unknown_share: float = 0.025
+    """An encoder was as good as alone with this share of its steps unknown, and lost accuracy at 0.033."""
     first_share: float = 0.01
-    ramp_share: float = 0.18
-    """The model changes fastest at first, and all nodes learn the same. So the share grows in this part of the job."""
+    ramp_share: float = 0.1
+    """The model changes fastest at first, and the measures lag. So the share grows in this part of the job."""
+    safe_share: float = 0.005
+    """No measured job has suffered from this share, so the overlap makes no node rest below it."""
+    max_overlap: float = 0.14
+    """Of a delta with all others together. An eighth of the steps is then redundant, about the margin of "as good"."""
+    trend_nodes: int = 7
+    full_trend: float = 0.08
+    """Longer steps make up for redundant ones. From this trend on, that was enough for ``trend_nodes`` other nodes."""
     assumed_delay: float = 4.0
     """Until merges were measured: that of a whole model on a good link."""
-    root_share: float = 0.5
-    """Even without a delay, a larger batch stops helping. 32 nodes were too many for 1,000 and 2,000 steps, and eight
-    were fine for 300. So the other nodes are at most this share of the root of the steps."""
-    full_trend: float = 0.08
-    low_trend_weight: float = 5.0
-    min_trend_factor: float = 0.4
-    """Below ``full_trend``, the nodes' rates stay too low to keep up with the schedule. So they become fewer: at a
-    job's best rate, whose trend is about -0.07, less than half as many."""
     tolerance: float = 1.15
     """The delay varies, and grows with the nodes. One that trains continues until they are too many by this factor."""
     unmerged_share: float = 0.1
@@ -96,16 +87,14 @@ RULES: Final = JobRules()
 
 WITHOUT: Final[Mapping[str, JobRules]] = {
     "root_rate": JobRules(rate_exponent=0.0),
-    "trend_rate": JobRules(trend_weight=0.0),
-    "few_nodes": JobRules(trend_nodes=1),
-    "warm_up": JobRules(warm_up_trend=0.0),
+    "trend_rate": JobRules(trend_doublings=0.0),
+    "ignored_trend": JobRules(ignored_trend=0.0),
     "short_momentum": JobRules(max_stride=1),
     "independent_sum": JobRules(adds_independent=False),
     "continuation": JobRules(continued_gain=0.0),
     "token_rows": JobRules(exempts_token_rows=False),
     "whitening": JobRules(whitens=False),
     "whitened_length": JobRules(min_kept_cosine=1.0),
-    "steep_descent": JobRules(steep_trend=math.inf),
     "overshoot": JobRules(overshoot_cosine=math.inf),
     "cooldown": JobRules(cooldown_share=0.0),
     "nearly_alone": JobRules(lone_exponent=0),
@@ -114,8 +103,7 @@ WITHOUT: Final[Mapping[str, JobRules]] = {
     "smoothing": JobRules(new_weight=1.0, max_growth=math.inf),
     "delay_limit": JobRules(limits_unknown=False),
     "ramp": JobRules(first_share=RULES.unknown_share),
-    "root_limit": JobRules(root_share=math.inf),
-    "low_trend": JobRules(min_trend_factor=1.0),
+    "overlap_limit": JobRules(max_overlap=math.inf),
     "tolerance": JobRules(tolerance=1.0),
     "waiting": JobRules(min_unmerged=math.inf),
     "trials": JobRules(trial_steps=0),

@@ -10,7 +10,6 @@ Matrices are whitened, which makes up for what the nodes lose by not knowing eac
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from statistics import median
 
 import numpy as np
 
@@ -28,7 +27,6 @@ class JobStep:
 
     ``gains`` says for each piece by how much the mean has reduced the squared length of the deltas: 1 if they were
     equal, and their number if they had nothing in common. With a ``boost`` of 0 instead of 1, the step only averages.
-    ``trend`` is that of the earlier merges.
     """
 
     outer: Isotropic
@@ -37,12 +35,11 @@ class JobStep:
     deltas: int
     nodes: float
     boost: float = 1.0
-    trend: float = 0.0
     rules: JobRules = RULES
 
-    def apply(self, arrays: StepArrays) -> float | None:
-        """Take the step. Return the usual cosine of the delta with the earlier ones; None if there are none."""
-        groups, of_matrices, of_others = group_bands(self.layout), list[float](), list[float]()
+    def apply(self, arrays: StepArrays) -> list[tuple[Piece, float]]:
+        """Take the step. Return the cosine of each band's delta with its earlier ones, if there are any."""
+        groups, cosines = group_bands(self.layout), list[tuple[Piece, float]]()
 
         def step_group(index: int) -> None:
             group = groups[index]
@@ -53,11 +50,10 @@ class JobStep:
                 step_bands(group, arrays, roots, list(map(self._choose_shares, group.bands, sums)))
             for band, own in zip(group.bands, sums, strict=True):
                 if (cosine := _find_cosine(own)) is not None:  # the earlier deltas were whitened, which turned them
-                    kept = max(own.cosine, self.rules.min_kept_cosine)
-                    (of_matrices if band.width > 1 else of_others).append(cosine / kept)
+                    cosines.append((band.piece, cosine / max(own.cosine, self.rules.min_kept_cosine)))
 
         for_each(len(groups), step_group, len(groups) if arrays.delta.size <= TASK_ELEMENTS else 1)
-        return median(cosines) if (cosines := of_matrices or of_others) else None
+        return cosines
 
     def _choose_shares(self, band: Band, sums: BandSums) -> Shares:
         rules, gain, cosine = self.rules, self.gains[band.piece], _find_cosine(sums)
@@ -70,12 +66,7 @@ class JobStep:
             missing = self.deltas / math.sqrt(self.nodes) - length  # up to the sum of all deltas
             common = rules.continued_gain * (1 - gain / self.deltas) * math.sqrt(self.nodes)
             continued = min(common, missing / cosine**2) * sums.product / sums.earlier_squares
-        steep = min(max(self.trend / rules.steep_trend, 0.0), 1.0)
-        left_out = steep * max(rules.whitened_nodes - self.nodes, 0) / (rules.whitened_nodes - 1)
-        white *= 1 - left_out
-        lost = steep * (length - white * sums.cosine) + (1 - steep) * left_out * length if left_out else 0.0
-        plain = (1 - trust) * average + trust * scale * lost  # the step along the delta keeps its length
-        return Shares(trust * scale * white, plain, trust * continued, self.outer.momentum, math.inf)
+        return Shares(trust * scale * white, (1 - trust) * average, trust * continued, self.outer.momentum, math.inf)
 
 
 def _has_token_rows(piece: Piece) -> bool:

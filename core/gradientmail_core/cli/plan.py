@@ -274,8 +274,8 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
         f"{format_time(forecast.seconds)} on {nodes}. That includes {format_time(forecast.joining_seconds)} until all "
         f"have joined, and {format_time(forecast.leaving_seconds)} for the last merge and for leaving.",
         f"The model is merged {count_of(merges, 'time')}. {_describe_capacity(forecast)} So {nodes} machines are worth "
-        f"about {forecast.speed_up:.1f}{', which is slower than one' if forecast.speed_up < 1 else ''}.",
-        "The time is simulated, for a usual learning rate. At a high one, the run lets fewer machines train.",
+        f"{_format_worth(forecast)}{', which is slower than one' if forecast.speed_up < 1 else ''}.",
+        _describe_range(forecast),
         f"Each machine costs ${forecast.store_dollars:,.2f} for the store, besides its own price: "
         f"${forecast.egress_dollars:,.2f} for downloads and ${forecast.request_dollars:,.2f} for requests.",
         f"It sends {format_bytes(forecast.bytes_up)} and receives {format_bytes(forecast.bytes_down)}. {provider}",
@@ -309,6 +309,24 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
     if nodes > (simulated := forecast.simulated_nodes):
         lines.append(f"Simulated with {simulated} machines, and extrapolated to {nodes}.")
     return lines
+
+
+def _has_range(forecast: Forecast) -> bool:
+    return round(forecast.least_speed_up, 1) < round(forecast.speed_up, 1)
+
+
+def _format_worth(forecast: Forecast) -> str:
+    return f"{f'{forecast.least_speed_up:.1f} to' if _has_range(forecast) else 'about'} {forecast.speed_up:.1f}"
+
+
+def _describe_range(forecast: Forecast) -> str:
+    if not _has_range(forecast):
+        return "The time is simulated."
+    return (
+        "Times and prices are simulated for the upper end. If the run measures that machines only repeat each other's "
+        "work, as with large batches or a high learning rate, some rest. It then takes up to "
+        f"{format_time(forecast.seconds + forecast.resting_seconds)}."
+    )
 
 
 def _describe_capacity(forecast: Forecast) -> str:
@@ -394,6 +412,7 @@ def plan_to_json(forecast: Forecast, estimates: Sequence[Rhythm]) -> dict[str, o
         "evaluations": request.evaluations,
         "paying_nodes": forecast.paying_nodes,
         "worth": forecast.speed_up,
+        "least_worth": forecast.least_speed_up,
         "is_worth_it": forecast.is_worth_it,
         "store_dollars_per_node": forecast.store_dollars,
         "provider_dollars_per_node": forecast.provider_dollars,

@@ -15,6 +15,7 @@ import numpy as np
 
 from gradientmail_core import large_arrays
 from gradientmail_core.algorithms import job_rhythm
+from gradientmail_core.algorithms.agreement import Agreement
 from gradientmail_core.algorithms.band_steps import StepArrays
 from gradientmail_core.algorithms.default_codec import find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
@@ -34,7 +35,7 @@ from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot, Colle
 from gradientmail_core.diloco.commit_reader import apply_change, digest_result
 from gradientmail_core.diloco.estimates import measure_speeds
 from gradientmail_core.diloco.job_ledger import read_merged_steps
-from gradientmail_core.diloco.job_measures import find_trend, plan_step, update_measures
+from gradientmail_core.diloco.job_measures import measure_agreement, plan_step, update_measures
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_weights import compute_merge_weights
 from gradientmail_core.diloco.rejected_updates import find_usual_norm
@@ -86,7 +87,7 @@ class AggregationResult:
     ``cosine`` is the mean pairwise cosine of the merged deltas. ``change`` is the difference to the parameters before,
     if it is committed too. ``is_own_training`` is True if the parameters are those that this node has trained to,
     perhaps rounded. ``encoded_state`` is the outer optimizer's state as it is stored, if it was rounded for that.
-    ``trend`` says how much the merge of a shared job continues the earlier ones.
+    ``agreement`` is what the merge of a shared job has measured.
     """
 
     parameters: FlatArray
@@ -95,7 +96,7 @@ class AggregationResult:
     change: InMemoryFragment | None = None
     is_own_training: bool = False
     encoded_state: InMemoryFragment | None = None
-    trend: float | None = None
+    agreement: Agreement | None = None
 
 
 def merge_snapshots(
@@ -143,7 +144,7 @@ def merge_snapshots(
     if outer_state.residual is not None:
         exact = large_arrays.empty(parameters.size)
         add(parameters, outer_state.residual, exact)
-    stepped, encoded_state, trend = merged.delta, None, None
+    stepped, encoded_state, agreement = merged.delta, None, None
     if len(accepted) == 1 or (is_average and not run.scales_steps):
         subtract(exact, merged.delta, stepped)
         state = outer_state.arrays
@@ -153,10 +154,8 @@ def merge_snapshots(
         if run.scales_steps and isinstance(settings.outer, Isotropic):
             boost = 0.0 if is_average else choose_boost(latest.newest_step, last_step, run.rules.cooldown_share)
             step = plan_step(settings.outer, layout, accepted, weights, _find_squares(layout, merged), boost, run.rules)
-            if latest.record is not None and latest.record.measures is not None:
-                step = replace(step, trend=latest.record.measures.trend or 0.0)
-            cosine = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, state[0], stepped))
-            trend = None if cosine is None else find_trend(cosine, accepted, settings.outer.momentum, run.rules)
+            cosines = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, state[0], stepped))
+            agreement = measure_agreement(step, cosines, accepted, run.layouts)
         else:
             steps = median_low(snapshot.record.steps for snapshot in accepted)
             measured = _measure_merge(layout, accepted, weights, merged)
@@ -174,9 +173,9 @@ def merge_snapshots(
         stepped[span] = mean
     if change_codec is not None:
         changed = _commit_change(layout, change_codec, parameters, stepped, state, outer_state.remainder)
-        return changed and replace(changed, cosine=merged.cosine, trend=trend)
+        return changed and replace(changed, cosine=merged.cosine, agreement=agreement)
     result = quantize_result(settings, parameters, stepped, state, merged.cosine, full=has_buffers(layout))
-    result = replace(result, encoded_state=encoded_state, trend=trend)
+    result = replace(result, encoded_state=encoded_state, agreement=agreement)
     return result if all(map(is_finite, (result.parameters, *state))) else None
 
 
@@ -336,7 +335,7 @@ def make_round_record(
     least_seconds: float = 0.0,
     busy_seconds: float = 0.0,
     last_step: int | None = None,
-    trend: float | None = None,
+    agreement: Agreement | None = None,
 ) -> RoundRecord:
     """Return the record that commits the round after ``latest``.
 
@@ -405,7 +404,9 @@ def make_round_record(
         shares=_compute_batch_shares(run, latest, collected, live_learners),
         job_steps=collect_job_steps(latest, collected) if run.splits_work else None,
         checks=(collected.checks or latest.checks) if run.splits_work else None,
-        measures=update_measures(latest.measures, collected.accepted, trend, run.rules) if run.splits_work else None,
+        measures=update_measures(latest.measures, collected.accepted, agreement, run.rules)
+        if run.splits_work
+        else None,
     )
 
 

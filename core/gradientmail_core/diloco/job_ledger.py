@@ -154,7 +154,8 @@ class CommittedSteps:
             return JobMeasures()
         trends = [one.trend for one in known if one.trend is not None]
         interval, delay = median(one.interval for one in known), median(one.delay for one in known)
-        return JobMeasures(interval, delay, median(trends) if trends else None)
+        pairs = [(one.overlap, one.redundant) for one in known if one.overlap is not None]
+        return JobMeasures(interval, delay, median(trends) if trends else None, *map(median, zip(*pairs, strict=True)))
 
     def count_seconds_until_step(self) -> float:
         return keeping_in_step.count_seconds_until_step(self._get_commits()[0], self._run_view.host.clock.now())

@@ -2,16 +2,18 @@
 
 import math
 from collections.abc import Sequence
-from statistics import fmean, median_high
+from dataclasses import replace
+from statistics import fmean, median, median_high
 
+from gradientmail_core.algorithms.agreement import Agreement
 from gradientmail_core.algorithms.job_rate import Scaling, compute_noise_cosine
 from gradientmail_core.algorithms.job_rules import JobRules
 from gradientmail_core.algorithms.job_step import JobStep
 from gradientmail_core.algorithms.outer_optimizers import Isotropic
 from gradientmail_core.clock import smooth
 from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot
-from gradientmail_core.protocol.records import JobMeasures
-from gradientmail_core.tensors.schema import FragmentLayout
+from gradientmail_core.protocol.records import JobMeasures, SnapshotRecord
+from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 
 def plan_step(
@@ -40,17 +42,38 @@ def count_nodes(accepted: Sequence[AcceptedSnapshot]) -> float:
     return sum(steps) ** 2 / sum(count**2 for count in steps)
 
 
-def find_trend(cosine: float, accepted: Sequence[AcceptedSnapshot], memory: float, rules: JobRules) -> float:
-    """Return by how much the ``cosine`` of a merge with the earlier ones exceeds that of noise."""
-    scaling = Scaling(round(count_nodes(accepted))).with_rules(rules)
-    momentum = scaling.fade_momentum(rules.usual_momentum) if rules.subtracts_momentum else 0.0
-    rounding = fmean(rules.rounding_share * (one.record.codec == "INT2") for one in accepted)
-    steps = fmean(one.record.steps for one in accepted)
-    return min(max(cosine - compute_noise_cosine(momentum, steps, memory, rounding), -1.0), 1.0)
+def measure_agreement(
+    step: JobStep,
+    cosines: Sequence[tuple[Piece, float]],
+    accepted: Sequence[AcceptedSnapshot],
+    layouts: Sequence[FragmentLayout],
+) -> Agreement | None:
+    """Return what a step has shown, from its ``cosines`` with the earlier ones.
+
+    Only matrices count, if the model's ``layouts`` have any. Nodes agree for long on the rows of unseen tokens.
+    """
+    if any(piece.role == "matrix" for layout in layouts for piece in layout.pieces):
+        cosines = [one for one in cosines if one[0].role == "matrix"]
+    if not cosines:
+        return None
+    noise = fmean(_find_noise_cosine(one.record, step) for one in accepted)
+    trend = median(cosine for _, cosine in cosines) - noise
+    gain = median(step.gains[piece] for piece, _ in cosines)
+    return Agreement(min(max(trend, -1.0), 1.0), (step.deltas / gain - 1) / (step.deltas - 1))
+
+
+def _find_noise_cosine(record: SnapshotRecord, step: JobStep) -> float:
+    rules = step.rules
+    if record.rate is None or (momentum := record.rate.momentum) is None:
+        momentum = Scaling(round(step.nodes)).with_rules(rules).fade_momentum(rules.usual_momentum)
+    rounding = rules.rounding_share * (record.codec == "INT2")
+    return compute_noise_cosine(
+        momentum * rules.subtracts_momentum, max(record.steps, 1), step.outer.momentum, rounding
+    )
 
 
 def update_measures(
-    usual: JobMeasures | None, accepted: Sequence[AcceptedSnapshot], trend: float | None, rules: JobRules
+    usual: JobMeasures | None, accepted: Sequence[AcceptedSnapshot], agreement: Agreement | None, rules: JobRules
 ) -> JobMeasures:
     """Return a fragment's measures after a round. ``usual`` is None for the first one, which is due after one step."""
     if usual is None or len(accepted) < 2:
@@ -66,5 +89,11 @@ def update_measures(
         limited = min(measured, rules.max_growth * before)
         return round(smooth(before, limited, rules.new_weight) if before else measured, 2)
 
-    trend = usual.trend if trend is None else round(smooth(usual.trend or 0.0, trend, rules.new_weight), 4)
-    return JobMeasures(update(usual.interval, interval), update(usual.delay, delay), trend)
+    usual = replace(usual, interval=update(usual.interval, interval), delay=update(usual.delay, delay))
+    if agreement is None:
+        return usual
+    trend = smooth(usual.trend or 0.0, agreement.trend, rules.new_weight)
+    overlap = smooth(usual.overlap or 0.0, agreement.overlap, rules.new_weight)
+    steps = sum(len(one.record.job_steps or ()) for one in accepted)
+    redundant = usual.redundant + steps * agreement.find_redundant_share(count_nodes(accepted))
+    return replace(usual, trend=round(trend, 4), overlap=round(overlap, 5), redundant=round(redundant, 2))

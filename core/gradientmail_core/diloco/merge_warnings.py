@@ -17,6 +17,7 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import BudgetLimitsMerges, BudgetTooSmall, IdenticalData, MixedUnits, RareMerges
 from gradientmail_core.job.claims import JobClaims
+from gradientmail_core.job.harm import JUDGED_FROM, find_harm
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import RoundRecord
@@ -33,7 +34,8 @@ class MergeWarnings:
     def __init__(self) -> None:
         self._has_reported_data = self._has_reported_units = self._has_reported_shortfall = False
         self._alarms: set[object] = set()
-        self._priced_nodes = 1
+        self._priced_nodes = self._most_nodes = 1
+        self._has_reported_harm = False
 
     def report_cost(self, run: Run, view: RunView, claims: JobClaims, latest: LatestCommit) -> None:
         """Say what the rest of the job will cost, once its pace is known, and again when the nodes have doubled."""
@@ -56,6 +58,16 @@ class MergeWarnings:
             cost, host.prices, host.timeouts, step_seconds, speed, shortest, view.list_evaluations, total
         )
         host.emit(traffic.predict_cost(done / nodes, left / nodes))
+
+    def check_quality(self, view: RunView, claims: JobClaims, latest: LatestCommit) -> None:
+        """Warn if sharing has probably harmed the model."""
+        self._most_nodes = max(self._most_nodes, latest.record.participant_count if latest.record else 0)
+        merged, steps = len(read_merged_steps(latest)), len(view.job_steps or ())
+        if self._has_reported_harm or not steps or merged < JUDGED_FROM * steps:
+            return
+        if (warning := find_harm(claims.find_capacity().measures, merged, steps, self._most_nodes)) is not None:
+            self._has_reported_harm = True
+            view.host.emit(warning)
 
     def check_machines(self, host: Host, latest: LatestCommit) -> None:
         """Name the machines that a commit shows to be faulty."""

@@ -1,8 +1,8 @@
 """How many nodes a job can carry without harm to its model, and which ones train if there are more.
 
 A node trains each step without knowing the last ones of the others: ``delay`` steps of each. The model stays close to
-one machine's while these unknown steps are a small share of the job. So further nodes *rest*, and a node *waits* if its
-merges take far longer than that share allows.
+one machine's while these unknown steps are a small share of the job, and the nodes' deltas overlap little. So further
+nodes *rest*, and a node *waits* if its merges take far longer than that share allows.
 """
 
 import math
@@ -10,26 +10,26 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from gradientmail_core.algorithms.job_rate import Scaling, compute_noise_cosine
+from gradientmail_core.algorithms.agreement import Agreement
 from gradientmail_core.algorithms.job_rules import RULES, JobRules
 from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.records import JobMeasures
 
 MIN_TRAINING: Final = 2
 """Only merges of several nodes measure the delay. If two are too many, the second one waits for a part of the time."""
+LATER_GROWTH: Final = 2.0
+"""The overlap falls to about half after a job's first third, so nodes that rest because of it may train again."""
 CLEARLY_FASTER: Final = 1.5
 """A node that is so much faster takes another one's place. Less isn't worth a start with a cold optimizer."""
 
 
 def count_carried_nodes(
-    steps: int, delay: float, progress: float = 1.0, trend: float | None = None, rules: JobRules = RULES
+    steps: int, delay: float, progress: float = 1.0, measured: float = math.inf, rules: JobRules = RULES
 ) -> float:
-    """Return how many nodes a job of so many ``steps`` carries, when the share ``progress`` of it is trained."""
-    share = rules.first_share + (rules.unknown_share - rules.first_share) * min(progress / rules.ramp_share, 1.0)
-    factor = 1.0 if trend is None else 1 + rules.low_trend_weight * (trend - rules.full_trend)
-    factor = min(max(factor, rules.min_trend_factor), 1.0)
-    others = min(share, factor * rules.unknown_share) * steps / max(delay, 1.0) if rules.limits_unknown else math.inf
-    return 1 + min(others, factor * rules.root_share * math.sqrt(steps))
+    """Return how many nodes a job carries: the ``measured`` number, within the range that its ``delay`` leaves."""
+    unknown = rules.first_share + (rules.unknown_share - rules.first_share) * min(progress / rules.ramp_share, 1.0)
+    least, most = (1 + share * steps / max(delay, 1.0) for share in (rules.safe_share, unknown))
+    return min(max(measured, least), most if rules.limits_unknown else math.inf)
 
 
 def count_paying_nodes(carried: float, rules: JobRules = RULES) -> int:
@@ -64,7 +64,6 @@ class Capacity:
     measures: JobMeasures
     own: Holder
     others: Sequence[Holder]
-    is_like_adam: bool = True
     rules: JobRules = RULES
 
     @property
@@ -79,12 +78,12 @@ class Capacity:
         waiting = (len(one.steps) - one.untrained for one in (self.own, *self.others))
         return self.measures.delay or max(self.rules.assumed_delay, *waiting)
 
-    def find_trusted_trend(self, caution: float = 1.0) -> float | None:
+    def find_trusted_trend(self) -> float | None:
         """Return the trend as far as it may raise the rates."""
         if (trend := self.measures.trend) is None:
             return None
-        doubt = caution * self.rules.warm_up_trend * min(max(2 - self.progress / self.rules.warm_up_share, 0.0), 1.0)
-        return min(trend, max(trend - doubt, 0.0))
+        doubt = min(max(2 - self.progress / self.rules.warm_up_share, self.delay - 1, 0.0), 1.0)
+        return min(trend, max(trend - doubt * self.rules.ignored_trend, 0.0))
 
     @property
     def training(self) -> list[Holder]:
@@ -94,7 +93,7 @@ class Capacity:
     @property
     def has_place(self) -> bool:
         """Whether this node belongs to those that train."""
-        carried = self._count_carried(self.progress)
+        carried = self._count_carried()
         rivals = self.others if self.own.is_resting else self.training
         places = max(carried * (1 if self.own.is_resting else self.rules.tolerance), MIN_TRAINING)
         return len(self.training) < MIN_TRAINING or sum(is_ahead(one, self.own) for one in rivals) + 1 <= places
@@ -118,13 +117,9 @@ class Capacity:
         ahead = (one for one in self.training if is_ahead(one, self.own))
         return has_too_many and any(len(one.steps) - one.prefetched >= most for one in ahead)
 
-    def _count_carried(self, progress: float) -> float:
-        trend = self.measures.trend if self.progress > self.rules.warm_up_share else None
-        if trend is not None and not self.is_like_adam:
-            # The trend expects Adam's momentum. Without one, mere noise would look like merges that undo each other.
-            momentum = Scaling(len(self.training) + 1).with_rules(self.rules).fade_momentum(self.rules.usual_momentum)
-            trend += compute_noise_cosine(momentum, max(self.measures.interval, 1.0))
-        return count_carried_nodes(self.steps, self.delay, progress, trend, self.rules)
+    def _count_carried(self) -> float:
+        agreement = Agreement(self.measures.trend or 0.0, self.measures.overlap or 0.0)
+        return count_carried_nodes(self.steps, self.delay, self.progress, agreement.count_nodes(self.rules), self.rules)
 
     def needs_trial(self, trained: int) -> bool:
         """Return whether a resting node that has ``trained`` so many steps makes another one, to learn its speed."""
@@ -137,7 +132,8 @@ class Capacity:
         """Return the nodes that the job won't need."""
         holders = [self.own, *self.others]
         ranked = sorted(holders, key=lambda holder: sum(is_ahead(one, holder) for one in holders))
-        carried = self._count_carried(1.0)
+        later = LATER_GROWTH * self._count_carried() if self.progress > 2 * self.rules.warm_up_share else math.inf
+        carried = count_carried_nodes(self.steps, self.delay, 1.0, later, self.rules)
         tolerated = min(sum(not one.is_resting for one in holders), int(self.rules.tolerance * carried))
         paying = max(count_paying_nodes(carried, self.rules), tolerated)
         return tuple(sorted(one.node for one in ranked[paying:]))

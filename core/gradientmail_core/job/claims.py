@@ -55,7 +55,6 @@ class JobClaims:
         self._reserve = NO_STEPS
         self.taken = self.trained = 0
         self._checked_at: float | None = None
-        self.is_like_adam = True
         self._has_run_out = self.is_asking = False
 
     async def open(self, job: Job, earlier: StepSet = NO_STEPS) -> StepSet:
@@ -223,7 +222,7 @@ class JobClaims:
         own, others = self.describe_own(assignment), self.others.find_working(assignment)
         free = len(assignment.free) + len(self.others.find_overdue(assignment))
         measures = self._merges.find_measures()
-        return Capacity(assignment.job.steps, free, measures, own, others, self.is_like_adam, self._host.rules)
+        return Capacity(assignment.job.steps, free, measures, own, others, self._host.rules)
 
     async def refresh(self, seconds: float) -> None:
         """Read the newest assignment, unless that was done within so many seconds."""

@@ -67,9 +67,7 @@ class JobPace:
         if self.claims.may_rest:  # nodes that wait for a part of the time count for less
             unmerged = max(2 * measures.delay, len(capacity.own.steps) - capacity.own.untrained)
             nodes = min(nodes, count_busy_nodes(capacity.steps, len(capacity.training) + 1, unmerged, rules))
-        # The trend can raise the rate of few nodes only a little, so there is less to fear from it.
-        trend = capacity.find_trusted_trend(min(nodes / rules.trend_nodes, 1.0))
-        return Scaling(stride, nodes, trend, max(measures.interval, 1.0)).with_rules(rules)
+        return Scaling(stride, nodes, capacity.find_trusted_trend()).with_rules(rules)
 
     def _choose_read_interval(self, capacity: Capacity) -> float:
         speed = sum(1 / one.step_seconds for one in capacity.training if one.step_seconds > 0)

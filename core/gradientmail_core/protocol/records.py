@@ -44,7 +44,7 @@ LEAN_FORMAT = 4
 background. Its other records have the fields of format 1."""
 MEASURES_FORMAT = 5
 """The format of a commit that also has measures."""
-JOB_FORMAT = 9
+JOB_FORMAT = 10
 """The format of a shared job's manifest and assignments. :mod:`gradientmail_core.job.upgrade` converts older jobs."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
@@ -241,11 +241,15 @@ class JobMeasures:
     * ``interval``: a node's steps from one merge to the next.
     * ``delay``: the mean of the interval and of the steps until a merge arrives.
     * ``trend``: how much more the merges continue each other than noise would, from -1 to 1.
+    * ``overlap``: the share of a delta's squared length that another node's delta has too.
+    * ``redundant``: the steps of all merges so far that only repeated what other nodes had learned.
     """
 
     interval: float = 0.0
     delay: float = 0.0
     trend: float | None = None
+    overlap: float | None = None
+    redundant: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -441,7 +445,9 @@ def _parse_job_steps(fields: Fields) -> StepSet | None:
 def _parse_measures(fields: Fields) -> JobMeasures:
     interval, delay = (min(max(fields.number(name), 0.0), MAX_COUNT) for name in ("interval", "delay"))
     trend = fields.optional_number("trend")
-    return JobMeasures(interval, delay, trend and min(max(trend, -1.0), 1.0))
+    overlap = min(max(fields.number("overlap"), 0.0), 1.0) if fields.has_value("overlap") else None
+    redundant = min(max(fields.number("redundant"), 0.0), MAX_COUNT) if "redundant" in fields else 0.0
+    return JobMeasures(interval, delay, trend and min(max(trend, -1.0), 1.0), overlap, redundant)
 
 
 def _check_run(fields: Fields, run: str) -> None:

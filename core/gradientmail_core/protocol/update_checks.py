@@ -17,10 +17,14 @@ LARGEST: Final = 1e60
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """A learning rate. If the optimizer ``is_adaptive``, like Adam, a step moves each weight by about that at most."""
+    """A learning rate. If the optimizer ``is_adaptive``, like Adam, a step moves each weight by about that at most.
+
+    ``momentum`` is the optimizer's in that step, such as Adam's shortened ``beta1``; None if it is unknown.
+    """
 
     value: float
     is_adaptive: bool
+    momentum: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +94,8 @@ def parse_rate(fields: Fields) -> Rate | None:
     if not fields.has_value("rate"):
         return None
     rate = fields.object("rate")
-    return Rate(_parse_amount(rate, "value"), rate.flag("is_adaptive"))
+    momentum = _parse_amount(rate, "momentum") if rate.has_value("momentum") else None
+    return Rate(_parse_amount(rate, "value"), rate.flag("is_adaptive"), momentum)
 
 
 def parse_checks(fields: Fields) -> UpdateChecks | None:

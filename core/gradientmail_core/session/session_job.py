@@ -153,9 +153,8 @@ class SessionJob:
                 "split_work is on, but the loop doesn't take its data from the session, so nothing is shared.",
                 "Add this before the loop: loader = session.split(loader, epochs=...).",
             )
-        self._rates.add(rate := self.step_rates.find_rate())
+        self._rates.add(self.step_rates.find_rate())
         self._statistics.learning_rate = self.step_rates.find_learning_rate()
-        self._claims.is_like_adam = rate is not None and rate.is_adaptive
         self.share.count_begun()
         self._learner.defers_merges = self.share.continues_block
         self.pauses.note_step()

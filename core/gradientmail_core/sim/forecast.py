@@ -101,6 +101,8 @@ class Forecast:
     settings: DiLoCo
     rhythms: tuple[Rhythm, ...]
     quota_warning: str
+    resting_seconds: float = 0.0
+    """What is added to ``seconds`` if the machines' deltas overlap so much that as many rest as the rules allow."""
 
     @property
     def alone_seconds(self) -> float:
@@ -111,6 +113,10 @@ class Forecast:
     def speed_up(self) -> float:
         """One machine's time for the same loss, divided by ``seconds``."""
         return self.alone_seconds / self.seconds
+
+    @property
+    def least_speed_up(self) -> float:
+        return self.alone_seconds / (self.seconds + self.resting_seconds)
 
     @property
     def is_worth_it(self) -> bool:
@@ -203,6 +209,7 @@ def forecast_job(request: PlanRequest) -> Forecast:
         settings=settings,
         rhythms=tuple(_list_rhythms(request, later, merge_requests, merge_dollars)),
         quota_warning=later.advise_on_quota(0),
+        resting_seconds=max(replace(pace, carried=0.0).count_own_steps() - own_steps, 0.0) * request.step_seconds,
     )
 
 
@@ -265,6 +272,8 @@ class _Pace:
     settings: DiLoCo
     simulated: int
     measured: float
+    carried: float = math.inf
+    """The nodes that the overlap of their deltas allows. Only the run can measure that."""
 
     def find_interval(self, nodes: int) -> float:
         """Return the steps between the merges of so many nodes."""
@@ -289,7 +298,7 @@ class _Pace:
         return sum(steps / PARTS / nodes for nodes in busy)
 
     def _count_carried(self, nodes: int, progress: float) -> float:
-        return capacity.count_carried_nodes(self.request.steps, self._find_delay(nodes), progress)
+        return capacity.count_carried_nodes(self.request.steps, self._find_delay(nodes), progress, self.carried)
 
     def _find_delay(self, nodes: int) -> float:
         (shortest, allowed), interval = self._guess(nodes), self.find_interval(nodes)

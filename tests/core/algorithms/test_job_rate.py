@@ -4,14 +4,10 @@ import pytest
 from gradientmail_core.algorithms.job_rate import MERGE_MEMORY, Scaling, compute_noise_cosine
 
 
-@pytest.mark.parametrize(("trend", "factor"), [(None, 4), (0.0, 4), (0.125, 8), (1.0, 16), (-0.125, 2), (-1.0, 1)])
+@pytest.mark.parametrize(("trend", "factor"), [(None, 4), (0.0, 4), (1 / 6, 8), (1.0, 16), (-1 / 6, 2), (-1.0, 1)])
 def test_factor_follows_the_trend_from_one_to_the_nodes(trend, factor):
     assert Scaling(16, 16, trend).choose_rate_factor() == factor
     assert Scaling(1, 1, trend).choose_rate_factor() == 1
-
-
-def test_optimizer_without_momentum_is_not_taken_for_overshooting():
-    assert Scaling(4, 4, -compute_noise_cosine(0.9**4, 1)).choose_rate_factor(0.0) == 2
 
 
 @pytest.mark.parametrize(("momentum", "steps", "rounding"), [(0, 1, 0), (0.81, 1, 0), (0.43, 1, 0.12), (0.66, 5, 0.12)])

@@ -45,7 +45,7 @@ class Quadratic(ToyModel):
         beta = scaling.fade_momentum(0.9)
         self.mean = beta * self.mean + (1 - beta) * gradient
         self.square += (gradient**2 - self.square) / count
-        rate = self.peak * (1 - (position - 1) / self.length) * scaling.choose_rate_factor(beta)
+        rate = self.peak * (1 - (position - 1) / self.length) * scaling.choose_rate_factor()
         self._flat -= rate * self.mean / (1 - beta**count) / np.sqrt(self.square)
 
 
@@ -94,14 +94,12 @@ def test_at_a_high_rate_the_nodes_back_off_and_end_as_well_as_one_machine():
 @pytest.mark.parametrize("rule", WITHOUT)
 def test_switching_a_rule_off_changes_the_model(rule):
     job = {
-        "few_nodes": {"rate": 0.1},
-        "warm_up": {"rate": 0.1},
+        "ignored_trend": {"rate": 0.1},
         "independent_sum": {"rate": HIGH_RATE},
         "overshoot": {"rate": HIGH_RATE},
         "rounding_noise": {"rate": 0.1, "delta_codec": "INT2"},
         "ramp": {"steps": 60},
-        "root_limit": {"rate": HIGH_RATE, "steps": 400, "nodes": 6},
-        "low_trend": {"rate": HIGH_RATE, "steps": 80},
+        "overlap_limit": {"rate": HIGH_RATE, "steps": 400, "nodes": 6},
         "tolerance": {"rate": HIGH_RATE, "steps": 130},
         "nearly_alone": {"latency": 3.0},
         "waiting": {"latency": 3.0},

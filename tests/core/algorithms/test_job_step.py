@@ -40,16 +40,3 @@ def test_values_that_no_node_trains_stay_exact(is_compiled, monkeypatch):
         monkeypatch.setattr(compiled_loops, "LIBRARY", None)
     change = step(4, DELTA, DELTA * (OTHER > 0))
     assert not change[OTHER <= 0].any() and change[OTHER > 0].all()
-
-
-def test_two_nodes_keep_their_pace_in_a_steep_descent():
-    delta = np.outer(DELTA[:64], OTHER[:128]).ravel() + 0.3 * WEIGHTS  # one direction dominates
-    piece, after = Piece("w", (64, 128), 0, role="matrix"), np.empty((2, delta.size), np.float32)
-
-    def measure_length(trend):
-        job_step = JobStep(Isotropic(), FragmentLayout(0, (piece,)), {piece: 1}, 2, 2, trend=trend)
-        job_step.apply(StepArrays(delta, 0 * delta, WEIGHTS, *after))
-        return (WEIGHTS - after[1]) @ delta / (delta @ delta)
-
-    assert measure_length(0.3) == pytest.approx(1, rel=0.01)
-    assert measure_length(0.0) < 0.99

@@ -1,5 +1,7 @@
-from gradientmail_core.algorithms.job_rate import compute_noise_cosine
+import pytest
+
 from gradientmail_core.job.capacity import Capacity
+from gradientmail_core.job.harm import find_harm
 from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.records import JobMeasures
 from gradientmail_core.protocol.step_sets import NO_STEPS
@@ -7,10 +9,22 @@ from gradientmail_core.protocol.step_sets import NO_STEPS
 HOLDERS = [Holder(name, "0", NO_STEPS, since=0) for name in "abcd"]
 
 
-def test_noise_of_an_optimizer_without_momentum_rests_no_node():
-    measures = JobMeasures(2.0, 2.0, -compute_noise_cosine(0.9**4, 2))
-    assert Capacity(240, 100, measures, HOLDERS[3], HOLDERS[:3], is_like_adam=False).has_place
-    assert not Capacity(240, 100, measures, HOLDERS[3], HOLDERS[:3]).has_place
+@pytest.mark.parametrize(("trend", "overlap", "trains"), [(-0.05, 0.02, True), (0.0, 0.2, False), (0.1, 0.2, True)])
+def test_node_rests_if_deltas_overlap_and_longer_steps_do_not_help(trend, overlap, trains):
+    assert Capacity(300, 100, JobMeasures(1.0, 1.0, trend, overlap), HOLDERS[3], HOLDERS[:3]).has_place == trains
+
+
+@pytest.mark.parametrize(("free", "delay", "trusted"), [(290, 1.0, 0.1), (100, 1.0, 0.3), (100, 6.0, 0.1)])
+def test_trend_counts_for_less_during_warm_up_and_with_slow_merges(free, delay, trusted):
+    capacity = Capacity(300, free, JobMeasures(delay, delay, 0.3), HOLDERS[0], HOLDERS[1:])
+    assert capacity.find_trusted_trend() == pytest.approx(trusted)
+
+
+def test_harm_needs_redundant_steps_that_were_not_won_back():
+    assert "about 20% of the steps" in str(find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 60), 300, 300, 8))
+    assert not find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 30), 300, 300, 8)
+    assert not find_harm(JobMeasures(1.0, 1.0, 0.2, 0.03, 60), 300, 300, 8)
+    assert not find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 60), 150, 300, 8)
 
 
 def test_trials_of_a_short_job_are_far_apart():
@@ -18,4 +32,4 @@ def test_trials_of_a_short_job_are_far_apart():
         views = (Capacity(300, free, JobMeasures(12.0, 12.0), own, [*{*HOLDERS} - {own}]) for own in HOLDERS)
         return sum(view.needs_trial(0) for view in views)
 
-    assert [count_trials(free) for free in (300, 290, 220, 200)] == [0, 1, 1, 2]
+    assert [count_trials(free) for free in (300, 290, 180, 170)] == [0, 1, 1, 2]

@@ -99,10 +99,10 @@ async def test_nodes_count_each_other_between_their_claims(loop):
     assert {(step.scaling.stride, round(step.scaling.nodes, 3)) for _, step in cluster.trained[6:-6]} == {(2, 2.0)}
 
 
-def test_fewer_nodes_are_carried_early_with_slow_merges_and_at_a_high_rate():
+def test_fewer_nodes_are_carried_early_with_slow_merges_and_by_the_measure():
     assert count_carried_nodes(300, 1) >= 8 and count_carried_nodes(2000, 7) >= 8
-    assert count_carried_nodes(300, 1, progress=0) <= 4 and count_carried_nodes(300, 1, trend=-0.07) < 5
-    assert count_carried_nodes(2000, 40) < 3
+    assert count_carried_nodes(300, 1, progress=0) <= 4 and count_carried_nodes(300, 1, measured=4) == 4
+    assert count_carried_nodes(2000, 40) < 3 and count_carried_nodes(10_000, 1, measured=4) > 32
 
 
 async def test_replacements_of_dead_nodes_are_not_spare(loop):

@@ -12,7 +12,12 @@ from gradientmail_core.session.step_rates import StepRates
 
 @pytest.mark.parametrize(
     ("name", "rate"),
-    [("AdamW", Rate(0.5, True)), ("SGD", Rate(0.5, False)), ("Adagrad", Rate(0.5, True)), ("Rprop", None)],
+    [
+        ("AdamW", Rate(0.5, True, 0.9**4)),
+        ("SGD", Rate(0.5, False, 0.0)),
+        ("Adagrad", Rate(0.5, True, 0.0)),
+        ("Rprop", None),
+    ],
 )
 def test_rate_is_the_highest_one_with_its_scaling(name, rate) -> None:
     model = torch.nn.Linear(1, 1)
@@ -37,6 +42,7 @@ def test_rate_of_mlx() -> None:
     found, used = scaled.find_rate(), scaled.find_learning_rate()
     scaled.end_step()
     assert found.value == used == 2 * optimizer.learning_rate.item()
+    assert found.momentum == pytest.approx(0.9**4)
 
 
 @pytest.mark.parametrize("noise", [0.0, 0.1])

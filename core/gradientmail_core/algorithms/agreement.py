@@ -1,0 +1,28 @@
+"""How much of their work the nodes of a shared job waste, because they learn the same at the same time.
+
+If two deltas have the share ``overlap`` in common, ``n`` of them are worth ``n / (1 + (n - 1) overlap)``. That is the
+gain of AdaScale (arXiv 2007.05105), for deltas instead of gradients, so it also falls if merges are rare. The rest is
+redundant. Longer steps win a part of it back, but only while the merges lead on in one direction.
+"""
+
+import math
+from dataclasses import dataclass
+
+from gradientmail_core.algorithms.job_rules import JobRules
+
+
+@dataclass(frozen=True, slots=True)
+class Agreement:
+    """A merge agrees with the earlier ones by its ``trend``, and its deltas with each other by their ``overlap``."""
+
+    trend: float
+    overlap: float
+
+    def find_redundant_share(self, nodes: float) -> float:
+        """Return the share of the steps of ``nodes`` that only repeat what another one learns."""
+        return 1 - 1 / (1 + (nodes - 1) * self.overlap)
+
+    def count_nodes(self, rules: JobRules) -> float:
+        """Return how many nodes can train without harm."""
+        others = rules.max_overlap / self.overlap if self.overlap else math.inf
+        return 1 + others + rules.trend_nodes * min(max(self.trend / rules.full_trend, 0.0), 1.0)

@@ -1,0 +1,48 @@
+"""Simulated nodes whose steps have a known common part, and what their merges measure of it."""
+
+from dataclasses import replace
+from statistics import fmean
+
+import numpy as np
+import pytest
+
+from gradientmail_core import DiLoCo
+from gradientmail_core.events import ModelMayBeWorse
+from gradientmail_core.protocol.update_checks import Rate
+from gradientmail_core.sim.node import ToyModel, wait_until_done
+from gradientmail_core.tensors.schema import Schema
+from tests.core.diloco.jobs import Cluster
+
+SHAPE, SIZE, STEPS = (4, 512), 2048, 160
+
+
+class Walk(ToyModel):
+    """A matrix that follows noise, of which all nodes share the part ``common``, and an embedding that drifts."""
+
+    def __init__(self, common, momentum):
+        super().__init__(2, SIZE)
+        roles = zip(self.schema.tensors, ("matrix", "embedding"), strict=True)
+        self.schema = Schema.of(replace(one, shape=SHAPE, role=role) for one, role in roles)
+        self.values = {name: values.reshape(SHAPE) for name, values in self.values.items()}
+        self.common, self.rate, self.mean, self.shared = common, Rate(9.0, True, momentum), 0, np.random.default_rng(0)
+
+    def train_step_of_job(self, step, noise):
+        own, shared = np.random.default_rng([1, step]).standard_normal(SIZE), self.shared.standard_normal(SIZE)
+        self.mean = self.rate.momentum * self.mean + (1 - self.common) ** 0.5 * own + self.common**0.5 * shared
+        self._flat += np.concatenate([self.mean, np.ones(SIZE)])
+
+
+@pytest.mark.parametrize(("common", "momentum"), [(0.0, 0.0), (0.0, 0.5), (0.3, 0.0)])
+async def test_noise_has_no_trend_and_its_common_part_is_redundant(loop, common, momentum):
+    cluster, commits = Cluster(loop, STEPS, DiLoCo(overlap_steps=None, compression=None, prefer="speed")), []
+    nodes = [
+        cluster.start(name, 4.0, model=Walk(common, momentum), min_nodes=4, on_commit=commits.append) for name in "abcd"
+    ]
+    await wait_until_done(nodes)
+
+    measures = [one.latest.measures for one in commits[len(commits) // 2 :] if one.latest.measures.overlap is not None]
+    assert fmean(one.trend for one in measures) == pytest.approx(0, abs=0.02)
+    assert fmean(one.overlap for one in measures) == pytest.approx(common, abs=0.02)
+    for node in nodes:
+        shares = [event.redundant_share for _, event in node.events if isinstance(event, ModelMayBeWorse)]
+        assert shares == pytest.approx([1 - 1 / (1 + 3 * common)] if common else [], abs=0.05)
