@@ -382,6 +382,7 @@ def make_round_record(
         )
         for snapshot, weight in zip(collected.accepted, weights, strict=True)
     )
+    measures = update_measures(latest.measures, collected.accepted, agreement, total_steps, run.rules)
     return RoundRecord(
         run=run.id,
         round=latest.next_round,
@@ -404,9 +405,7 @@ def make_round_record(
         shares=_compute_batch_shares(run, latest, collected, live_learners),
         job_steps=collect_job_steps(latest, collected) if run.splits_work else None,
         checks=(collected.checks or latest.checks) if run.splits_work else None,
-        measures=update_measures(latest.measures, collected.accepted, agreement, run.rules)
-        if run.splits_work
-        else None,
+        measures=measures if run.splits_work else None,
     )
 
 

@@ -10,9 +10,9 @@ its unmerged training of a fragment if another node was first with one of these 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import reduce
-from statistics import median
 
 from gradientmail_core.diloco import keeping_in_step
+from gradientmail_core.diloco.job_measures import combine_measures
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.engine.run import Run
 from gradientmail_core.engine.run_view import RunView
@@ -149,13 +149,7 @@ class CommittedSteps:
         return self._merged[1]
 
     def find_measures(self) -> JobMeasures:
-        known = [one for latest in self._get_commits() if (one := latest.measures) is not None and one.interval]
-        if not known:
-            return JobMeasures()
-        trends = [one.trend for one in known if one.trend is not None]
-        interval, delay = median(one.interval for one in known), median(one.delay for one in known)
-        pairs = [(one.overlap, one.redundant) for one in known if one.overlap is not None]
-        return JobMeasures(interval, delay, median(trends) if trends else None, *map(median, zip(*pairs, strict=True)))
+        return combine_measures(latest.measures for latest in self._get_commits())
 
     def count_seconds_until_step(self) -> float:
         return keeping_in_step.count_seconds_until_step(self._get_commits()[0], self._run_view.host.clock.now())

@@ -1,7 +1,7 @@
 """Measures the snapshots of a shared job: for the outer step, and for the nodes' rates and number."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from statistics import fmean, median, median_high
 
@@ -73,7 +73,11 @@ def _find_noise_cosine(record: SnapshotRecord, step: JobStep) -> float:
 
 
 def update_measures(
-    usual: JobMeasures | None, accepted: Sequence[AcceptedSnapshot], agreement: Agreement | None, rules: JobRules
+    usual: JobMeasures | None,
+    accepted: Sequence[AcceptedSnapshot],
+    agreement: Agreement | None,
+    job_steps: int,
+    rules: JobRules,
 ) -> JobMeasures:
     """Return a fragment's measures after a round. ``usual`` is None for the first one, which is due after one step."""
     if usual is None or len(accepted) < 2:
@@ -94,6 +98,18 @@ def update_measures(
         return usual
     trend = smooth(usual.trend or 0.0, agreement.trend, rules.new_weight)
     overlap = smooth(usual.overlap or 0.0, agreement.overlap, rules.new_weight)
-    steps = sum(len(one.record.job_steps or ()) for one in accepted)
+    is_safe = (len(accepted) - 1) * usual.delay <= rules.safe_share * job_steps
+    steps = 0 if is_safe else sum(len(one.record.job_steps or ()) for one in accepted)
     redundant = usual.redundant + steps * agreement.find_redundant_share(count_nodes(accepted))
     return replace(usual, trend=round(trend, 4), overlap=round(overlap, 5), redundant=round(redundant, 2))
+
+
+def combine_measures(fragments: Iterable[JobMeasures | None]) -> JobMeasures:
+    """Return the whole model's measures: the medians of the fragments that have them."""
+    known = [one for one in fragments if one is not None and one.interval]
+    if not known:
+        return JobMeasures()
+    trends = [one.trend for one in known if one.trend is not None]
+    interval, delay = median(one.interval for one in known), median(one.delay for one in known)
+    pairs = [(one.overlap, one.redundant) for one in known if one.overlap is not None]
+    return JobMeasures(interval, delay, median(trends) if trends else None, *map(median, zip(*pairs, strict=True)))

@@ -34,7 +34,7 @@ class MergeWarnings:
     def __init__(self) -> None:
         self._has_reported_data = self._has_reported_units = self._has_reported_shortfall = False
         self._alarms: set[object] = set()
-        self._priced_nodes = self._most_nodes = 1
+        self._priced_nodes = 1
         self._has_reported_harm = False
 
     def report_cost(self, run: Run, view: RunView, claims: JobClaims, latest: LatestCommit) -> None:
@@ -61,11 +61,10 @@ class MergeWarnings:
 
     def check_quality(self, view: RunView, claims: JobClaims, latest: LatestCommit) -> None:
         """Warn if sharing has probably harmed the model."""
-        self._most_nodes = max(self._most_nodes, latest.record.participant_count if latest.record else 0)
         merged, steps = len(read_merged_steps(latest)), len(view.job_steps or ())
         if self._has_reported_harm or not steps or merged < JUDGED_FROM * steps:
             return
-        if (warning := find_harm(claims.find_capacity().measures, merged, steps, self._most_nodes)) is not None:
+        if (warning := find_harm(claims.find_capacity().measures, merged, steps)) is not None:
             self._has_reported_harm = True
             view.host.emit(warning)
 

@@ -2,7 +2,6 @@
 
 from typing import Final
 
-from gradientmail_core.algorithms.job_rules import RULES
 from gradientmail_core.events import ModelMayBeWorse
 from gradientmail_core.protocol.records import JobMeasures
 
@@ -14,10 +13,16 @@ JUDGED_FROM: Final = 0.9
 """Before this share of the job, the trend often falls and rises again."""
 
 
-def find_harm(measures: JobMeasures, merged: int, steps: int, nodes: int) -> ModelMayBeWorse | None:
-    """Return a warning for a job of ``steps``, of which ``nodes`` have ``merged`` nearly all."""
-    if not merged or merged < JUDGED_FROM * steps or (nodes - 1) * measures.delay <= RULES.safe_share * steps:
+def find_harm(measures: JobMeasures, merged: int, steps: int) -> ModelMayBeWorse | None:
+    """Return a warning for a job of ``steps``, of which nearly all are ``merged``."""
+    if not merged or merged < JUDGED_FROM * steps:
         return None
     share = min(measures.redundant / merged, 1.0)
     is_harmed = share - REGAINED_PER_TREND * max(measures.trend or 0.0, 0.0) > HARMFUL_SHARE
     return ModelMayBeWorse(share) if is_harmed else None
+
+
+def describe_harm(measures: JobMeasures, steps: int) -> str:
+    """Return that warning as sentences for a job that has ended after ``steps``; empty if there is none."""
+    text = str(find_harm(measures, steps, steps) or "")
+    return text and f"{text[0].upper()}{text[1:]}."

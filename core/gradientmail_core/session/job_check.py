@@ -45,4 +45,4 @@ def check_job(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
     if not is_sound(endings):
         logger.warning(f"{BAR}\nGradientMail: {describe_endings(endings)}\n{BAR}")
     state = f"All {step:,} steps are merged" if share.stop_step is None else f"The job stopped early at step {step:,}"
-    return f"{state}. {describe_endings(endings)}".rstrip(". ")
+    return " ".join(filter(None, (f"{state}.", describe_endings(endings), job.describe_harm()))).rstrip(". ")

@@ -21,10 +21,10 @@ def test_trend_counts_for_less_during_warm_up_and_with_slow_merges(free, delay, 
 
 
 def test_harm_needs_redundant_steps_that_were_not_won_back():
-    assert "about 20% of the steps" in str(find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 60), 300, 300, 8))
-    assert not find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 30), 300, 300, 8)
-    assert not find_harm(JobMeasures(1.0, 1.0, 0.2, 0.03, 60), 300, 300, 8)
-    assert not find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 60), 150, 300, 8)
+    assert "about 20% of the steps" in str(find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 60), 300, 300))
+    assert not find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 30), 300, 300)
+    assert not find_harm(JobMeasures(1.0, 1.0, 0.2, 0.03, 60), 300, 300)
+    assert not find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 60), 150, 300)
 
 
 def test_trials_of_a_short_job_are_far_apart():
