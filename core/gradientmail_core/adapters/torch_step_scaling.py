@@ -129,8 +129,13 @@ def _read_rate(group: dict[str, Any]) -> Rate | None:
 
 
 def _choose_values(optimizer: Optimizer, group: dict[str, Any], scaling: Scaling) -> Iterator[tuple[str, object]]:
-    if "betas" in group and any(_ADAM.fullmatch(kind.__name__) for kind in type(optimizer).__mro__):
+    kinds = [kind.__name__ for kind in type(optimizer).__mro__]
+    is_prodigy = "Prodigy" in kinds and "d_coef" in group  # Adam, with lr times its own estimate
+    if "betas" in group and (is_prodigy or any(map(_ADAM.fullmatch, kinds))):
         momentum, *others = group["betas"]
+        if is_prodigy and not group.get("use_bias_correction"):
+            # Its steps are longer until the second moment has filled, which must take as many of the job's as alone.
+            others[0] **= scaling.stride
         yield "betas", (scaling.fade_momentum(momentum), *others)
-    if scaling.nodes > 1 and group.get("lr") is not None and _OWN_RATE_KEYS.isdisjoint(group):
+    if scaling.nodes > 1 and group.get("lr") is not None and (is_prodigy or _OWN_RATE_KEYS.isdisjoint(group)):
         yield "lr", group["lr"] * scaling.choose_rate_factor()

@@ -5,6 +5,7 @@ import threading
 import pytest
 import schedulefree
 import torch
+from prodigyopt import Prodigy
 
 from gradientmail_core.adapters.torch_step_scaling import ScaledOptimizers
 from gradientmail_core.algorithms.job_rate import Scaling
@@ -39,6 +40,14 @@ def test_momentum_fades_with_the_steps_of_the_job(make, settings, stride, beta):
     weights, optimizer = train(make, stride, **settings)
     assert weights == train(make, 1, betas=(beta, 0.999), **settings)[0] != train(make, 1, **settings)[0]
     assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
+
+
+@pytest.mark.parametrize(("corrects", "second"), [(True, 0.999), (False, 0.999**4)])
+def test_prodigy_is_scaled_like_adam(corrects, second):
+    settings = {"d0": 0.1, "use_bias_correction": corrects, "safeguard_warmup": True}
+    weights, optimizer = train(Prodigy, 4, nodes=4, lr=1.0, **settings)
+    assert weights == train(Prodigy, 1, lr=2.0, betas=(0.9**4, second), **settings)[0]
+    assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["betas"]) == (1.0, (0.9, 0.999))
 
 
 def test_compiled_step_does_the_same():
