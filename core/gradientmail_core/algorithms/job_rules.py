@@ -58,7 +58,7 @@ class JobRules:
     ramp_share: float = 0.1
     """The model changes fastest at first, and the measures lag. So the share grows in this part of the job."""
     safe_share: float = 0.005
-    """No measured job has suffered from this share, so the overlap makes no node rest below it."""
+    """Merges a hundredth of the job apart leave this share unknown, without harm. No node rests below it."""
     max_overlap: float = 0.14
     """Of a delta with all others together. An eighth of the steps is then redundant, about the margin of "as good"."""
     trend_nodes: int = 7

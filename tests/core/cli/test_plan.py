@@ -127,6 +127,12 @@ def test_plan_says_when_two_machines_are_slower_than_one(capsys: pytest.CaptureF
     assert "which is slower than one" in output and "With --dtype BF16 or --lora, it is less" in output
 
 
+def test_plan_gives_a_range_if_only_the_run_can_know(capsys: pytest.CaptureFixture[str]) -> None:
+    options = "plan --parameters 1M --lora --nodes 4 --step-seconds 4 --steps 300 --store own"
+    assert run_command(options.split()) == 0
+    assert re.search(r"4 machines are worth (1\.9|2\.0) to (3\.[6-9]|4\.0)", capsys.readouterr().out)
+
+
 def test_plan_promises_little_of_four_machines_in_a_short_job(capsys: pytest.CaptureFixture[str]) -> None:
     options = "plan --parameters 5M --lora --dtype BF16 --nodes 4 --step-seconds 0.6 --steps 40 --store own"
     assert run_command(options.split()) == 0

@@ -77,5 +77,5 @@ def test_initial_model_takes_the_time_of_its_stored_bytes(monkeypatch):
 def test_rates_are_those_of_all_machines_although_fewer_are_simulated():
     many = predict(make_job(40e6, 32, 200, 4.0, 27_000))
     middle, delta_bytes = many.rhythms[0], 40e6 * 2.125 / 8
-    assert (many.simulated_nodes, many.paying_nodes, middle.interval) == (8, 32, 13_500 // 100 // 32)
+    assert (many.simulated_nodes, many.paying_nodes, middle.interval) == (8, 32, 27_000 // 100 // 32)
     assert middle.bytes_down == pytest.approx(2 * delta_bytes * 31 / 32 * 86_400 / (4.0 * middle.interval))
