@@ -25,6 +25,11 @@ def list_prepared(accelerator: Accelerator) -> Prepared:
     return Prepared(*(getattr(accelerator, name) for name in names))
 
 
+def has_ended(scheduler: Any) -> bool:
+    """Return whether Accelerate no longer steps a scheduler, as it does with OneCycleLR after its last step."""
+    return hasattr(scheduler, "total_steps") and scheduler._step_count > scheduler.total_steps
+
+
 @contextmanager
 def accumulating(accelerator: Accelerator, models: tuple[object, ...], *, is_last: bool) -> Iterator[None]:
     """Like ``accumulate``, which can't tell the end of a step by counting: an epoch's short one may come anywhere."""

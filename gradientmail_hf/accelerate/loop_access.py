@@ -1,7 +1,6 @@
 """Describes an Accelerate loop to its :class:`Training`, and refuses those that can't take part."""
 
 import logging
-import math
 from functools import partial
 from typing import Any, Final
 
@@ -12,7 +11,7 @@ from torch.utils.data import SequentialSampler
 
 from gradientmail_core import ConfigurationError, plugin
 from gradientmail_core.plugin import torch as torch_plugin
-from gradientmail_hf.accelerate.internals import Prepared, list_prepared
+from gradientmail_hf.accelerate.internals import Prepared, has_ended, list_prepared
 
 logger = logging.getLogger("gradientmail")
 
@@ -131,12 +130,9 @@ class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
         return [one.scheduler.last_epoch for one in self.prepared.schedulers]
 
     def have_schedules_moved(self, before: list[int]) -> bool:
-        """Return whether each scheduler has made a step. Accelerate leaves OneCycleLR alone after its last one."""
+        """Return whether each scheduler has made a step, or has none left."""
         schedulers = (one.scheduler for one in self.prepared.schedulers)
-        return all(
-            one.last_epoch > count or one._step_count > getattr(one, "total_steps", math.inf)
-            for one, count in zip(schedulers, before, strict=True)
-        )
+        return all(one.last_epoch > count or has_ended(one) for one, count in zip(schedulers, before, strict=True))
 
     def _skip_schedules(self, start: int, stop: int) -> None:
         for one in self.prepared.schedulers:

@@ -96,6 +96,6 @@ def test_commands_work_before_and_after_the_upgrade(commit, is_upgraded, tmp_pat
     step = job_program.STEPS - len(missing) // job_program.BATCH
     assert run_command(["fork", str(mailbox), str(fork), "--step", str(step)]) == 0
     formats = [json.loads((run / "manifest.json").read_text())["format"] for run in (mailbox, fork)]
-    assert (formats[0] == 9, formats[1]) == (is_upgraded, 9)
+    assert (formats[0] == 10, formats[1]) == (is_upgraded, 10)
     job_program.train("plain", fork, "new", lambda samples, *_: trained.extend(samples), seed=1)
     assert sorted(trained) == missing

@@ -29,7 +29,7 @@ def count_carried_nodes(
     """Return how many nodes a job carries: the ``measured`` number, within the range that its ``delay`` leaves."""
     unknown = rules.first_share + (rules.unknown_share - rules.first_share) * min(progress / rules.ramp_share, 1.0)
     least, most = (1 + share * steps / max(delay, 1.0) for share in (rules.safe_share, unknown))
-    return min(max(measured, least), most if rules.limits_unknown else math.inf)
+    return min(max(measured, least), most if rules.limits_unknown else steps)
 
 
 def count_paying_nodes(carried: float, rules: JobRules = RULES) -> int:

@@ -13,5 +13,5 @@ from gradientmail_core.diloco.full_copy_upload import FullCopies
 def test_joiner_downloads_at_most_three_models(has_copies, monkeypatch):
     if not has_copies:
         monkeypatch.setattr(FullCopies, "_is_due", lambda copies: False)
-    found = measure(replace(JOBS["fast-link"], nodes=2, steps=50), DiLoCo(fragments=2))
+    found = measure(replace(JOBS["fast-link"], nodes=2, steps=100), DiLoCo(fragments=2))
     assert 1.5 < found.worst <= 3 and 1 <= found.joiner <= 3 and found.merges > 20

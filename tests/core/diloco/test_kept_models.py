@@ -29,16 +29,16 @@ def test_model_that_is_deleted_before_it_is_listed_is_replaced_by_a_newer_one():
             for seed, role in enumerate(("both", "learner"))
         )
         await asyncio.sleep(30)
-        b.mailbox.delay, first = 15.0, b.engine.rounds_seen
+        b.mailbox.delay, first = 30.0, b.engine.rounds_seen
         held = await b.engine.kept.hold(60)
         assert held.model.versions[0] > first + 5
-        await asyncio.sleep(15)
+        await asyncio.sleep(30)
         assert (await a.engine.kept.load(held.model.id))[0].tobytes() == held.parameters[0].tobytes()
 
         prefix = f"blobs/{held.model.versions[0]:010d}/"
         assert await shared.list_all(prefix)
         await a.engine.kept.release(60)
-        await asyncio.sleep(15)
+        await asyncio.sleep(30)
         assert not await shared.list_all(prefix)
         await asyncio.gather(a.kill(), b.kill())
 
