@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 
-from benchmarks.finetune import data
+from benchmarks.finetune import data, diffusion, grpo
 from benchmarks.finetune.tasks import Kind, Task
 
 Sample: TypeAlias = Mapping[str, Any]
@@ -25,7 +25,7 @@ IGNORED: Final = -100
 QUESTION_TOKENS, PROBLEM_TOKENS, VOCABULARY = 16, 128, 2048
 WHOLE_PROBLEM_TOKENS: Final = 140
 RARE: Final = 0
-IMAGE_SIDE: Final = 32
+IMAGE_SIDE, NOISE_DRAWS = 32, 10
 HELD_OUT_CLASSES, HELD_OUT_TEXTS, HELD_OUT_PROBLEMS, UNTRAINED_TEXTS = 3072, 384, 96, 128
 
 
@@ -124,9 +124,10 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
 
     tokenizer = AutoTokenizer.from_pretrained(task.model)
     longest = WHOLE_PROBLEM_TOKENS if task.is_whole else PROBLEM_TOKENS
+    cue_text = "\nKeywords:" if task.kind == "name topics" else "\nAnswer:"
 
     def encode(rows: Sequence[tuple[str, str]], longest_question: int) -> list[tuple[list[int], list[int]]]:
-        questions, cue = tokenizer([question for question, _ in rows])["input_ids"], tokenizer.encode("\nAnswer:")
+        questions, cue = tokenizer([question for question, _ in rows])["input_ids"], tokenizer.encode(cue_text)
         answers = tokenizer([f" {answer.replace('_', ' ')}{tokenizer.eos_token}" for _, answer in rows])["input_ids"]
         pairs = zip((question[:longest_question] + cue for question in questions), answers, strict=True)
         return [(prompt, answer) for prompt, answer in pairs if len(prompt + answer) <= longest]
@@ -158,13 +159,17 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
         wrong = ((prompt, list(draw([one for one in answers if list(one) != right]))) for prompt, right in pairs)
         return [{"chosen": a, "rejected": b} for a, b in zip(make_samples(pairs), make_samples(wrong), strict=True)]
 
+    def make_prompts(pairs: Sequence[tuple[list[int], list[int]]]) -> list[Sample]:
+        return [{"input_ids": renumber(prompt), "keywords": renumber(answer[:-1])} for prompt, answer in pairs]
+
     if task.is_lora:
         alpha = 32 if task.is_whole else 16
         lora = LoraConfig(r=16, lora_alpha=alpha, target_modules="all-linear", task_type="CAUSAL_LM")
         model = get_peft_model(model, lora)
-    make, collate = (
-        (make_preferences, _collate_pairs) if task.kind == "prefer intents" else (make_samples, collate_text)
-    )
+    make, collate = {
+        "prefer intents": (make_preferences, _collate_pairs),
+        "name topics": (make_prompts, grpo.collate),
+    }.get(task.kind, (make_samples, collate_text))
     untrained = _make_batches(make_samples(([], text) for text in questions), collate_text)
     return Job(task, model, make(train), _make_batches(make(test), collate), collate, untrained)
 
@@ -181,6 +186,17 @@ def _load_images(task: Task, folder: Path | None) -> Job:
     model = AutoModelForImageClassification.from_pretrained(task.model, config=config, ignore_mismatched_sizes=True)
     held_out = _make_batches(encode("test")[:HELD_OUT_CLASSES], _collate_images)
     return Job(task, model, encode("train"), held_out, _collate_images)
+
+
+def _load_diffusion(task: Task, folder: Path | None) -> Job:
+    from peft import LoraConfig, inject_adapter_in_model
+
+    lora = LoraConfig(r=16, lora_alpha=16, target_modules="all-linear")
+    model = inject_adapter_in_model(lora, copy.deepcopy(diffusion.pretrain()))
+    samples, collate = diffusion.read_digits(mirrored=True), torch.utils.data.default_collate
+    return Job(
+        task, model, samples[diffusion.HELD_OUT :], NOISE_DRAWS * [collate(samples[: diffusion.HELD_OUT])], collate
+    )
 
 
 def _make_batches(samples: Sequence[Sample], collate: Callable[[Sequence[Sample]], Batch]) -> list[Batch]:
@@ -216,4 +232,6 @@ LOADERS: Final[Mapping[Kind, Callable[[Task, Path | None], Job]]] = {
     "solve problems": _load_language_model,
     "classify intents": _load_classifier,
     "classify images": _load_images,
+    "name topics": _load_language_model,
+    "draw digits": _load_diffusion,
 }

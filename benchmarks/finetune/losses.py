@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from benchmarks.finetune import diffusion, grpo
 from benchmarks.finetune.jobs import IGNORED, Batch, Job
 
 DPO_BETA: Final = 0.1  # TRL's default
@@ -14,6 +15,10 @@ DPO_BETA: Final = 0.1  # TRL's default
 
 def compute_loss(job: Job, batch: Batch) -> Tensor:
     """Return the loss that the task's trainer computes."""
+    if job.task.kind == "name topics":
+        return grpo.compute_loss(job.model, batch)
+    if job.task.kind == "draw digits":
+        return diffusion.compute_loss(job.model, batch)
     if job.task.kind == "prefer intents":
         return -functional.logsigmoid(_compute_margins(job.model, batch)).mean()
     if job.task.is_whole and batch["labels"].ndim == 2:  # the logits of the prompts would only cost time
@@ -29,11 +34,13 @@ def compute_loss(job: Job, batch: Batch) -> Tensor:
 def evaluate(job: Job) -> tuple[float, float, float | None]:
     """Return the held-out loss, the accuracy (of classes, tokens or preferences), and the untrained text's loss."""
     job.model.eval()
+    torch.manual_seed(0)
     if job.task.kind == "prefer intents":
         margins = torch.cat([_compute_margins(job.model, batch) for batch in job.held_out])
         loss, accuracy = float(-functional.logsigmoid(margins).mean()), float((margins > 0).float().mean())
     else:
-        loss, accuracy = _score(job.model, job.held_out)
+        score = {"name topics": grpo.score, "draw digits": diffusion.score}.get(job.task.kind, _score)
+        loss, accuracy = score(job.model, job.held_out)
     return round(loss, 4), round(accuracy, 4), round(_score(job.model, job.untrained)[0], 4) if job.untrained else None
 
 

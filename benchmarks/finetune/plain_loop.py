@@ -24,6 +24,8 @@ class PlainLoop:
         draw, count = random.Random(script.seed).sample, len(job.samples)
         epochs = math.ceil(script.steps * script.task.batch / count)
         self._order = [index for _ in range(epochs) for index in draw(range(count), count)]
+        self._average = [one.detach().clone() for one in self._trained if script.task.average_decay]
+        self._averaged = 0.0
         job.model.train()
 
     def make_batch(self, number: int) -> Batch:
@@ -36,11 +38,26 @@ class PlainLoop:
         self.optimizer.zero_grad()
         total = 0.0
         for number in numbers:
+            torch.default_generator.manual_seed(10**6 * self._script.seed + number)  # for noise and completions
             torch.autograd.backward(loss := compute_loss(self._job, self.make_batch(number)) / len(numbers))
             total += loss.item()
         torch.nn.utils.clip_grad_norm_(self._trained, MAX_GRADIENT_NORM, foreach=True)
         self.optimizer.step()
+        self._update_average(done + 1)
         return total
+
+    def finish(self) -> None:
+        """Give the model its moving average, if it has one."""
+        self._update_average(self._script.steps)
+        for average, parameter in zip(self._average, self._trained, strict=False):
+            parameter.data.copy_(average)
+
+    def _update_average(self, position: float) -> None:
+        """Update it once for each step of the job, as a shared loop does."""
+        weight = 1 - self._script.task.average_decay ** max(position - self._averaged, 0)
+        self._averaged = max(position, self._averaged)
+        for average, parameter in zip(self._average, self._trained, strict=False):
+            average.lerp_(parameter.data, weight)
 
 
 def train_synchronously(trial: Trial, folder: Path | None) -> Result:
@@ -55,5 +72,6 @@ def train_synchronously(trial: Trial, folder: Path | None) -> Result:
     for start in starts:
         loss = loop.step(range(start, min(start + nodes, trial.steps)), start + (nodes - 1) / 2)
         signals.add(start, training_loss=loss)
+    loop.finish()
     moved = measure_distance(job, trial.seed, folder)
     return Result(*evaluate(job), seconds=len(starts) * task.step_seconds, moved=moved, signals=signals.average())

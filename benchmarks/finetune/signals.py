@@ -1,31 +1,22 @@
 """Records what a run could know about harm to its model, without changing its training.
 
 * ``training_loss``: by the batch's number, so one machine's row with the same seed has the same batches.
-* ``merge_gain``: a new batch's loss with a node's weights just before merges arrived, minus that just after.
-* ``gradient_cosine``: of two nodes' gradients. The gradient noise scale is about ``1 / cosine - 1`` batches.
 * ``delta_cosine``, ``trend``, ``delay``, ``overlap``: as the commits have them.
 * ``redundant``: the same, as a share of the job.
-* ``path_ratio``: the length of a commit's change, divided by that of the round's first delta.
 * ``nodes``, ``rate_factor``: how the steps were scaled.
 """
 
 from collections import defaultdict
-from collections.abc import Callable
 from statistics import fmean
 from typing import Final
-
-from numpy.linalg import norm
 
 from gradientmail_core import events
 from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.diloco.merge_cost import guess_delta_codec
-from gradientmail_core.diloco.messages import LoadedCommit, Snapshot
-from gradientmail_core.tensors.model import FlatArray
+from gradientmail_core.diloco.messages import LoadedCommit
 
 PARTS: Final = 10
-PROBE_EVERY: Final = 8
-"""A probe costs up to half a step."""
 
 
 def warns_of_harm(event: events.Event) -> bool:
@@ -40,10 +31,8 @@ class Signals:
 
     def __init__(self, steps: int) -> None:
         self.alarms, self.warning, self.bits = 0, "", dict[int, float]()
-        self._steps, self._gradients = steps, 0
+        self._steps = steps
         self._values = defaultdict[str, list[list[float]]](lambda: [[] for _ in range(PARTS)])
-        self._gradient: tuple[int, FlatArray] | None = None
-        self._deltas: dict[int, tuple[int, FlatArray, float]] = {}
 
     def add(self, step: int, **values: float | None) -> None:
         for name, value in values.items():
@@ -59,18 +48,6 @@ class Signals:
         if not self.warning and warns_of_harm(event):
             self.warning = str(event)
 
-    def note_gradient(self, step: int, node: int, read: Callable[[], FlatArray]) -> None:
-        if self._gradient is not None and self._gradient[0] != node:
-            own, other = read(), self._gradient[1]
-            self.add(step, gradient_cosine=float(own @ other / (norm(own) * norm(other) or 1.0)))
-        self._gradients += 1
-        self._gradient = None if self._gradients % PROBE_EVERY else (node, read())
-
-    def note_snapshot(self, snapshot: Snapshot) -> None:
-        if snapshot.steps and snapshot.version > self._deltas.get(snapshot.fragment, (-1,))[0]:
-            length = float(norm(snapshot.base - snapshot.values))
-            self._deltas[snapshot.fragment] = snapshot.version, snapshot.base.copy(), length
-
     def note_commit(self, commit: LoadedCommit) -> None:
         record = commit.latest.record
         if record is None or not record.participants or record.round in self.bits:
@@ -81,6 +58,3 @@ class Signals:
             self.add(step, delta_cosine=record.cosine, trend=measures.trend, delay=measures.delay or None)
             if measures.overlap is not None:
                 self.add(step, overlap=measures.overlap, redundant=measures.redundant / self._steps)
-            version, base, length = self._deltas[commit.fragment]
-            if length and version + 1 == commit.latest.version:
-                self.add(step, path_ratio=float(norm(commit.parameters - base)) / length)

@@ -4,7 +4,16 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-Kind: TypeAlias = Literal["write intents", "prefer intents", "classify intents", "solve problems", "classify images"]
+Kind: TypeAlias = Literal[
+    "write intents",
+    "prefer intents",
+    "classify intents",
+    "solve problems",
+    "classify images",
+    "name topics",
+    "draw digits",
+]
+Optimizer: TypeAlias = Literal["adamw", "prodigy", "prodigy as in diffusers"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,6 +25,8 @@ class Task:
         samples: If not 0, the job has only so many, and repeats them in epochs.
         confirms: Whether the task was kept out of the choice of the library's rules.
         is_bf16: Whether weights, gradients and the optimizer's state are in bf16, without a copy in fp32.
+        decays: Whether the learning rate falls to zero. Otherwise it is constant after the warmup.
+        average_decay: If not 0, the result is a moving average of the weights.
         cpu_seconds: The processor time of a step, and of one node's part in a merge, for estimates.
     """
 
@@ -30,6 +41,9 @@ class Task:
     samples: int = 0
     confirms: bool = False
     is_bf16: bool = False
+    decays: bool = True
+    average_decay: float = 0.0
+    optimizer: Optimizer = "adamw"
     cpu_seconds: tuple[float, float] = (0.05, 0.05)
 
     @property
@@ -69,6 +83,8 @@ TASKS: Final[Mapping[str, Task]] = {
         # These end near convergence, where a longer step no longer wins by itself.
         Task("whole-lora", "Pythia, LoRA SFT", "solve problems", PYTHIA, 0, 1, 2e-4,
              is_lora=True, cpu_seconds=(0.08, 0.05)),
+        Task("whole-constant", "Pythia, LoRA SFT, no decay", "solve problems", PYTHIA, 0, 1, 8e-4,
+             is_lora=True, decays=False, cpu_seconds=(0.08, 0.05)),
         Task("whole-long", "BERT-Tiny, full, small batches", "classify intents", BERT, 0, 4, 1e-4,
              cpu_seconds=(0.027, 0.06)),
         Task("whole-encoder", "BERT-Tiny, full, 4 epochs", "classify intents", BERT, 0, 32, 5e-4,
@@ -83,5 +99,14 @@ TASKS: Final[Mapping[str, Task]] = {
              confirms=True, cpu_seconds=(0.34, 0.35)),
         Task("whole-bf16", "Pythia, full, bf16", "write intents", PYTHIA, 0, 4, 2e-4,
              confirms=True, is_bf16=True, cpu_seconds=(0.17, 0.1)),
+        # GRPO's recipes have much lower rates than those for SFT. Diffusers keeps its rate constant.
+        Task("whole-grpo-lora", "Pythia, LoRA GRPO", "name topics", PYTHIA, 0, 4, 1e-4, is_lora=True, confirms=True),
+        Task("whole-grpo", "Pythia, full GRPO", "name topics", PYTHIA, 0, 4, 1e-5, confirms=True),
+        Task("whole-diffusion", "Diffusion, LoRA, moving average", "draw digits", "", 0, 4, 4e-4,
+             is_lora=True, confirms=True, decays=False, average_decay=0.99, cpu_seconds=(0.005, 0.01)),
+        Task("whole-prodigy", "Diffusion, LoRA, diffusers' Prodigy", "draw digits", "", 0, 4, 1.0,
+             is_lora=True, decays=False, optimizer="prodigy as in diffusers", cpu_seconds=(0.008, 0.01)),
+        Task("whole-plain-prodigy", "Diffusion, LoRA, Prodigy", "draw digits", "", 0, 4, 1.0,
+             is_lora=True, optimizer="prodigy", cpu_seconds=(0.008, 0.01)),
     )
 }  # fmt: skip

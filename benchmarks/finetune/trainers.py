@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import torch
+from prodigyopt import Prodigy
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
@@ -19,7 +20,7 @@ WARMUP_SHARE, MAX_GRADIENT_NORM = 0.1, 1.0
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """AdamW for ``steps`` steps, with warmup and linear decay.
+    """The task's optimizer for ``steps`` steps, with warmup.
 
     ``options`` are the arguments for this library's callback or strategy. Without them, the trainer runs without it.
     """
@@ -36,13 +37,17 @@ class Script:
 
     def make_optimizer(self, job: Job) -> tuple[torch.optim.Optimizer, LambdaLR]:
         """Return the optimizer and schedule that the Hugging Face Trainer would make."""
-        optimizer = torch.optim.AdamW(job.trained, self.rate, weight_decay=0.0, fused=True)
+        if self.task.optimizer == "adamw":
+            optimizer = torch.optim.AdamW(job.trained, self.rate, weight_decay=0.0, fused=True)
+        else:
+            is_careful = self.task.optimizer == "prodigy as in diffusers"
+            optimizer = Prodigy(job.trained, self.rate, use_bias_correction=is_careful, safeguard_warmup=is_careful)
         return optimizer, LambdaLR(optimizer, self.compute_rate_factor)
 
     def compute_rate_factor(self, step: float) -> float:
         if step < self.warmup_steps:
             return step / self.warmup_steps
-        return max(0.0, (self.steps - step) / (self.steps - self.warmup_steps))
+        return max(0.0, (self.steps - step) / (self.steps - self.warmup_steps)) if self.task.decays else 1.0
 
 
 def prepare(script: Script, job: Job) -> Callable[[], object]:

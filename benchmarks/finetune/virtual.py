@@ -16,13 +16,13 @@ import numpy as np
 import torch
 
 from benchmarks.finetune.grid import PRICED_JOBS, PRICED_SECONDS, PRICED_SHARE
-from benchmarks.finetune.jobs import Job, flatten, load_job, measure_distance
+from benchmarks.finetune.jobs import Job, load_job, measure_distance
 from benchmarks.finetune.link import R2
-from benchmarks.finetune.losses import compute_loss, evaluate
+from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.plain_loop import PlainLoop
 from benchmarks.finetune.processes import compute_digest
 from benchmarks.finetune.rows import Result, Trial
-from benchmarks.finetune.signals import PROBE_EVERY, Signals
+from benchmarks.finetune.signals import Signals
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script
 from gradientmail_core import DiLoCo, FactoredGossip
@@ -57,14 +57,12 @@ class TrainedModel(ToyModel):
 
     def __init__(self, trial: Trial, job: Job, number: int, signals: Signals) -> None:
         self.job, self.steps, self._number, self._nodes = job, 0, number, trial.nodes
-        self._loop = PlainLoop(Script(job.task, trial.steps, trial.rate, trial.seed), job)
+        self.loop = PlainLoop(Script(job.task, trial.steps, trial.rate, trial.seed), job)
         self._adapter, self._step = TorchModel(job.model), TrainedStep(0, 0, 0)
-        self._scaled = ScaledOptimizers(ModelOptimizers(job.model, lambda: [self._loop.optimizer]))
+        self._scaled = ScaledOptimizers(ModelOptimizers(job.model, lambda: [self.loop.optimizer]))
         self.schema, self.frozen_fingerprint = self._adapter.schema, None
-        self.signals, self._trained = signals, job.trained
+        self.signals = signals
         self._views: dict[int, list[torch.Tensor]] = {}
-        self._own: list[torch.Tensor] = []
-        self._has_merged = False
 
     def read(self, layout: FragmentLayout, out: FlatArray) -> None:
         torch.cat(self._find_views(layout), out=torch.from_numpy(out))
@@ -72,7 +70,6 @@ class TrainedModel(ToyModel):
     def write(self, layout: FragmentLayout, values: FlatArray) -> None:
         views = self._find_views(layout)
         torch._foreach_copy_(views, torch.tensor(values).split_with_sizes([one.numel() for one in views]))
-        self._has_merged = True
 
     def _find_views(self, layout: FragmentLayout) -> list[torch.Tensor]:
         """Return the pieces as flat tensors. With models this small, the adapter's checks cost more than its copies."""
@@ -82,7 +79,7 @@ class TrainedModel(ToyModel):
         return self._views[layout.fragment]
 
     def reset_optimizer(self) -> None:
-        self._loop.optimizer.state.clear()
+        self.loop.optimizer.state.clear()
 
     def follow_job(self, step: TrainedStep) -> None:
         """Note how far the job is, which decides the next step's learning rate, and how that step is scaled."""
@@ -90,36 +87,18 @@ class TrainedModel(ToyModel):
 
     def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
         position, scaling, signals = self._step.position - 1, self._step.scaling, self.signals
-        before = self._probe(step) if self._own and self._has_merged else None
         self._scaled.begin_step(scaling)
-        loss = self._loop.step([step], position)
+        loss = self.loop.step([step], position)
         self.rate = self._scaled.find_rate()
         self._scaled.end_step()
         self.steps += 1
         signals.add(step, training_loss=loss)
         signals.add(position, rate_factor=scaling.choose_rate_factor(), nodes=scaling.nodes)
-        signals.add(position, merge_gain=None if before is None else before - loss)
-        gradients = (one.grad for one in self._trained if one.grad is not None)
-        signals.note_gradient(position, self._number, lambda: flatten(gradients).numpy())
-        # A probe stays due until a merge arrives between two steps.
-        is_due = (self._own and before is None) or (self.steps + self._number) % PROBE_EVERY == 0
-        self._own, self._has_merged = [one.detach().clone() for one in self._trained] if is_due else [], False
-
-    @torch.no_grad()
-    def _probe(self, step: int) -> float:
-        """Return the loss that a step would have without the merges since this node's last one."""
-        kept = [(one, one.data) for one in (*self._trained, *self.job.model.buffers())]
-        for (one, _), own in zip(kept, [*self._own, *map(torch.clone, self.job.model.buffers())], strict=True):
-            one.data = own
-        loss = compute_loss(self.job, self._loop.make_batch(step)).item()
-        for one, values in kept:
-            one.data = values
-        return loss
 
     def train(self, noise: np.random.Generator) -> None:
         """Train the next step of an equal share that was made by hand."""
         step = self.steps * self._nodes + self._number
-        self._loop.step([step], step)
+        self.loop.step([step], step)
         self.steps += 1
 
 
@@ -130,11 +109,13 @@ def train_virtually(trial: Trial, folder: Path | None) -> Result:
     simulate = _simulate_gossip if trial.method == "gossip" else _simulate
     seconds = run_virtually(lambda loop: simulate(loop, trial, models))
     stayed = models[2:] if trial.method == "changing" else models
+    is_one_model = len({compute_digest(model.job) for model in stayed}) == 1
+    stayed[0].loop.finish()
     return Result(
         *evaluate(stayed[0].job),
         seconds=round(seconds, 1),
         node_steps=tuple(model.steps for model in models),
-        is_one_model=len({compute_digest(model.job) for model in stayed}) == 1,
+        is_one_model=is_one_model,
         alarms=signals.alarms,
         moved=measure_distance(stayed[0].job, trial.seed, folder),
         warning=signals.warning,
@@ -190,7 +171,7 @@ async def _simulate(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedMod
             task.batch, prices=store_prices, scale=scale, min_nodes=first, model=models[number], job=job,
             on_job_step=models[number].follow_job, policy=RetryPolicy(deadline=math.inf), records_events=False,
             uploader=PayloadUploader(simulated_size=count_bytes), expects_preemption=False,
-            rest_seconds=step_seconds / 4, on_event=signals.note_event, on_snapshot=signals.note_snapshot,
+            rest_seconds=step_seconds / 4, on_event=signals.note_event,
             on_commit=signals.note_commit, rules=WITHOUT[trial.without] if trial.without else RULES,
         ).launch()  # fmt: skip
 

@@ -147,7 +147,3 @@ def test_every_method_lowers_the_loss(tmp_path, monkeypatch):
     assert all(one.loss < before - 0.5 for one in (ours, *others, train_synchronously(trial, tmp_path)))
     assert sum(ours.node_steps) == trial.steps and ours.is_one_model
     assert trial.steps / 2 <= ours.seconds < trial.steps
-    monkeypatch.setattr(virtual, "PROBE_EVERY", 10**9)
-    unprobed = train_virtually(trial, tmp_path)
-    assert (unprobed.loss, unprobed.moved) == (ours.loss, ours.moved)
-    assert ours.signals.keys() - unprobed.signals.keys() == {"merge_gain"}
