@@ -59,11 +59,13 @@ class JobRules:
     """The model changes fastest at first, and the measures lag. So the share grows in this part of the job."""
     safe_share: float = 0.005
     """Merges a hundredth of the job apart leave this share unknown, without harm. No node rests below it."""
-    max_overlap: float = 0.14
-    """Of a delta with all others together. An eighth of the steps is then redundant, about the margin of "as good"."""
-    trend_nodes: int = 7
+    max_overlap: float = 0.11
+    """Of a delta with all others together. A tenth of the steps is then redundant, which is the margin of "as good"."""
+    trend_steps: int = 7
     full_trend: float = 0.08
-    """Longer steps make up for redundant ones. From this trend on, that was enough for ``trend_nodes`` other nodes."""
+    """Longer steps make up for redundant ones. From this trend on, they did for ``trend_steps`` unknown steps.
+
+    It isn't a number of nodes, because stale weights cause a trend too: with a delay of 14 steps, LoRA ended worse."""
     assumed_delay: float = 4.0
     """Until merges were measured: that of a whole model on a good link."""
     tolerance: float = 1.15

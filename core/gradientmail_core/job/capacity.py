@@ -119,7 +119,8 @@ class Capacity:
 
     def _count_carried(self) -> float:
         agreement = Agreement(self.measures.trend or 0.0, self.measures.overlap or 0.0)
-        return count_carried_nodes(self.steps, self.delay, self.progress, agreement.count_nodes(self.rules), self.rules)
+        measured = agreement.count_nodes(self.delay, self.rules)
+        return count_carried_nodes(self.steps, self.delay, self.progress, measured, self.rules)
 
     def needs_trial(self, trained: int) -> bool:
         """Return whether a resting node that has ``trained`` so many steps makes another one, to learn its speed."""
