@@ -139,7 +139,10 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
     else:
         train, test = (encode(rows, QUESTION_TOKENS) for rows in intents)
     questions = [tokenizer.encode(text)[:QUESTION_TOKENS] for text, _ in intents[1][:UNTRAINED_TEXTS]]
-    model: Any = AutoModelForCausalLM.from_pretrained(task.model, dtype=torch.float32, use_cache=False)
+    # Pythia's attention scores are huge. With them, the CPU's fused kernel can put an error of a third into gradients.
+    model: Any = AutoModelForCausalLM.from_pretrained(
+        task.model, dtype=torch.float32, use_cache=False, attn_implementation="eager"
+    )
     if not task.is_whole:
         _cut_layers(model, task.layers)
     known = train + test if task.is_whole else train

@@ -127,7 +127,12 @@ def test_stored_fields_have_not_changed(number):
 
 
 def test_formats_and_commits_are_documented():
-    section = (ROOT / "docs" / "protocol" / "older-jobs.md").read_text(encoding="utf-8").split("## Formats\n")[1].split("\n## ")[0]
+    section = (
+        (ROOT / "docs" / "protocol" / "older-jobs.md")
+        .read_text(encoding="utf-8")
+        .split("## Formats\n")[1]
+        .split("\n## ")[0]
+    )
     rows = [
         [cell.strip(" `") for cell in line.split("|")[1:4]] for line in section.splitlines() if line.startswith("| ")
     ]
