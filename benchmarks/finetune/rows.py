@@ -8,7 +8,7 @@ from typing import Final, Literal, TypeAlias
 
 ROWS: Final = Path(__file__).with_name("rows.jsonl")
 
-Method: TypeAlias = Literal["alone", "split_work", "changing", "speed", "synchronous", "diloco", "gossip"]
+Method: TypeAlias = Literal["alone", "split_work", "changing", "unequal", "speed", "synchronous", "diloco", "gossip"]
 Timing: TypeAlias = Literal["virtual", "clock"]
 
 

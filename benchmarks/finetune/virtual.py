@@ -50,6 +50,8 @@ PUBLISHED_ROUNDS: Final = 10
 """The papers' intervals of 100 to 500 steps are longer than a node's share of these jobs, so they get this many."""
 JOINS_AT, LEAVES_AT, CRASHES_AT = 0.08, 0.14, 0.18
 """A changing fleet begins with two nodes. The others join, one leaves and one crashes at these shares of one's time."""
+FASTER: Final = 3
+"""In an unequal fleet, the last node starts after the others, and is this many times as fast."""
 
 
 class TrainedModel(ToyModel):
@@ -156,18 +158,21 @@ async def _simulate(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedMod
     task, store, settings = TASKS[trial.task], MemoryMailbox("run"), _choose_settings(trial)
     (parameters, step_seconds, store_prices), signals = _describe_real_job(trial), models[0].signals
     scale, link = parameters / models[0].schema.elements, _describe_link(trial, parameters)
-    samples, first = len(models[0].job.samples), 2 if trial.method == "changing" else trial.nodes
+    samples, first = (
+        len(models[0].job.samples),
+        {"changing": 2, "unequal": trial.nodes - 1}.get(trial.method, trial.nodes),
+    )
     job = None if trial.method == "diloco" else SharedSteps(trial.steps, math.ceil(samples / task.batch), samples)
 
     def count_bytes(key: str, body: Body) -> int:
         header = 8 + int.from_bytes(body[:8], "little")  # of a payload; the text of a record gives a huge number
         return header + round(scale * (len(body) - header)) if header < len(body) else len(body)
 
-    def launch(number: int) -> SimulatedNode:
+    def launch(number: int, speed: int = 1) -> SimulatedNode:
         clock, seed = ComputingClock(loop, parameters / settings.fragments), 100 * trial.seed + 10 * number
         return SimulatedNode(
             f"node-{number}", SimulatedStore(store, clock, seed, link, count_bytes), settings, clock, seed,
-            trial.steps // trial.nodes, step_seconds * random.Random(seed).uniform(1, 1 + SPEED_SPREAD),
+            trial.steps // trial.nodes, step_seconds / speed * random.Random(seed).uniform(1, 1 + SPEED_SPREAD),
             task.batch, prices=store_prices, scale=scale, min_nodes=first, model=models[number], job=job,
             on_job_step=models[number].follow_job, policy=RetryPolicy(deadline=math.inf), records_events=False,
             uploader=PayloadUploader(simulated_size=count_bytes), expects_preemption=False,
@@ -184,6 +189,9 @@ async def _simulate(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedMod
         nodes[1].notice_preemption(30.0)
         await asyncio.sleep((CRASHES_AT - LEAVES_AT) * alone_seconds)
         await nodes.pop(0).kill()
+    if trial.method == "unequal":
+        await asyncio.sleep(JOINS_AT * trial.steps * step_seconds)
+        nodes.append(launch(first, FASTER))
     await wait_until_done(nodes)
     return loop.time() * task.step_seconds / step_seconds  # as one machine's row counts it
 
