@@ -36,8 +36,6 @@ class JobRules:
     min_kept_cosine: float = MIN_KEPT_COSINE
     overshoot_cosine: float = OVERSHOOT_COSINE
     cooldown_share: float = COOLDOWN_SHARE
-    lone_exponent: int = 2
-    """A node that has trained nearly alone has lost nothing that a longer or whitened step should make up for."""
 
     # -- what a merge measures: diloco/job_measures.py
     usual_momentum: float = 0.9
@@ -99,7 +97,6 @@ WITHOUT: Final[Mapping[str, JobRules]] = {
     "whitened_length": JobRules(min_kept_cosine=1.0),
     "overshoot": JobRules(overshoot_cosine=math.inf),
     "cooldown": JobRules(cooldown_share=0.0),
-    "nearly_alone": JobRules(lone_exponent=0),
     "momentum_noise": JobRules(subtracts_momentum=False),
     "rounding_noise": JobRules(rounding_share=0.0),
     "smoothing": JobRules(new_weight=1.0, max_growth=math.inf),

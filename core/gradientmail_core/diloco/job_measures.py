@@ -31,9 +31,7 @@ def plan_step(
         before = math.fsum(weight * one.squares[index] for one, weight in zip(accepted, weights, strict=True))
         # More than the number of nodes isn't noise: the nodes pull in opposite directions.
         gains[piece] = min(max(before / after, 1.0), len(accepted)) if after > 0 else 1.0
-    nodes = count_nodes(accepted)
-    boost *= min(nodes - 1, 1.0) ** rules.lone_exponent
-    return JobStep(outer, layout, gains, len(accepted), nodes, boost, rules=rules)
+    return JobStep(outer, layout, gains, len(accepted), count_nodes(accepted), boost, rules=rules)
 
 
 def count_nodes(accepted: Sequence[AcceptedSnapshot]) -> float:

@@ -101,7 +101,6 @@ def test_switching_a_rule_off_changes_the_model(rule):
         "ramp": {"steps": 160, "nodes": 4},
         "overlap_limit": {"rate": HIGH_RATE, "steps": 400, "nodes": 6},
         "tolerance": {"rate": HIGH_RATE, "steps": 400, "nodes": 6},
-        "nearly_alone": {"latency": 3.0},
         "waiting": {"latency": 3.0},
         "merge_spacing": {"steps": 440, "nodes": 2},
     }.get(rule, {})
