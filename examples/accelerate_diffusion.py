@@ -3,7 +3,10 @@
     gradientmail run file:///shared/run -- python examples/accelerate_diffusion.py
 
 Run this command on every machine. The model learns to turn noise into points on a circle of radius 2.
+With ``--prodigy``, it needs no learning rate (``pip install prodigyopt``).
 """
+
+import sys
 
 import torch
 from accelerate import Accelerator
@@ -15,7 +18,13 @@ accelerator = Accelerator()
 model = nn.Sequential(nn.Linear(3, 64), nn.GELU(), nn.Linear(64, 64), nn.GELU(), nn.Linear(64, 2))
 average = AveragedModel(model, accelerator.device, multi_avg_fn=get_ema_multi_avg_fn(0.98))
 loader = torch.utils.data.DataLoader(2 * nn.functional.normalize(torch.randn(25_600, 2)), 128, shuffle=True)
-model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=5e-3), loader)
+if "--prodigy" in sys.argv:
+    from prodigyopt import Prodigy
+
+    optimizer = Prodigy(model.parameters(), use_bias_correction=True, safeguard_warmup=True)
+else:
+    optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
+model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
 
 global_step = 0
 for epoch in range(4):

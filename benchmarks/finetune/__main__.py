@@ -14,7 +14,15 @@ from typing import get_args
 
 from filelock import FileLock, Timeout
 
-from benchmarks.finetune.grid import FLEETS, GRID, SEEDS, WHOLE_GRID, estimate_cpu_seconds, list_cells, list_trials
+from benchmarks.finetune.grid import (
+    ABLATIONS,
+    FLEETS,
+    GRID,
+    SEEDS,
+    WHOLE_GRID,
+    estimate_cpu_seconds,
+    list_trials,
+)
 from benchmarks.finetune.rows import ROWS, Method, Rows, Timing, Trial, append_row, read_rows
 from benchmarks.finetune.tables import format_ablation, format_grid, format_methods, format_whole
 from benchmarks.finetune.tasks import TASKS
@@ -32,7 +40,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--ablate", nargs="*", choices=WITHOUT, metavar="RULE", help="switch these rules off in turn (default: all)"
     )
-    parser.add_argument("--seed", type=int, nargs="+", help="of new weights and data order (default: 0; whole: 0 1)")
+    parser.add_argument("--seed", type=int, nargs="+", help="of new weights and data order (default: 0; whole: all)")
     lengths = sorted({series.steps for series in (*GRID, *WHOLE_GRID)})
     parser.add_argument("--steps", type=int, choices=lengths, help="run only the jobs of this length")
     parser.add_argument("--rows", type=Path, default=ROWS, help="file of finished trials; name a new one to start over")
@@ -47,12 +55,17 @@ def build_parser() -> argparse.ArgumentParser:
 def list_missing(options: argparse.Namespace, rows: Rows) -> list[Trial]:
     """Return the selected trials that have no row yet. Those at the best rate appear once one machine has found it."""
     grid = WHOLE_GRID if options.whole else GRID if options.ablate is None else ()
-    chosen = [series for series in grid if options.steps in (None, series.steps)]
-    trials = [trial for seed in options.seed for series in chosen for trial in list_trials(series, rows, seed)]
-    if options.ablate is not None:
-        cells = (cell for cell in list_cells(ablated=True) if options.steps in (None, cell.steps))
-        rules = "", *(options.ablate or WITHOUT)
-        trials += (replace(cell, seed=seed, without=rule) for cell in cells for rule in rules for seed in options.seed)
+    trials: list[Trial] = []
+    for series in (one for one in grid if options.steps in (None, one.steps)):
+        trials += (one for seed in options.seed or range(series.seeds) for one in list_trials(series, rows, seed))
+    for cell, rules in ABLATIONS.items() if options.ablate is not None else ():
+        if (chosen := [one for one in rules if one in (options.ablate or rules)]) and options.steps in (
+            None,
+            cell.steps,
+        ):
+            trials += (
+                replace(cell, seed=seed, without=rule) for rule in ("", *chosen) for seed in options.seed or SEEDS
+            )
     return [trial for trial in dict.fromkeys(trials) if trial not in rows and _matches(trial, options)]
 
 
@@ -93,7 +106,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.data is not None and not options.data.exists():
         parser.error(f"{options.data} doesn't exist")
     is_cut = not options.whole and options.ablate is None
-    options.seed = options.seed or (SEEDS[:1] if is_cut else SEEDS)
+    options.seed = options.seed or (SEEDS[:1] if is_cut else ())
     if options.list:
         missing = list_missing(options, rows := read_rows(options.rows))
         print(*(_describe(trial, rows) for trial in missing), sep="\n")

@@ -1,7 +1,7 @@
 """Which trials the benchmark runs."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -18,10 +18,7 @@ FIRST_FACTOR: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Series:
-    """A job on each of the ``fleets``, and with further ``methods`` on the largest.
-
-    The fleets in ``ablated`` also run without each of the library's rules, if that is asked for.
-    """
+    """A job on each of the ``fleets``, and with further ``methods`` on the largest."""
 
     task: str
     steps: int
@@ -31,7 +28,7 @@ class Series:
     methods: tuple[Method, ...] = ()
     timing: Timing = "virtual"
     like: str = ""
-    ablated: tuple[int, ...] = ()
+    seeds: int = 2
 
 
 PRICED_JOBS: Final = {"40M on S3": 40 * 10**6, "1B on S3": 10**9}
@@ -41,11 +38,11 @@ PRICED_SECONDS, PRICED_SHARE = 30 * 3600, 0.1
 SEEDS: Final = (0, 1)
 
 WHOLE_GRID: Final = (
-    Series("whole-causal", SHORT, 0.1, fleets=(2, 4), ablated=(4,)),
-    Series("whole-lora", SHORT, 0.05, ablated=(2, 8)),
-    Series("whole-encoder", 1250, 1, fleets=(4, 8), ablated=(8,)),
-    Series("whole-lora", 2700, 0.05, fleets=(8, 16, 32), ablated=(32,)),
-    Series("whole-lora", 2700, 3, fleets=(8,), ablated=(8,)),
+    Series("whole-causal", SHORT, 0.1, fleets=(2, 4)),
+    Series("whole-lora", SHORT, 0.05),
+    Series("whole-encoder", 1250, 1, fleets=(4, 8)),
+    Series("whole-lora", 2700, 0.05, fleets=(8, 16, 32)),
+    Series("whole-lora", 2700, 3, fleets=(8,)),
     Series("whole-lora", 2700, 0.005, fleets=(8,), like="40M on S3"),  # 200 Mbit/s
     Series("whole-encoder", 1250, 0.012, fleets=(4,), like="1B on S3"),  # 1 Gbit/s
     Series("whole-long", 10_000, 0.05, fleets=(32,)),
@@ -53,7 +50,35 @@ WHOLE_GRID: Final = (
     Series("whole-dpo", 800, 0.05, fleets=(8,)),
     Series("whole-minilm", 600, 1, fleets=(8,)),
     Series("whole-smol", SHORT, 0.05, fleets=(8,)),
+    Series("whole-grpo-lora", SHORT, 0.05, fleets=(4,), seeds=3),
+    Series("whole-grpo", SHORT, 0.1, fleets=(4,), seeds=3),
+    Series("whole-diffusion", 1000, 0.05, fleets=(4,), seeds=3),
+    Series("whole-prodigy", 1000, 0.05, fleets=(4,), seeds=3),
+    Series("whole-plain-prodigy", 1000, 0.05, fleets=(4,), seeds=3),
+    Series("whole-text-prodigy", SHORT, 0.05, fleets=(4,), seeds=3),
 )
+
+
+def _make_cell(task: str, nodes: int, steps_per_bit: float = 0.05, steps: int = SHORT) -> Trial:
+    return Trial(task, "split_work", steps, TASKS[task].rate, 0, nodes, steps_per_bit)
+
+
+ABLATIONS: Final[Mapping[Trial, tuple[str, ...]]] = {
+    _make_cell("whole-lora", 8): (
+        *("root_rate", "trend_rate", "short_momentum", "independent_sum", "continuation", "whitening"),
+        *("whitened_length", "rounding_noise", "smoothing", "ramp", "tolerance"),
+    ),
+    _make_cell("whole-lora", 2): ("momentum_noise",),
+    _make_cell("whole-causal", 2, 0.1): ("momentum_noise",),
+    _make_cell("whole-encoder", 4, 1, 1250): ("whitened_length",),
+    _make_cell("whole-diffusion", 4, steps=1000): ("merge_spacing",),
+    _make_cell("whole-causal", 4, 0.1): ("token_rows", "ignored_trend"),
+    _make_cell("whole-constant", 8): ("cooldown", "overshoot", "overlap_limit"),
+    _make_cell("encoder", 8, 1): ("delay_limit", "tolerance"),
+    replace(_make_cell("encoder", 2, 10), rate=8e-4): ("waiting",),
+    replace(_make_cell("encoder", 4, 1), method="unequal"): ("trials",),
+}
+"""Each rule is switched off in a job of the kind for which it exists."""
 
 
 GRID: Final = (
@@ -104,7 +129,7 @@ def list_trials(series: Series, rows: Rows, seed: int = 0) -> Iterator[Trial]:
         return
     alone = Trial(task.name, "alone", series.steps, rate, seed)
     is_cheap = series.steps == SHORT and not task.is_whole
-    yield from (replace(alone, seed=other) for other in range(3 if is_cheap else 2))
+    yield from (replace(alone, seed=other) for other in range(3 if is_cheap else series.seeds))
     yield from (alone, replace(alone, steps=round(SHORTER_SHARE * series.steps)), replace(alone, timing=series.timing))
     if task.has_untrained_text and is_cheap:  # shows what one machine forgets for a lower loss
         yield replace(alone, steps=2 * SHORT)
@@ -113,16 +138,6 @@ def list_trials(series: Series, rows: Rows, seed: int = 0) -> Iterator[Trial]:
     )
     yield from (replace(shared, nodes=nodes) for nodes in series.fleets)
     yield from (replace(shared, nodes=series.fleets[-1], method=method) for method in series.methods)
-
-
-def list_cells(*, ablated: bool = False) -> list[Trial]:
-    """Return the first seed's trials of whole models on several machines: all, or those that are ``ablated``."""
-    return [
-        trial
-        for series in WHOLE_GRID
-        for trial in list_trials(series, {})
-        if trial.nodes in (series.ablated if ablated else series.fleets)
-    ]
 
 
 def estimate_cpu_seconds(trial: Trial, rows: Rows) -> float:

@@ -1,4 +1,4 @@
-"""Draws time and loss of the fine-tunes by the clock: ``python -m benchmarks.finetune.picture``."""
+"""Draws time and loss of a few whole models: ``python -m benchmarks.finetune.picture``."""
 
 from pathlib import Path
 from typing import Final
@@ -7,8 +7,9 @@ import matplotlib
 from matplotlib.figure import Figure
 
 from benchmarks.finetune.rows import Rows, read_rows
-from benchmarks.finetune.tables import HEADLINE, judge_series
+from benchmarks.finetune.tables import HEADLINE, judge_seeds
 from benchmarks.finetune.tasks import TASKS
+from benchmarks.finetune.verdict import average
 
 PICTURE: Final = Path(__file__).parents[2] / "docs" / "pictures" / "time-to-finish.svg"
 GREY, BLUE = "#777777", "#0072B2"
@@ -16,9 +17,9 @@ GREY, BLUE = "#777777", "#0072B2"
 
 def draw(rows: Rows, path: Path = PICTURE) -> None:
     """Write one panel for each job to ``path``, with a bar for each number of machines."""
-    figure = Figure(figsize=(8.0, 2.4), layout="constrained")
+    figure = Figure(figsize=(10.5, 2.4), layout="constrained")
     for axes, series in zip(figure.subplots(1, len(HEADLINE)), HEADLINE, strict=True):
-        verdicts = judge_series(series, rows)
+        verdicts = {trial: average(seeds) for trial, seeds in judge_seeds(series, rows).items()}
         results = {"1 machine": next(iter(verdicts.values())).alone} if verdicts else {}
         results |= {f"{trial.nodes} machines": verdict.result for trial, verdict in verdicts.items()}
         bars = axes.barh(
@@ -26,9 +27,9 @@ def draw(rows: Rows, path: Path = PICTURE) -> None:
         )
         axes.bar_label(bars, [f"loss {one.loss:.2f}" for one in results.values()], padding=4, fontsize=9)
         axes.set_title(f"{TASKS[series.task].title}, {series.steps:,} steps", fontsize=10)
-        axes.set_xlabel("seconds to finish", fontsize=9)
+        axes.set_xlabel("simulated seconds to finish", fontsize=9)
         axes.invert_yaxis()
-        axes.margins(x=0.3)
+        axes.margins(x=0.45)
         axes.tick_params(labelsize=9)
         axes.spines[["top", "right"]].set_visible(False)
     with matplotlib.rc_context({"svg.hashsalt": "", "svg.fonttype": "none"}):

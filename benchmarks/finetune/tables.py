@@ -2,15 +2,13 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from statistics import fmean
 from typing import Final
 
-from benchmarks.finetune.grid import FLEETS, GRID, SEEDS, Series, list_cells, list_trials
+from benchmarks.finetune.grid import ABLATIONS, FLEETS, GRID, SEEDS, WHOLE_GRID, Series, list_trials
 from benchmarks.finetune.rows import Result, Rows, Trial
 from benchmarks.finetune.tasks import TASKS
-from benchmarks.finetune.verdict import Verdict, judge
-from gradientmail_core.algorithms.job_rules import WITHOUT
+from benchmarks.finetune.verdict import Verdict, average, judge
 
 METHODS: Final = {
     "split_work": "`split_work`",
@@ -20,8 +18,8 @@ METHODS: Final = {
     "diloco": "DiLoCo as published",
     "gossip": "`FactoredGossip`",
 }
-EFFECTS: Final = {"loss": "{:+.3f}", "accuracy": "{:+.1%}", "seconds": "{:+.0f} s"}
-HEADLINE: Final = tuple(series for series in GRID if series.timing == "clock" and series.fleets == FLEETS)
+EFFECTS: Final = {"loss": "{:+.3f}", "accuracy": "{:+.1%}", "seconds": "{:+.0f}", "merges": "{:+.0f}"}
+HEADLINE: Final = WHOLE_GRID[1:4]
 
 
 def judge_series(series: Series, rows: Rows, seed: int = 0) -> dict[Trial, Verdict]:
@@ -30,21 +28,36 @@ def judge_series(series: Series, rows: Rows, seed: int = 0) -> dict[Trial, Verdi
     return {trial: verdict for trial in trials if (verdict := judge(trial, rows))}
 
 
+def judge_seeds(series: Series, rows: Rows) -> dict[Trial, list[Verdict]]:
+    """Return the verdicts on the measured seeds of each cell."""
+    cells: dict[Trial, list[Verdict]] = {}
+    for seed in range(series.seeds):
+        for trial, verdict in judge_series(series, rows, seed).items():
+            cells.setdefault(replace(trial, seed=0), []).append(verdict)
+    return cells
+
+
 def format_summary(rows: Rows) -> str:
-    """Return time and loss by the clock."""
-    lines = []
+    """Return speed-up and loss of a few whole models."""
+    lines, fleets = [], sorted({nodes for series in HEADLINE for nodes in series.fleets})
     for series in HEADLINE:
-        if verdicts := list(judge_series(series, rows).values()):
-            results = verdicts[0].alone, *(verdict.result for verdict in verdicts)
+        cells = {}
+        for trial, seeds in judge_seeds(series, rows).items():
+            mean = average(seeds)
+            cells[1] = f"{mean.alone.loss:.2f}"
+            cells[trial.nodes] = (
+                f"{mean.result.loss:.2f} ({mean.time_ratio:.1f}x{'' if mean.is_as_good else ', worse'})"
+            )
+        if cells:
             title = f"{TASKS[series.task].title}, {series.steps:,} steps"
-            lines.append([title, *(f"{one.seconds:,.0f} s, loss {one.loss:.2f}" for one in results)])
-    return _format_table(["fine-tune", "1 machine", *map(str, FLEETS)], lines)
+            lines.append([title, *(cells.get(nodes, "") for nodes in (1, *fleets))])
+    return _format_table(["held-out loss (speed-up)", "1 machine", *map(str, fleets)], lines)
 
 
-def format_grid(rows: Rows, seed: int = 0, *, select: Callable[[Series], bool] = lambda series: True) -> str:
+def format_grid(rows: Rows, seed: int = 0) -> str:
     """Return a line for each series, with the speed-up and the quality of each fleet."""
     lines = []
-    for series in filter(select, GRID):
+    for series in GRID:
         verdicts = {one: found for one, found in judge_series(series, rows, seed).items() if one.method == "split_work"}
         if verdicts:
             trial, first = next(iter(verdicts.items()))
@@ -67,36 +80,38 @@ def format_methods(rows: Rows, seed: int = 0) -> str:
 
 
 def format_whole(rows: Rows) -> str:
-    """Return a line for each cell and seed of the whole models."""
+    """Return a line for each cell of the whole models, with the means of its seeds."""
     lines = []
-    for trial in (replace(cell, seed=seed) for cell in list_cells() for seed in SEEDS):
-        if verdict := judge(trial, rows):
-            result, use = verdict.result, "confirms" if TASKS[trial.task].confirms else "decides"
-            quality = _format_limits(verdict), _format_verdict(verdict), "yes" if result.warning else "no"
-            lines.append([_name_cell(trial), use, str(trial.seed), *quality, f"{result.merges:.0f}", str(result.bits)])
-    return _format_table(["cell", "use", "seed", "1 machine (limit)", "shared", "warned", "merges", "bits"], lines)
+    for trial, seeds in (cell for series in WHOLE_GRID for cell in judge_seeds(series, rows).items()):
+        mean, use = average(seeds), "confirms" if TASKS[trial.task].confirms else "decides"
+        each = (("good" if one.is_as_good else "worse") + ", warned" * bool(one.result.warning) for one in seeds)
+        quality = _format_limits(mean), _format_verdict(mean), "; ".join(each)
+        lines.append([_name_cell(trial), use, *quality, f"{mean.result.merges:.0f}"])
+    return _format_table(["cell", "use", "1 machine (limit)", "shared", "each seed", "merges"], lines)
 
 
 def format_ablation(rows: Rows) -> str:
-    """Return how loss, accuracy and time change without each rule, as the mean over the seeds.
+    """Return how each figure changes without each rule, as the mean over the seeds.
 
     A change is bold if it has one sign in all seeds, and exceeds the range of the seeds with all rules.
     """
-    cells = [cell for cell in list_cells(ablated=True) if _read_seeds(cell, rows)]
 
-    def format_cell(cell: Trial, rule: str) -> str:
-        usual, without, texts = _read_seeds(cell, rows), _read_seeds(replace(cell, without=rule), rows), []
-        for name, form in EFFECTS.items() if without else ():
+    def format_changes(usual: Sequence[Result], without: Sequence[Result]) -> Iterable[str]:
+        for name, form in EFFECTS.items():
             values = [getattr(one, name) for one in usual]
             changes = [getattr(one, name) - value for one, value in zip(without, values, strict=True)]
             spread, effect = max(values) - min(values), fmean(changes)
             is_noise = abs(effect) <= spread or min(changes) * max(changes) <= 0
-            text = form.format(effect) if rule else form.format(spread).lstrip("+")
-            texts.append(text if is_noise else f"**{text}**")
-        return ", ".join(texts)
+            text = form.format(spread).lstrip("+") if without is usual else form.format(effect)
+            yield text if is_noise else f"**{text}**"
 
-    lines = ([rule or "*range of the seeds*", *(format_cell(cell, rule) for cell in cells)] for rule in ("", *WITHOUT))
-    return _format_table(["without", *map(_name_cell, cells)], (line for line in lines if any(line[1:])))
+    lines = []
+    for cell, rules in ABLATIONS.items():
+        if usual := _read_seeds(cell, rows):
+            lines.append([f"*{_name_cell(cell)}*", *format_changes(usual, usual)])
+            results = ((rule, _read_seeds(replace(cell, without=rule), rows)) for rule in rules)
+            lines += ([f"`{rule}`", *format_changes(usual, without)] for rule, without in results if without)
+    return _format_table(["*job*, or rule", *EFFECTS], lines)
 
 
 def _read_seeds(cell: Trial, rows: Rows) -> list[Result]:
@@ -106,7 +121,8 @@ def _read_seeds(cell: Trial, rows: Rows) -> list[Result]:
 
 def _name_cell(trial: Trial) -> str:
     link = f"like {trial.like}" if trial.like else f"link {trial.steps_per_bit:g}"
-    return f"{TASKS[trial.task].title}: {trial.steps:,} steps on {trial.nodes}, {link}"
+    fleet = f"{trial.nodes}" + " unequal machines" * (trial.method == "unequal")
+    return f"{TASKS[trial.task].title}: {trial.steps:,} steps on {fleet}, {link}"
 
 
 def _format_limits(verdict: Verdict) -> str:
@@ -133,10 +149,6 @@ def _format_table(head: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
 
 TABLES: Final[Mapping[str, Callable[[Rows], str]]] = {
     "finetune_summary": format_summary,
-    "finetune_chosen": partial(format_grid, select=lambda one: one.timing != "clock" and not TASKS[one.task].confirms),
-    "finetune_confirmed": partial(format_grid, select=lambda one: one.timing != "clock" and TASKS[one.task].confirms),
-    "finetune_clock": partial(format_grid, select=lambda one: one.timing == "clock"),
-    "finetune_methods": format_methods,
     "finetune_whole": format_whole,
     "finetune_ablation": format_ablation,
 }

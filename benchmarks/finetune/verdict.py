@@ -1,7 +1,8 @@
 """Judges a trial against one machine with the same script: is the model *as good*, and what is the *speed-up*?"""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from statistics import fmean
 
 import numpy as np
 
@@ -62,4 +63,23 @@ def judge(trial: Trial, rows: Rows) -> Verdict | None:
         alone.loss + max(shorter.loss - whole.loss, find_range(lambda row: row.loss)),
         alone.accuracy - max(whole.accuracy - shorter.accuracy, find_range(lambda row: row.accuracy)),
         most_untrained_loss,
+    )
+
+
+def average(verdicts: Sequence[Verdict]) -> Verdict:
+    """Return the verdict on the means of several seeds."""
+
+    def combine(results: Sequence[Result]) -> Result:
+        loss, accuracy, untrained, seconds, merges = (
+            fmean(getattr(one, name) or 0.0 for one in results)
+            for name in ("loss", "accuracy", "untrained_loss", "seconds", "merges")
+        )
+        return Result(loss, accuracy, untrained, seconds, merges=merges)
+
+    return Verdict(
+        combine([one.result for one in verdicts]),
+        combine([one.alone for one in verdicts]),
+        fmean(one.most_loss for one in verdicts),
+        fmean(one.least_accuracy for one in verdicts),
+        fmean(one.most_untrained_loss or 0.0 for one in verdicts) or None,
     )

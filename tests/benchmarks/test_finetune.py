@@ -5,18 +5,20 @@ import socket
 from dataclasses import replace
 
 import pytest
+import torch
 
-from benchmarks.finetune import jobs, tasks, virtual
+from benchmarks.finetune import grpo, jobs, tasks, virtual
 from benchmarks.finetune.__main__ import build_parser, claim_missing, main
-from benchmarks.finetune.grid import find_best_rate, list_cells
+from benchmarks.finetune.grid import ABLATIONS, find_best_rate
 from benchmarks.finetune.link import Direction, throttle
 from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.picture import draw
 from benchmarks.finetune.plain_loop import train_synchronously
 from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
-from benchmarks.finetune.tables import HEADLINE, format_ablation, format_grid, format_summary
+from benchmarks.finetune.tables import HEADLINE, format_ablation, format_grid, format_summary, format_whole
 from benchmarks.finetune.verdict import judge
 from benchmarks.finetune.virtual import train_virtually
+from gradientmail_core.algorithms.job_rules import WITHOUT
 from gradientmail_core.mailbox.prices import S3
 from tests.tiny_pretrained import save_tiny_model
 
@@ -58,16 +60,43 @@ def test_forgetting_is_compared_at_the_same_loss(loss, most):
     assert verdict.most_untrained_loss == pytest.approx(most) and verdict.forgets_more == (most < 5.5)
 
 
-def test_headline_has_only_times_by_the_clock(tmp_path):
+def test_headline_has_only_whole_models(tmp_path):
     assert "Pythia" not in format_summary(ROWS)
-    rows = ROWS | {
-        replace(trial, timing="clock", steps_per_bit=link): replace(ROWS[trial], seconds=7)
-        for trial, link in ((ALONE, 0), (TWO, HEADLINE[0].steps_per_bit))
-    }
-    assert "| 7 s, loss 1.00 | 7 s, loss 0.75 |" in format_summary(rows)
+    rows = {replace(trial, task=HEADLINE[0].task): result for trial, result in ROWS.items()}
+    assert "| 1.00 | 0.75 (1.2x) |" in format_summary(rows)
     draw(rows, tmp_path / "picture.svg")
     picture = (tmp_path / "picture.svg").read_text(encoding="utf-8")
     assert "2 machines" in picture and "4 machines" not in picture
+
+
+def test_good_mean_does_not_hide_a_worse_seed():
+    rows = ROWS | {
+        replace(ALONE, steps=270, seed=1): Result(1.1, 0.5, 5.0),
+        replace(TWO, seed=1): Result(1.25, 0.6, 5.0, 80, warning="!"),
+    }
+    table = format_whole({replace(trial, task="whole-lora"): result for trial, result in rows.items()})
+    assert "| **1.25**: 1.000, 60.0%" in table and "| good; worse, warned |" in table
+
+
+def test_each_rule_has_a_job_that_measures_it():
+    assert {rule for rules in ABLATIONS.values() for rule in rules} == WITHOUT.keys()
+
+
+def test_grpo_learns_to_name_both_keywords():
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    torch.manual_seed(0)
+    model = LlamaForCausalLM(
+        LlamaConfig(vocab_size=6, hidden_size=16, intermediate_size=16, num_hidden_layers=1, num_attention_heads=2)
+    )
+    batch = grpo.collate([{"input_ids": prompt, "keywords": [3, 4]} for prompt in ([1], [2, 1])] * 2)
+    optimizer = torch.optim.Adam(model.parameters(), 1e-2)
+    assert grpo.score(model, [batch])[1] < 0.5
+    for _ in range(50):
+        optimizer.zero_grad()
+        grpo.compute_loss(model, batch).backward()
+        optimizer.step()
+    assert grpo.score(model, [batch])[1] > 0.8
 
 
 def test_finished_rows_are_skipped(tmp_path, capsys):
@@ -82,29 +111,26 @@ def test_finished_rows_are_skipped(tmp_path, capsys):
 
 
 def test_processes_share_the_trials_and_take_over_abandoned_ones(tmp_path):
-    arguments = [f"--rows={tmp_path / 'rows.jsonl'}", "--task=whole-causal", "--seed=0", "--ablate", "ramp", "trials"]
+    arguments = [f"--rows={tmp_path / 'rows.jsonl'}", "--task=whole-causal", "--seed=0", "--nodes=4", "--ablate"]
     options = build_parser().parse_args(arguments)
     first, second = claim_missing(options), claim_missing(options)
     done = next(first)
-    assert [done.without, next(second).without] == ["", "ramp"]
+    assert [done.without, next(second).without] == ["", "token_rows"]
     append_row(done, Result(1.0, 0.5), options.rows)
     second.close()
-    assert [trial.without for trial in first] == ["ramp", "trials"]
+    assert [trial.without for trial in first] == ["token_rows", "ignored_trend"]
 
 
-def test_effect_of_a_rule_counts_if_it_exceeds_the_seeds_in_one_direction():
+def test_effect_of_a_rule_counts_if_it_exceeds_the_seeds_in_one_direction(monkeypatch):
     losses = {"": (1.0, 1.1), "ramp": (1.05, 1.15), "whitening": (1.2, 1.3), "trials": (0.9, 1.8), "waiting": (2.0,)}
+    monkeypatch.setitem(ABLATIONS, TWO, tuple(losses)[1:])
     rows = {
-        replace(list_cells(ablated=True)[0], seed=seed, without=rule): Result(loss, 0.5)
+        replace(TWO, seed=seed, without=rule): Result(loss, 0.5)
         for rule, seeds in losses.items()
         for seed, loss in enumerate(seeds)
     }
-    assert [line.split(",")[0] for line in format_ablation(rows).splitlines()[2:]] == [
-        "| *range of the seeds* | 0.100",
-        "| whitening | **+0.200**",
-        "| ramp | +0.050",
-        "| trials | +0.300",
-    ]
+    changes = [line.split(" | ")[1] for line in format_ablation(rows).splitlines()[2:]]
+    assert changes == ["0.100", "+0.050", "**+0.200**", "+0.300"]
 
 
 def test_priced_cell_can_afford_what_30_hours_on_s3_can():

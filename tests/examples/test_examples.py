@@ -81,8 +81,9 @@ def test_processes_of_a_loop_are_one_node(name: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-def test_unchanged_loop_learns_its_circle_on_two_machines(tmp_path: Path) -> None:
-    program = f"import runpy; runpy.run_path({str(EXAMPLES / UNCHANGED)!r})"
+@pytest.mark.parametrize("flags", [[], ["--prodigy"]])
+def test_unchanged_loop_learns_its_circle_on_two_machines(tmp_path: Path, flags) -> None:
+    program = f"import runpy, sys; sys.argv += {flags}; runpy.run_path({str(EXAMPLES / UNCHANGED)!r})"
     for printed in finish(*[fork(tmp_path, program, nodes=2) for _ in range(2)]):
         assert float(printed.partition("step 800: radius")[2].split()[0]) == pytest.approx(2, abs=0.15)
 
