@@ -42,9 +42,10 @@ def main() -> int:
         inputs.write_models(done.parent)
         inputs.write_data(done.parent, options.data)
         done.touch()
-    if any(case.environment == "diffusers" for case in cases) and not done.with_name("captioned").exists():
-        python = folder / "environments" / "diffusers" / "bin" / "python"
-        subprocess.run([python, Path(__file__).with_name("pipelines.py"), done.parent], check=True)
+    for name, last_written in (("diffusers", "captioned"), ("kohya", "kohya/singles.json")):
+        if any(case.environment == name for case in cases) and not (done.parent / last_written).exists():
+            python = folder / "environments" / name / "bin" / "python"
+            subprocess.run([python, Path(__file__).with_name("pipelines.py"), name, done.parent], check=True)
     for case in cases:
         started = time.monotonic()
         try:

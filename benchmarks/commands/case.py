@@ -1,6 +1,7 @@
 """A command that is measured with and without ``gradientmail run``."""
 
 import re
+import tarfile
 import urllib.request
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -22,6 +23,7 @@ class Case:
         joining: More of them, with our lines for a script without a trainer.
         unjudged: The row of the comparison that can't be judged for this script.
         is_scored: Whether it has a held-out loss. Otherwise it is only compared.
+        archive: The address of a repository, for a script that imports its neighbors. It is unpacked to ``source``.
     """
 
     name: str
@@ -33,20 +35,31 @@ class Case:
     joining: Mapping[str, str] = field(default_factory=dict)
     unjudged: str = ""
     is_scored: bool = True
+    archive: str = ""
 
     def read_script(self, downloads: Path, *, is_shared: bool) -> str:
         """Return the edited script. Raises :class:`ValueError` if an edit doesn't apply."""
-        path = downloads / self.url.rpartition("/")[2]
-        if not path.exists():
-            downloads.mkdir(parents=True, exist_ok=True)
-            try:
-                with urllib.request.urlopen(self.url, timeout=60) as response:
-                    path.write_bytes(response.read())
-            except OSError as error:
-                raise RunFailed(f"{self.url} can't be downloaded ({error}). Put a copy at {path}.") from error
+        path = _download(self.url, downloads)
         text = path.read_text("utf-8")
         for pattern, replacement in (*self.edits.items(), *(self.joining.items() if is_shared else ())):
             text, count = re.subn(pattern, replacement, text, flags=re.MULTILINE)
             if not count:
                 raise ValueError(f"{path} doesn't contain {pattern!r}. Delete it, so that it is downloaded again.")
         return text
+
+    def unpack(self, downloads: Path, target: Path) -> None:
+        """Write the archive's Python files to ``target``, without its outermost folder."""
+        with tarfile.open(_download(self.archive, downloads)) as archive:
+            files = [one.replace(name=one.name.partition("/")[2]) for one in archive if one.name.endswith(".py")]
+            archive.extractall(target, files, filter="data")
+
+
+def _download(url: str, downloads: Path) -> Path:
+    if not (path := downloads / url.rpartition("/")[2]).exists():
+        downloads.mkdir(parents=True, exist_ok=True)
+        try:
+            with urllib.request.urlopen(url, timeout=60) as response:
+                path.write_bytes(response.read())
+        except OSError as error:
+            raise RunFailed(f"{url} can't be downloaded ({error}). Put a copy at {path}.") from error
+    return path

@@ -14,6 +14,8 @@ PYTHON: Final = "3.12"
 PACKAGES: Final = {
     "trl": "trl==1.16.0 transformers==5.24.0 peft==0.21.2 sentence-transformers==6.3.0 torchvision pillow",
     "diffusers": "diffusers==0.43.0 transformers==5.24.0 peft==0.21.2 datasets scikit-learn tensorboardX torchvision",
+    "kohya": "diffusers==0.32.1 transformers==4.54.1 accelerate==1.6.0 safetensors==0.4.5 torch==2.13.0 torchvision "
+    "einops imagesize opencv-python-headless toml voluptuous",
     "llamafactory": "llamafactory==0.9.5",
     "axolotl": "axolotl==0.21.0",
     "swift": "ms-swift==4.6.0 torch==2.14.1",  # it needs torch.jit.script, which 2.16 lacks

@@ -1,4 +1,4 @@
-"""The addresses of five projects' example scripts, and their settings for 200 steps on a CPU."""
+"""The addresses of six projects' example scripts, and their settings for 200 steps on a CPU."""
 
 from typing import Final
 
@@ -9,6 +9,7 @@ _TRANSFORMERS: Final = f"{_HOST}/transformers/d6a6c82680cba9c51decdacac6dd6315ea
 _PEFT: Final = f"{_HOST}/peft/5d602fdbff04c33c1c4de55cda9d4ae1d7cb7e40/examples"
 _SENTENCES: Final = f"{_HOST}/sentence-transformers/cad211983f36ce458e9b3360f3e11b29fc54cbd8/examples"
 _DIFFUSERS: Final = f"{_HOST}/diffusers/58eb52c0803ea9af3abec60841c2a093bdf1f951/examples"
+_KOHYA: Final = "https://github.com/kohya-ss/sd-scripts/archive/48d368fa557731ad0488c07304dfeba8c07910eb.tar.gz"
 
 _FILES: Final = "--train_file $inputs/intents/train.json --validation_file $inputs/intents/test.json"
 _TRAINER: Final = (
@@ -54,12 +55,29 @@ def _diffusion(path: str, pipeline: str, arguments: str) -> Case:
     return Case(path.rpartition("/")[2], "diffusers", command, url=f"{_DIFFUSERS}/{path}.py", is_scored=False)
 
 
+def _kohya(name: str, arguments: str, unjudged: str = "") -> Case:
+    command = (
+        "python source/train_network.py --pretrained_model_name_or_path $inputs/kohya/sd --resolution 8 --seed $seed "
+        "--tokenizer_cache_dir $inputs/kohya --network_module networks.lora --learning_rate 1e-3 --output_dir out "
+        f"--max_train_steps $steps --lr_scheduler cosine --lr_warmup_steps 5 {arguments}"
+    )
+    return Case(name, "kohya", command, unjudged=unjudged, is_scored=False, archive=_KOHYA)
+
+
 OFFICIAL_SCRIPTS: Final = (
     _diffusion("dreambooth/train_dreambooth_lora", "sd", f"{_INSTANCES} --gradient_accumulation_steps 2"),
     _diffusion(
         "dreambooth/train_dreambooth_lora_flux", "flux", f"{_INSTANCES} --cache_latents --max_sequence_length 8"
     ),
     _diffusion("text_to_image/train_text_to_image_lora", "sd", "--train_data_dir $inputs/captioned"),
+    _diffusion("text_to_image/train_text_to_image", "sd", "--train_data_dir $inputs/captioned --use_ema"),
+    # Its dataset reshuffles itself after an epoch has begun, so even the stock run repeats and omits images.
+    _kohya("train_network", "--train_data_dir $inputs/kohya/images --save_every_n_epochs 1", unjudged="samples"),
+    _kohya(
+        "train_network_singles",  # a dataset of one image has only one order
+        "--dataset_config $inputs/kohya/singles.json --cache_latents --gradient_checkpointing "
+        "--gradient_accumulation_steps 2 --save_every_n_steps 25 --save_state",
+    ),
     Case(
         "run_clm_no_trainer",
         "trl",

@@ -1,6 +1,7 @@
-"""Writes tiny random pipelines and some images for diffusers' scripts. It runs in their environment."""
+"""Writes tiny random pipelines and some images for the scripts of diffusers and kohya. It runs in their environment."""
 
 import json
+import random
 import string
 import sys
 from pathlib import Path
@@ -9,20 +10,20 @@ from typing import Any, Final
 import diffusers
 import transformers
 from PIL import Image
-from sklearn.datasets import load_digits
 
 WIDTH, IMAGES = 32, 20
 LETTERS: Final = [letter + end for letter in string.ascii_lowercase + string.digits for end in ("", "</w>")]
+WORDS: Final = {word: number for number, word in enumerate(["<|startoftext|>", "<|endoftext|>", *LETTERS])}
 hf: Any = transformers
 
 
-def write_pipelines(folder: Path, t5: Path) -> None:
+def write_sd(folder: Path, tokenizer: object) -> dict[str, object]:
+    """Return the parts that Flux has, too."""
     hf.set_seed(0)
-    words = {word: number for number, word in enumerate(["<|startoftext|>", "<|endoftext|>", *LETTERS])}
     sizes = {"hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": 1, "num_attention_heads": 2}
-    text = hf.CLIPTextConfig(vocab_size=len(words), bos_token_id=0, eos_token_id=1, **sizes)
+    text = hf.CLIPTextConfig(vocab_size=len(WORDS), bos_token_id=0, eos_token_id=1, **sizes)
     common = {
-        "tokenizer": hf.CLIPTokenizer(words, [], model_max_length=77),
+        "tokenizer": tokenizer,
         "text_encoder": hf.CLIPTextModel(text),
         "vae": diffusers.AutoencoderKL(block_out_channels=[WIDTH], shift_factor=0.0),
     }
@@ -38,6 +39,11 @@ def write_pipelines(folder: Path, t5: Path) -> None:
     scheduler = diffusers.DDPMScheduler(steps_offset=1, clip_sample=False)
     pipeline = diffusers.StableDiffusionPipeline(unet=unet, scheduler=scheduler, **common, **unchecked)
     pipeline.save_pretrained(folder / "sd")
+    return common
+
+
+def write_pipelines(folder: Path, t5: Path) -> None:
+    common = write_sd(folder, hf.CLIPTokenizer(WORDS, [], model_max_length=77))
     transformer = diffusers.FluxTransformer2DModel(
         in_channels=16,
         num_layers=1,
@@ -58,6 +64,8 @@ def write_pipelines(folder: Path, t5: Path) -> None:
 
 
 def write_images(folder: Path) -> None:
+    from sklearn.datasets import load_digits
+
     (folder / "images").mkdir(parents=True, exist_ok=True)
     digits = load_digits()
     with (folder / "metadata.jsonl").open("w", encoding="utf-8") as captions:
@@ -66,6 +74,26 @@ def write_images(folder: Path) -> None:
             print(json.dumps({"file_name": f"images/{number}.png", "text": str(digits.target[number])}), file=captions)
 
 
+def write_kohya(folder: Path) -> None:
+    """Write a pipeline for transformers 4, a folder for each image, and a config that makes a dataset of each."""
+    (cached := folder / "openai_clip-vit-large-patch14").mkdir(parents=True, exist_ok=True)
+    (cached / "vocab.json").write_text(json.dumps(WORDS), "utf-8")
+    (cached / "merges.txt").touch()
+    tokenizer = hf.CLIPTokenizer.from_pretrained(cached, model_max_length=77)
+    tokenizer.save_pretrained(cached)
+    write_sd(folder, tokenizer)
+    datasets = []
+    for number in range(IMAGES):
+        (place := folder / "images" / f"1_{number}").mkdir(parents=True, exist_ok=True)
+        Image.frombytes("L", (8, 8), random.Random(number).randbytes(64)).save(place / "image.png")
+        datasets.append({"subsets": [{"image_dir": str(place), "class_tokens": str(number)}]})
+    (folder / "singles.json").write_text(json.dumps({"datasets": datasets}), "utf-8")
+
+
 if __name__ == "__main__":
-    write_pipelines(inputs := Path(sys.argv[1]), inputs / "t5")
-    write_images(inputs / "captioned")
+    inputs = Path(sys.argv[2])
+    if sys.argv[1] == "kohya":
+        write_kohya(inputs / "kohya")
+    else:
+        write_pipelines(inputs, inputs / "t5")
+        write_images(inputs / "captioned")

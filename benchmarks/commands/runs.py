@@ -122,6 +122,8 @@ def _execute(
             shutil.rmtree(place, ignore_errors=True)
             place.mkdir(parents=True)
             (place / "config.yaml").write_text(fill(yaml.safe_dump(case.config)), "utf-8")
+            if case.archive:
+                case.unpack(folder / "scripts", place / "source")
             if case.url:
                 (place / "script.py").write_text(
                     fill(case.read_script(folder / "scripts", is_shared=bool(launcher))), "utf-8"
