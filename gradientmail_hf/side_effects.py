@@ -8,16 +8,13 @@ from typing import Final
 from accelerate.utils import broadcast_object_list
 from transformers import Trainer, TrainingArguments
 
-from gradientmail_core.plugin import Once, Training
+from gradientmail_core.plugin import HEAD_START_SECONDS, Once, Training
 from gradientmail_core.plugin.torch import claim_file, is_lockable, taking_turns
 from gradientmail_hf import internals
 from gradientmail_hf.trainer_access import logger
 
 UNPUSHED: Final = "_"
 """The Trainer uploads no file or folder whose name begins with this."""
-HEAD_START_SECONDS: Final = 20
-"""The machine that has pushed the checkpoints also pushes the result, because its last upload could otherwise land on
-top of that. All machines end within seconds, so it counts as gone after this time."""
 
 
 class OutputDirectory:

@@ -8,12 +8,12 @@ from functools import partial, wraps
 from typing import Any, Final
 
 from accelerate import Accelerator
+from accelerate.utils import broadcast_object_list
 
 from gradientmail_core import ConfigurationError, plugin
 from gradientmail_core.plugin.torch import measure_batch
 from gradientmail_hf.accelerate.internals import accumulating
 from gradientmail_hf.accelerate.loop_access import USE_SESSION, LoopAccess
-from gradientmail_hf.accelerate.script_outputs import ScriptOutputs
 from gradientmail_hf.callback import GradientMailCallback
 
 _SKIPPED: Final = "The loop has skipped a batch, or has left accumulate() early."
@@ -60,7 +60,7 @@ class SharedLoop:
         self._accelerator, self._loader, self._epochs, self._tokens = accelerator, loader, epochs, options.get("tokens")
         self._job = LoopAccess(accelerator, loader, epochs, step, steps, args, run)
         self._training, self._name = plugin.Training(run), run.fixed_name or plugin.new_node_name()
-        self._outputs = ScriptOutputs(args, self._name, self._training, self._job.tell)
+        self._outputs = plugin.ScriptOutputs(args, self._name, self._job.tell)
         self._batch: object = None
         self._epoch_end = self._batches_left = self._before = 0
         self._has_stepped = False
@@ -163,7 +163,7 @@ class SharedLoop:
                 )
             for name in script.sums:
                 job.tell(f"`{name}` adds up only this machine's batches, so a mean over the epoch is too low.")
-            self._outputs.assign("the checkpoints")
+            self._assign_outputs(None)
         elif start < self.steps:
             for average in job.script.averages:  # if the run has none, the script would save an untrained one
                 average.update(1)
@@ -176,8 +176,13 @@ class SharedLoop:
         job.skip_to(job.shared.position)
         if is_over:
             self._training.finish(job)
-            self._outputs.assign(f"the result of step {self.steps}")
+            self._assign_outputs(self.steps)
         return self.position != before
+
+    def _assign_outputs(self, last_step: int | None) -> None:
+        training, is_main = self._training, self._accelerator.is_main_process
+        changes = self._outputs.choose(last_step, training.ask, training.stage_number) if is_main else None
+        self._outputs.apply(broadcast_object_list([changes])[0])
 
     def _train_step(self) -> Iterator[tuple[int, int, Any]]:
         job = self._job

@@ -311,8 +311,7 @@ class Training:
     def ask(self, request: once.Request) -> bool:
         """Make a request to the mailbox, during the job or after it. Only the first process calls this."""
         if self.node is not None and self.node.session is not None and self.job is not None:
-            job = self.node.session._get_job()
-            return job.wait_for(request(job._host))
+            return self.node.session._get_job().ask(request)
         return once.ask(request, self._options.mailbox, self._options._secret)
 
     def leave(self, within: float | None = None) -> None:

@@ -63,6 +63,7 @@ from gradientmail_core.session.pattern_requests import load_unit_number
 from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.same_batches_warning import SameBatches
+from gradientmail_core.session.script_outputs import ScriptOutputs, check_outputs
 from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.stages.arrival import Arrival
@@ -530,7 +531,13 @@ class Session:
     # -- shared work ---------------------------------------------------------------------------------------
 
     def split(
-        self, data: Iterable[T], *, epochs: int | None = None, steps: int | None = None, accumulate: int = 1
+        self,
+        data: Iterable[T],
+        *,
+        epochs: int | None = None,
+        steps: int | None = None,
+        accumulate: int = 1,
+        args: object = None,
     ) -> SplitData[T]:
         """Share the training on ``data`` with the other nodes. Call it once, before your loop. Needs ``split_work``.
 
@@ -542,12 +549,19 @@ class Session:
         stream. The job ends after so many ``epochs`` or optimizer ``steps``. Without ``epochs``, one loop gets all the
         steps. ``accumulate`` is the number of batches in an optimizer step.
 
+        ``args`` are the script's arguments. Only one machine keeps their ``push_to_hub``, and one on each disk their
+        ``output_dir``.
+
         PyTorch's learning rate schedulers follow the steps of all nodes. After the loop, the model holds the result of
         the whole job. Raises :class:`RunMismatch` if the run shares another job, and :class:`RunFinished` if it has
         finished this one. Under ``gradientmail run``, the loop then gets the final model and no batches.
         """
         if not self.is_joined:
             raise SessionClosed("The session is not joined.", "Use this between join() and close().")
+        outputs = None
+        if args is not None:
+            check_outputs(args)
+            outputs = ScriptOutputs(args, self.node, partial(logger.warning, "GradientMail: %s"))
         loop = SplitData(
             lambda work: self._run_on_leader(lambda session: work(session._get_job())),
             data,
@@ -562,6 +576,7 @@ class Session:
             start=self._run_on_leader(Session._count_start),
             note_split=lambda is_over: self._run_on_leader(lambda session: session._note_split(is_over=is_over)),
             adapter=getattr(self.model, "mirrored", self.model),
+            outputs=outputs,
         )
         self._loop = weakref.ref(loop)
         return loop

@@ -21,6 +21,7 @@ from gradientmail_core.session.job_data import NodeData
 from gradientmail_core.session.job_pauses import JobPauses
 from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
+from gradientmail_core.session.once import Request
 from gradientmail_core.session.scored_model import ScoredModel
 from gradientmail_core.session.step_rates import StepRates
 from gradientmail_core.session.stopping.sigterm import TERMINATION
@@ -114,6 +115,10 @@ class SessionJob:
         """Run ``work`` on the node's loop. Its time isn't part of a step."""
         with self.timer.waiting():
             return self._run(work)
+
+    def ask(self, request: Request) -> bool:
+        """Make a request to the run's mailbox."""
+        return self.wait_for(request(self._host))
 
     def wait_for_work(self) -> Work:
         """Rest until there is other work, and return that."""

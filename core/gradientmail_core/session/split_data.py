@@ -12,7 +12,7 @@ from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import
     StreamSource,
 )
 from gradientmail_core.adapters.framework_choice import framework_of
-from gradientmail_core.adapters.step_counters.script_loop import ScriptLoop, read_loop
+from gradientmail_core.adapters.step_counters.script_loop import ScriptLoop, find_consumer, read_loop
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.events import logger
 from gradientmail_core.job.position import AwaitedSteps
@@ -20,6 +20,8 @@ from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.loop_evaluator import Evaluate, LoopEvaluator, OnResult
+from gradientmail_core.session.output_warnings import find_output_warnings
+from gradientmail_core.session.script_outputs import ScriptOutputs
 from gradientmail_core.session.session_job import OnLeader
 from gradientmail_core.session.shared_job import SharedJob
 from gradientmail_core.session.stages.notebook_reruns import find_module
@@ -53,6 +55,7 @@ class SplitData(Generic[T]):
         start: tuple[int, int],
         note_split: Callable[[bool], bool],
         adapter: Any,
+        outputs: ScriptOutputs | None,
     ) -> None:
         self._data, self._module, self._adapter = data, find_module(adapter), adapter
         self._evaluator: LoopEvaluator | None = None
@@ -97,6 +100,9 @@ class SplitData(Generic[T]):
         self._unfinished: Iterator[object] | None = None
         # A loop over step numbers draws its data itself, and nodes with the same seed would draw the same.
         self._prepare = use_own_seeds if isinstance(data, range) else lambda: None
+        self._on_leader, self._outputs, self._has_assigned_result = on_leader, outputs, False
+        if outputs is not None:  # a loop that resumes after its last epoch never asks for a batch
+            self._assign_outputs(is_over=len(self._shared.find_done_steps()) >= self.steps)
 
     @property
     def position(self) -> int:
@@ -221,14 +227,21 @@ class SplitData(Generic[T]):
             return False
         self._has_waited = True
         self._shared.finish_step()
-        self._shared.wait_for_step()
+        if not self._shared.wait_for_step():
+            self._assign_outputs(is_over=True)
         return True
+
+    def _assign_outputs(self, *, is_over: bool) -> None:
+        if (outputs := self._outputs) is not None and not self._has_assigned_result:
+            self._has_assigned_result = is_over
+            outputs.apply(self._on_leader(lambda job: outputs.choose(self.steps if is_over else None, job.ask)))
 
     def _end(self) -> None:
         shared = self._shared
         if shared.evaluations is not None:
             shared.evaluations.conclude()
         self._has_ended = True
+        self._assign_outputs(is_over=True)
         if self._schedules is not None:
             self._schedules.move_to(shared.position)
 
@@ -245,7 +258,10 @@ class SplitData(Generic[T]):
                 self._abort(error.cause)
                 raise error
             logger.warning("GradientMail: no other machine can join. %s", error)
-        for text in self._loop.warnings:
+        warnings = [*self._loop.warnings]
+        if self._outputs is None and (frame := find_consumer(sys._getframe(1))) is not None:
+            self._on_leader(lambda _: warnings.extend(find_output_warnings(frame)))
+        for text in warnings:
             logger.warning("GradientMail: %s", text)
         if "torch" in sys.modules:
             from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers

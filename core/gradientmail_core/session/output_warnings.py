@@ -1,0 +1,39 @@
+"""Warns a loop without ``split(args=...)`` of a common folder and of several uploads.
+
+The script may take care of both in its own way, so nothing is changed or refused.
+"""
+
+import argparse
+import os
+import sys
+from collections.abc import Iterator
+from functools import cache
+from types import FrameType
+
+from gradientmail_core.session.script_outputs import UPLOADS
+
+
+def find_output_warnings(frame: FrameType) -> Iterator[str]:
+    """Yield the warnings about the results of ``parse_args`` that ``frame`` sees, unless it uses ``is_first``."""
+    for name, args in {**frame.f_globals, **frame.f_locals}.items():
+        if type(args) is not argparse.Namespace or "is_first" in frame.f_code.co_names:
+            continue
+        folder, remedy = getattr(args, "output_dir", None), f"To prevent that, give split() args={name}."
+        if folder and isinstance(folder, str | os.PathLike) and _is_used(os.path.realpath(folder)):
+            yield f"another node has the output_dir {folder}, so both may overwrite or delete the same files. {remedy}"
+        for switch in UPLOADS:
+            if getattr(args, switch, None):
+                yield f"{name}.{switch} is set, so each machine with these arguments may upload. {remedy}"
+
+
+@cache
+def _is_used(folder: str) -> bool:
+    """Lock the folder itself until the process ends, which leaves no file. Return whether another process has."""
+    if sys.platform != "win32":
+        import fcntl
+
+        try:
+            fcntl.flock(os.open(folder, os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+    return False

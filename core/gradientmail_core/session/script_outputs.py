@@ -1,0 +1,77 @@
+"""Changes a script's arguments, so that machines neither write into the same folder nor all upload."""
+
+import atexit
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final
+
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.session.once import Once, Request
+
+UPLOADS: Final = ("push_to_hub", "huggingface_repo_id")
+"""The argument that turns uploads on in the scripts of Hugging Face, and in kohya's."""
+NAMES: Final = ("output_dir", *UPLOADS)
+LOCK: Final = ".cache/huggingface/training.lock"
+"""Uploads of a folder leave this place out."""
+HEAD_START_SECONDS: Final = 20
+"""The machine that has pushed the checkpoints also pushes the result, because its last upload could otherwise land on
+top of that. All machines end within seconds, so it counts as gone after this time."""
+_claimed: set[Path] = set()
+"""A script saves after its loop, so a process keeps its folders until it ends."""
+
+
+class ScriptOutputs:
+    """The outputs that ``args`` name, on the machine ``node``. Its first process chooses, and all apply that."""
+
+    def __init__(self, args: object, node: str, tell: Callable[[str], None]) -> None:
+        self._args, self._node, self._tell = args, node, tell
+        self._given = {name: one for name in NAMES if (one := getattr(args, name, None))}
+
+    def choose(self, last_step: int | None, ask: Callable[[Request], bool], stage: int = 0) -> dict[str, str | None]:
+        """Return this machine's changes for the result of ``last_step``, or without one for the checkpoints."""
+        task = "the checkpoints" if last_step is None else f"the result of step {last_step}"
+        changes: dict[str, str | None] = {}
+        if (given := self._given.get("output_dir")) and not _claim(Path(given).resolve() / LOCK):
+            (own := Path(f"{Path(given).resolve()}-{self._node}")).mkdir(exist_ok=True)
+            changes["output_dir"] = str(own)
+            self._tell(f"another node saves in {given}, so this one saves {task} in {own}.")
+        for name in self._given.keys() & UPLOADS:
+            place = getattr(self._args, "hub_model_id", None) or self._given[name]
+            once = Once(f"push {task} of stage {stage} to {place}")
+            for _ in range(0 if getattr(self._args, name) else HEAD_START_SECONDS):
+                if ask(once.is_taken):
+                    break
+                time.sleep(1)
+            if not ask(once.take):
+                changes[name] = None
+                self._tell(f"another machine uploads {task}.")
+        return changes
+
+    def apply(self, changes: Mapping[str, str | None]) -> None:
+        """Set the arguments to the script's own values, apart from ``changes``."""
+        for name, given in self._given.items():
+            value = (changes[name] and type(given)(changes[name])) if name in changes else given
+            if getattr(self._args, name) != value:
+                setattr(self._args, name, value)
+
+
+def check_outputs(args: object) -> None:
+    """Raise :class:`ConfigurationError` unless ``args`` name an output, and it can be changed."""
+    remedy = "Pass the object from which the script reads them, such as the result of parse_args()."
+    if not (names := [name for name in NAMES if hasattr(args, name)]):
+        raise ConfigurationError(f"args has none of the attributes {', '.join(NAMES)}.", remedy)
+    for name in names:
+        try:
+            setattr(args, name, getattr(args, name))
+        except (AttributeError, TypeError, ValueError) as error:
+            raise ConfigurationError(f"args.{name} can't be changed.", "Pass arguments that aren't frozen.") from error
+
+
+def _claim(lock: Path) -> bool:
+    from gradientmail_core.adapters.file_claims import claim_file, is_lockable  # filelock comes with a framework
+
+    if lock not in _claimed and (claim := claim_file(lock)) is not None:
+        _claimed.add(lock)
+        atexit.register(claim.release)
+    return lock in _claimed or not is_lockable(lock.parent)
