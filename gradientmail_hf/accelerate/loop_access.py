@@ -67,6 +67,8 @@ class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
                     "samples would be trained twice in an epoch, and others not at all.",
                     "Give the script the same seed on every machine, such as --seed 0.",
                 )
+        if accelerator.is_main_process and (bases := self._describe_bases()):
+            compared["base model"] = bases
         adapter = self.adapt(self.module, [self.optimizer.optimizer], lambda: [self.optimizer])
         adapter.trainer_description = plugin.Description(model=compared)
         if accelerator.num_processes == 1:
@@ -140,6 +142,24 @@ class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
             for _ in range(rate * (stop - start)):
                 if one.scheduler.last_epoch != getattr(one.scheduler, "total_steps", None):  # OneCycleLR would raise
                     one.scheduler.step()
+
+    def _describe_bases(self) -> dict[str, str | None]:
+        """An adapter without ``forward``, such as kohya's, runs inside the other prepared models. Return their digests.
+
+        Only equal keys are compared, so a machine may use another dtype.
+        """
+        models, held = [self._accelerator.unwrap_model(one) for one in self.prepared.models], self._list_held()
+        trained = {type(one) for one in models if not held.isdisjoint(one.parameters())}
+        if any(kind.forward is not nn.Module.forward for kind in trained):
+            return {}
+        digests = {}
+        for number, model in enumerate(models):
+            is_copy = type(getattr(model, "module", model)) in trained  # such as a moving average
+            if not is_copy and not any(one.is_meta for one in model.parameters()):
+                dtypes = ", ".join(sorted({str(one.dtype) for one in model.parameters()}))
+                name = f"{number} ({type(model).__name__}, {dtypes})"
+                digests[name] = torch_plugin.fingerprint([*model.named_parameters()])
+        return digests
 
     def _list_held(self) -> set[torch.Tensor]:
         return {one for group in self.optimizer.param_groups for one in group["params"]}

@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -87,6 +88,38 @@ def test_machine_that_would_miss_a_switch_or_has_another_cache_is_refused(tmp_pa
 )
 def test_loop_that_would_be_wrong_is_stopped(old, new, message, tmp_path):
     assert message in finish(start(tmp_path, program=change(tmp_path, old, new)), code=1)[0]
+
+
+ADAPTER = """
+import json, sys, accelerate, torch
+
+args, accelerator, step = json.loads(sys.argv[1]), accelerate.Accelerator(cpu=True), 0
+torch.manual_seed(args["base"])
+base, network = torch.nn.Linear(1, 1, dtype=getattr(torch, args["dtype"])).requires_grad_(False), torch.nn.Module()
+network.shift = torch.nn.Parameter(torch.ones(4))
+base.register_forward_hook(lambda module, inputs, output: output + network.shift)
+optimizer, loader = torch.optim.SGD(network.parameters(), 0.01), torch.utils.data.DataLoader(torch.ones(4))
+base, network, optimizer, loader = accelerator.prepare(base, network, optimizer, loader)
+for epoch in range(1):
+    for batch in loader:
+        with accelerator.accumulate(network):
+            accelerator.backward(base(batch.to(base.weight)).sum())
+            optimizer.step()
+        if accelerator.sync_gradients:
+            step += 1
+"""
+
+
+def test_base_model_beside_its_adapter_is_compared(tmp_path):
+    (program := tmp_path / "adapter.py").write_text(ADAPTER)
+    first = start(tmp_path, 2, program, base=0, dtype="float32")
+    try:
+        while not any(tmp_path.glob("run/live/*")) and first.poll() is None:
+            time.sleep(0.05)
+        assert "base model.0 (Linear" in finish(start(tmp_path, 2, program, base=1, dtype="float32"), code=1)[0]
+        finish(start(tmp_path, 2, program, base=0, dtype="bfloat16"), first)
+    finally:
+        first.kill()
 
 
 def test_loop_whose_session_is_in_another_file_runs_as_written(tmp_path):
