@@ -71,6 +71,16 @@ def test_drop_last_may_leave_out_the_same_sample_twice(trained, verdict):
     assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]
 
 
+@pytest.mark.parametrize(("drawn", "verdict"), [([1, 1, 2, 2, 3, 3], UNJUDGED), ([1, 1, 2, 2, 1, 1], DIFFERS)])
+def test_dataset_that_reshuffles_itself_is_not_judged(drawn, verdict):
+    records = [make_record(name, range(1, 7)) for name in ("stock", "late")]
+    for record, samples in zip(records, (drawn, [1, 1, 1, 1, 1, 2]), strict=True):
+        record.events.extend(Event(kind="epoch", rank=0, training=1, step=step) for step in (0, 3))
+        for batch, sample in zip(record.find("batch"), samples, strict=True):
+            batch.samples = [sample]
+    assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]
+
+
 def test_file_on_another_disk_is_not_overwritten(late):
     late.files["step-2.pt"] = SavedFile(5)
     assert find_faults(late) and not find_faults(replace(late, disk="other"))

@@ -3,6 +3,7 @@
 import math
 import os
 import re
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -119,6 +120,9 @@ def _check_samples(stock: Record, shared: Sequence[Record]) -> Row:
         if seen.keys() - expected.keys():
             reason = "The number of samples is right, but their contents differ, as with augmentation or no seed."
             return row.doubt(reason, "Seed the script, turn augmentation off, and train whole epochs.", step)
+        if not any(one.rank for one in stock.find("batch")) and _has_uneven_epochs(stock):  # not from padding
+            reason = "The number of samples is right, but even the stock run repeats other ones in each epoch."
+            return row.doubt(reason, "Compare with data that doesn't reshuffle itself or draw with replacement.", step)
         epochs = max(expected.values())
         if max(kept.values(), default=0) <= epochs and missing.total() <= epochs * len(expected) - expected.total():
             reason = "An epoch is incomplete, and has another order."
@@ -355,6 +359,15 @@ def _is_stopped(stock: Record, shared: Sequence[Record]) -> bool:
     early += [one for one in find_all(_find_survivors(shared), "end") if one.step < last[one.training]]
     evaluated = {(one.training, one.step) for one in stock.find("evaluation")}
     return any((one.training, one.step) in evaluated for one in early)
+
+
+def _has_uneven_epochs(record: Record) -> bool:
+    """Return whether two epochs of the same length repeat different samples. Only Accelerate loops note epochs."""
+    starts, epochs = [one.step for one in record.find("epoch")], defaultdict[int, Counter[int]](Counter)
+    for batch in record.find("batch"):
+        epochs[bisect_left(starts, batch.step)].update(batch.samples)
+    repeats = {(one.total(), frozenset((one - Counter(one.keys())).items())) for one in epochs.values()}
+    return len(repeats) > len({length for length, _ in repeats})
 
 
 def _count_samples(records: Sequence[Record]) -> Counter[int]:

@@ -128,6 +128,7 @@ class Probes:
         @around(module.SharedLoop, "enumerate")
         def batches(stock: Any, loop: Any, loader: Any) -> Any:
             nonlocal batch
+            recorder.note("epoch", step=loop.position)
             for item in stock(loop, loader):
                 batch = item[-1]
                 yield item
