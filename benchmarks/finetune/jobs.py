@@ -140,8 +140,9 @@ def _load_language_model(task: Task, folder: Path | None) -> Job:
         train, test = (encode(rows, QUESTION_TOKENS) for rows in intents)
     questions = [tokenizer.encode(text)[:QUESTION_TOKENS] for text, _ in intents[1][:UNTRAINED_TEXTS]]
     # Pythia's attention scores are huge. With them, the CPU's fused kernel can put an error of a third into gradients.
+    # In bf16 it is still the better one, because it keeps the scores in fp32.
     model: Any = AutoModelForCausalLM.from_pretrained(
-        task.model, dtype=torch.float32, use_cache=False, attn_implementation="eager"
+        task.model, dtype=torch.float32, use_cache=False, attn_implementation="sdpa" if task.is_bf16 else "eager"
     )
     if not task.is_whole:
         _cut_layers(model, task.layers)
