@@ -20,6 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from gradientmail_core.adapters.optimizer_step_hooks import reports_steps
+from gradientmail_core.adapters.prodigy_scaling import ProdigyScaling, is_prodigy
 from gradientmail_core.adapters.torch_optimizers import ModelOptimizers, is_wrapper, list_layers
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
 from gradientmail_core.protocol.update_checks import Rate
@@ -41,6 +42,7 @@ class ScaledOptimizers:
         self._changes: dict[int, list[tuple[dict[str, Any], str, object, object]]] = {}
         self._rates: dict[int, Rate | None] = {}
         self._learning_rates: dict[int, float] = {}
+        self._prodigies: WeakKeyDictionary[Optimizer, ProdigyScaling] = WeakKeyDictionary()
 
     def begin_step(self, scaling: Scaling) -> None:
         """Scale each optimizer step until :meth:`end_step`."""
@@ -102,13 +104,20 @@ class ScaledOptimizers:
     def _scale(self, optimizer: Optimizer) -> None:
         self._restore(optimizer)  # the step of a subclass may call that of its base, and the hooks with it
         for group in optimizer.param_groups:
-            values = dict(_choose_values(optimizer, group, self._scaling)) if self._scaling.is_active else {}
+            values = self._find_values(optimizer, group)
             self._changes[id(group)] = [(group, name, value, group[name]) for name, value in values.items()]
             group.update(values)
             # Reading a rate that is on the GPU would end the capture of a CUDA graph.
             if not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):  # type: ignore[no-untyped-call]
                 self._rates[id(group)] = rate = _read_rate(group)
                 self._learning_rates[id(group)] = 0.0 if rate is None else float(group["lr"])
+
+    def _find_values(self, optimizer: Optimizer, group: dict[str, Any]) -> dict[str, object]:
+        if not is_prodigy(optimizer, group):
+            return dict(_choose_values(optimizer, group, self._scaling)) if self._scaling.is_active else {}
+        first = optimizer.param_groups[0]  # Prodigy reads only its estimate, and needs the same lr in all groups
+        prodigy = self._prodigies[optimizer] = self._prodigies.get(optimizer, ProdigyScaling()).observe(first)
+        return prodigy.choose_values(group, self._scaling) if self._scaling.is_active else {}
 
     def _restore(self, optimizer: Optimizer | None = None, *_: object) -> None:
         for key in list(self._changes) if optimizer is None else map(id, optimizer.param_groups):
@@ -130,12 +139,8 @@ def _read_rate(group: dict[str, Any]) -> Rate | None:
 
 def _choose_values(optimizer: Optimizer, group: dict[str, Any], scaling: Scaling) -> Iterator[tuple[str, object]]:
     kinds = [kind.__name__ for kind in type(optimizer).__mro__]
-    is_prodigy = "Prodigy" in kinds and "d_coef" in group  # Adam, with lr times its own estimate
-    if "betas" in group and (is_prodigy or any(map(_ADAM.fullmatch, kinds))):
+    if "betas" in group and any(map(_ADAM.fullmatch, kinds)):
         momentum, *others = group["betas"]
-        if is_prodigy and not group.get("use_bias_correction"):
-            # Its steps are longer until the second moment has filled, which must take as many of the job's as alone.
-            others[0] **= scaling.stride
         yield "betas", (scaling.fade_momentum(momentum), *others)
-    if scaling.nodes > 1 and group.get("lr") is not None and (is_prodigy or _OWN_RATE_KEYS.isdisjoint(group)):
+    if scaling.nodes > 1 and group.get("lr") is not None and _OWN_RATE_KEYS.isdisjoint(group):
         yield "lr", group["lr"] * scaling.choose_rate_factor()

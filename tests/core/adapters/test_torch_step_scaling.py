@@ -42,11 +42,25 @@ def test_momentum_fades_with_the_steps_of_the_job(make, settings, stride, beta):
     assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
 
 
-@pytest.mark.parametrize(("corrects", "second"), [(True, 0.999), (False, 0.999**4)])
-def test_prodigy_is_scaled_like_adam(corrects, second):
-    settings = {"d0": 0.1, "use_bias_correction": corrects, "safeguard_warmup": True}
+def test_prodigy_without_bias_correction_slows_down_after_each_jump_of_its_estimate():
+    groups = [{"params": [torch.nn.Parameter(torch.ones(2))]} for _ in range(2)]
+    optimizer, seen = Prodigy(groups, d0=1.0), []
+    group = optimizer.param_groups[1]
+    scaled.begin_step(Scaling(4, 4))
+    optimizer.register_step_pre_hook(lambda *_: seen.append(dict(group)))
+    for step in range(14):
+        optimizer.param_groups[0].update(k=step, d=1.0 if step < 12 else 2.0)
+        optimizer.step()
+    assert [seen[step]["lr"] for step in (0, 5, 11, 12)] == [0.5, 1.25, 2.0, 0.5]
+    assert (seen[5]["d_coef"], seen[5]["betas"]) == (2.0, (0.9**4, 0.999**4))
+    assert (group["lr"], group["d_coef"]) == (1.0, 1.0)
+
+
+@pytest.mark.parametrize(("safeguard", "d_coef"), [(True, 1.0), (False, 2.0)])
+def test_prodigy_is_scaled_like_adam(safeguard, d_coef):
+    settings = {"d0": 0.1, "use_bias_correction": True, "safeguard_warmup": safeguard}
     weights, optimizer = train(Prodigy, 4, nodes=4, lr=1.0, **settings)
-    assert weights == train(Prodigy, 1, lr=2.0, betas=(0.9**4, second), **settings)[0]
+    assert weights == train(Prodigy, 1, lr=2.0, betas=(0.9**4, 0.999), d_coef=d_coef, **settings)[0]
     assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["betas"]) == (1.0, (0.9, 0.999))
 
 

@@ -1,0 +1,51 @@
+"""Scales the steps of Prodigy, which is Adam with the learning rate ``lr`` times its own estimate ``d``."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from gradientmail_core.algorithms.job_rate import Scaling
+
+JUMP: Final = 1.2
+"""While it searches, ``d`` grows by more than this factor within a few steps. Later it only creeps."""
+SETTLING_STEPS: Final = 10
+"""After a jump, the second moment is nearly empty. Ten steps later, a step is only a third as long."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProdigyScaling:
+    """A parameter group whose ``estimate`` has last jumped at the optimizer's ``step``."""
+
+    estimate: float = 0.0
+    step: int = 0
+
+    def observe(self, group: Mapping[str, Any]) -> "ProdigyScaling":
+        has_jumped = group["d"] > JUMP * self.estimate or _count_steps(group) < self.step
+        return ProdigyScaling(group["d"], _count_steps(group)) if has_jumped else self
+
+    def choose_values(self, group: Mapping[str, Any], scaling: Scaling) -> dict[str, object]:
+        """Return the values that replace those of the ``group`` during one step."""
+        (momentum, second), root = group["betas"], math.sqrt(scaling.nodes)
+        factor = usual = scaling.choose_rate_factor()
+        if not group.get("use_bias_correction"):
+            # Its steps are longer until the second moment has filled, which must take as many of the job's as alone.
+            second **= scaling.stride
+            # On stale weights, the longest ones overshoot. So they begin by cancelling the merge's factor.
+            settled = min(max(_count_steps(group) - self.step, 0) / SETTLING_STEPS, 1.0)
+            factor = settled * usual + (1 - settled) / root
+        # The estimate is a sum of progress over the norm of a sum of noisy gradients. With an n-th of the samples, it
+        # is too low by the root of n. With safeguard_warmup it grows with lr, so the usual factor makes up for that.
+        correction = usual / factor if group.get("safeguard_warmup") else root
+        betas = scaling.fade_momentum(momentum), second
+        return {"betas": betas, "lr": group["lr"] * factor, "d_coef": group["d_coef"] * correction}
+
+
+def is_prodigy(optimizer: object, group: Mapping[str, Any]) -> bool:
+    """Return whether a group belongs to a class of that name, and has its values."""
+    is_named = any(kind.__name__ == "Prodigy" for kind in type(optimizer).__mro__)
+    return is_named and {"betas", "d", "d_coef"} <= group.keys()
+
+
+def _count_steps(group: Mapping[str, Any]) -> int:
+    return int(group.get("k", group.get("step", 0)))  # the name depends on the package
