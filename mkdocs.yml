@@ -107,6 +107,7 @@ nav:
           - how-to/data.md
           - how-to/evaluation.md
           - how-to/grpo.md
+          - how-to/prodigy.md
       - During and after it:
           - how-to/monitoring.md
           - how-to/spot-machines.md

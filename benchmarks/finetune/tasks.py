@@ -25,7 +25,7 @@ class Task:
         samples: If not 0, the job has only so many, and repeats them in epochs.
         confirms: Whether the task was kept out of the choice of the library's rules.
         is_bf16: Whether weights, gradients and the optimizer's state are in bf16, without a copy in fp32.
-        has_long_steps: Whether a step takes as long as with LoRA, although all parameters are trained.
+        has_long_steps: Whether a step takes ten seconds, as with much gradient accumulation.
         decays: Whether the learning rate falls to zero. Otherwise it is constant after the warmup.
         average_decay: If not 0, the result is a moving average of the weights.
         cpu_seconds: The processor time of a step, and of one node's part in a merge, for estimates.
@@ -55,7 +55,7 @@ class Task:
     @property
     def step_seconds(self) -> float:
         """The time of a step in the job on a GPU for which this one stands."""
-        return 4.0 if self.is_lora or self.has_long_steps else 1.0
+        return 10.0 if self.has_long_steps else 4.0 if self.is_lora else 1.0
 
     @property
     def parameters(self) -> int:
@@ -87,7 +87,7 @@ TASKS: Final[Mapping[str, Task]] = {
              is_lora=True, cpu_seconds=(0.08, 0.05)),
         Task("whole-constant", "Pythia, LoRA SFT, no decay", "solve problems", PYTHIA, 0, 1, 8e-4,
              is_lora=True, decays=False, cpu_seconds=(0.08, 0.05)),
-        Task("whole-long", "BERT-Tiny, full, 11 hours", "classify intents", BERT, 0, 4, 1e-4,
+        Task("whole-long", "BERT-Tiny, full, 28 hours", "classify intents", BERT, 0, 4, 1e-4,
              has_long_steps=True, cpu_seconds=(0.027, 0.06)),
         Task("whole-encoder", "BERT-Tiny, full, 4 epochs", "classify intents", BERT, 0, 32, 5e-4,
              cpu_seconds=(0.06, 0.06)),

@@ -52,11 +52,11 @@ class JobRules:
     limits_unknown: bool = True
     unknown_share: float = 0.025
     """An encoder was as good as alone with this share of its steps unknown, and lost accuracy at 0.033."""
-    first_share: float = 0.01
-    ramp_share: float = 0.1
-    """The model changes fastest at first, and the measures lag. So the share grows in this part of the job."""
     safe_share: float = 0.005
     """Merges a hundredth of the job apart leave this share unknown, without harm. No node rests below it."""
+    first_factor: float = 0.4
+    ramp_share: float = 0.1
+    """The model changes fastest at first. So each share grows from ``first_factor`` of it during ``ramp_share``."""
     max_overlap: float = 0.11
     """Of a delta with all others together. A tenth of the steps is then redundant, which is the margin of "as good"."""
     trend_steps: int = 7
@@ -101,7 +101,7 @@ WITHOUT: Final[Mapping[str, JobRules]] = {
     "rounding_noise": JobRules(rounding_share=0.0),
     "smoothing": JobRules(new_weight=1.0, max_growth=math.inf),
     "delay_limit": JobRules(limits_unknown=False),
-    "ramp": JobRules(first_share=RULES.unknown_share),
+    "ramp": JobRules(first_factor=1.0),
     "overlap_limit": JobRules(max_overlap=math.inf),
     "tolerance": JobRules(tolerance=1.0),
     "waiting": JobRules(min_unmerged=math.inf),

@@ -27,8 +27,8 @@ def count_carried_nodes(
     steps: int, delay: float, progress: float = 1.0, measured: float = math.inf, rules: JobRules = RULES
 ) -> float:
     """Return how many nodes a job carries: the ``measured`` number, within the range that its ``delay`` leaves."""
-    unknown = rules.first_share + (rules.unknown_share - rules.first_share) * min(progress / rules.ramp_share, 1.0)
-    least, most = (1 + share * steps / max(delay, 1.0) for share in (rules.safe_share, unknown))
+    ramp = rules.first_factor + (1 - rules.first_factor) * min(progress / rules.ramp_share, 1.0)
+    least, most = (1 + ramp * share * steps / max(delay, 1.0) for share in (rules.safe_share, rules.unknown_share))
     return min(max(measured, least), most if rules.limits_unknown else steps)
 
 

@@ -63,7 +63,7 @@ class TrainerOptions:
     * ``buffers``: ``"statistics"`` merges the running statistics of BatchNorm and similar layers, ``"mean"`` all
       buffers, and ``"local"`` none; the same on every node (default: ``"statistics"``, with a warning if there are
       others).
-    * ``own_order``: read other samples than every other node.
+    * ``own_order``: compare the nodes' data and seed their steps; without ``split_work``, give each its own order.
     * ``max_batch_size``: with ``global_batch_size``, the largest batch of one process.
     * ``follow_run``: start at the run's current step, so that the trainer's steps and epochs hold for the whole run.
     * ``evaluate``: with ``split_work``, ``"once"`` lets one node make each evaluation, and ``"all"`` every node, on the
