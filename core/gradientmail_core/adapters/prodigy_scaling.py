@@ -26,19 +26,16 @@ class ProdigyScaling:
 
     def choose_values(self, group: Mapping[str, Any], scaling: Scaling) -> dict[str, object]:
         """Return the values that replace those of the ``group`` during one step."""
-        (momentum, second), root = group["betas"], math.sqrt(scaling.nodes)
-        factor = usual = scaling.choose_rate_factor()
+        (momentum, second), d_coef, factor = group["betas"], group["d_coef"], scaling.choose_rate_factor()
         if not group.get("use_bias_correction"):
             # Its steps are longer until the second moment has filled, which must take as many of the job's as alone.
             second **= scaling.stride
             # On stale weights, the longest ones overshoot. So they begin by cancelling the merge's factor.
             settled = min(max(_count_steps(group) - self.step, 0) / SETTLING_STEPS, 1.0)
-            factor = settled * usual + (1 - settled) / root
-        # The estimate is a sum of progress over the norm of a sum of noisy gradients. With an n-th of the samples, it
-        # is too low by the root of n. With safeguard_warmup it grows with lr, so the usual factor makes up for that.
-        correction = usual / factor if group.get("safeguard_warmup") else root
-        betas = scaling.fade_momentum(momentum), second
-        return {"betas": betas, "lr": group["lr"] * factor, "d_coef": group["d_coef"] * correction}
+            factor = settled * factor + (1 - settled) / math.sqrt(scaling.nodes)
+            if group.get("safeguard_warmup"):  # the estimate would shrink with the factor
+                d_coef = d_coef / factor
+        return {"betas": (scaling.fade_momentum(momentum), second), "lr": group["lr"] * factor, "d_coef": d_coef}
 
 
 def is_prodigy(optimizer: object, group: Mapping[str, Any]) -> bool:

@@ -44,7 +44,7 @@ def test_momentum_fades_with_the_steps_of_the_job(make, settings, stride, beta):
 
 def test_prodigy_without_bias_correction_slows_down_after_each_jump_of_its_estimate():
     groups = [{"params": [torch.nn.Parameter(torch.ones(2))]} for _ in range(2)]
-    optimizer, seen = Prodigy(groups, d0=1.0), []
+    optimizer, seen = Prodigy(groups, d0=1.0, safeguard_warmup=True), []
     group = optimizer.param_groups[1]
     scaled.begin_step(Scaling(4, 4))
     optimizer.register_step_pre_hook(lambda *_: seen.append(dict(group)))
@@ -52,15 +52,15 @@ def test_prodigy_without_bias_correction_slows_down_after_each_jump_of_its_estim
         optimizer.param_groups[0].update(k=step, d=1.0 if step < 12 else 2.0)
         optimizer.step()
     assert [seen[step]["lr"] for step in (0, 5, 11, 12)] == [0.5, 1.25, 2.0, 0.5]
-    assert (seen[5]["d_coef"], seen[5]["betas"]) == (2.0, (0.9**4, 0.999**4))
+    assert (seen[5]["d_coef"], seen[5]["betas"]) == (0.8, (0.9**4, 0.999**4))
     assert (group["lr"], group["d_coef"]) == (1.0, 1.0)
 
 
-@pytest.mark.parametrize(("safeguard", "d_coef"), [(True, 1.0), (False, 2.0)])
-def test_prodigy_is_scaled_like_adam(safeguard, d_coef):
+@pytest.mark.parametrize("safeguard", [True, False])
+def test_prodigy_is_scaled_like_adam(safeguard):
     settings = {"d0": 0.1, "use_bias_correction": True, "safeguard_warmup": safeguard}
     weights, optimizer = train(Prodigy, 4, nodes=4, lr=1.0, **settings)
-    assert weights == train(Prodigy, 1, lr=2.0, betas=(0.9**4, 0.999), d_coef=d_coef, **settings)[0]
+    assert weights == train(Prodigy, 1, lr=2.0, betas=(0.9**4, 0.999), **settings)[0]
     assert (optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["betas"]) == (1.0, (0.9, 0.999))
 
 
