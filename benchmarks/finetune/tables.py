@@ -102,7 +102,7 @@ def format_ablation(rows: Rows) -> str:
             changes = [getattr(one, name) - value for one, value in zip(without, values, strict=True)]
             spread, effect = max(values) - min(values), fmean(changes)
             is_noise = abs(effect) <= spread or min(changes) * max(changes) <= 0
-            text = form.format(spread).lstrip("+") if without is usual else form.format(effect)
+            text = form.format(spread).replace("+", "range ") if without is usual else form.format(effect)
             yield text if is_noise else f"**{text}**"
 
     lines = []

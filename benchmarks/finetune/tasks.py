@@ -110,7 +110,7 @@ TASKS: Final[Mapping[str, Task]] = {
              is_lora=True, decays=False, optimizer="prodigy as in diffusers", cpu_seconds=(0.008, 0.01)),
         Task("whole-plain-prodigy", "Diffusion, LoRA, Prodigy", "draw digits", "", 0, 4, 1.0,
              is_lora=True, optimizer="prodigy", cpu_seconds=(0.008, 0.01)),
-        Task("whole-text-prodigy", "Pythia, LoRA SFT, Prodigy", "write intents", PYTHIA, 0, 4, 1.0,
+        Task("whole-text-prodigy", "Pythia, LoRA on intents, Prodigy", "write intents", PYTHIA, 0, 4, 1.0,
              is_lora=True, optimizer="prodigy"),
     )
 }  # fmt: skip

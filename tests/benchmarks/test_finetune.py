@@ -130,7 +130,7 @@ def test_effect_of_a_rule_counts_if_it_exceeds_the_seeds_in_one_direction(monkey
         for seed, loss in enumerate(seeds)
     }
     changes = [line.split(" | ")[1] for line in format_ablation(rows).splitlines()[2:]]
-    assert changes == ["0.100", "+0.050", "**+0.200**", "+0.300"]
+    assert changes == ["range 0.100", "+0.050", "**+0.200**", "+0.300"]
 
 
 def test_priced_cell_can_afford_what_30_hours_on_s3_can():

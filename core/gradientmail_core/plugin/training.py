@@ -205,7 +205,7 @@ class Training:
             trainer.tell(
                 f"this machine joins after step {job.shared.position:,}, as if it resumed there. Earlier steps and "
                 f"evaluations don't run again, so a count, an average or a best model in {join_names(unknown)} may "
-                "lack them. The trainer's own best model and early stopping have all."
+                "lack them. A trainer's built-in best model and early stopping aren't affected."
             )
 
     def _find_elders(self) -> dict[str, str]:
