@@ -197,7 +197,8 @@ def _load_diffusion(task: Task, folder: Path | None) -> Job:
 
     lora = LoraConfig(r=16, lora_alpha=16, target_modules="all-linear")
     model = inject_adapter_in_model(lora, copy.deepcopy(diffusion.pretrain()))
-    samples, collate = diffusion.read_digits(mirrored=True), torch.utils.data.default_collate
+    samples = diffusion.read_digits(mirrored=True)
+    collate: Callable[..., Batch] = torch.utils.data.default_collate
     return Job(
         task, model, samples[diffusion.HELD_OUT :], NOISE_DRAWS * [collate(samples[: diffusion.HELD_OUT])], collate
     )

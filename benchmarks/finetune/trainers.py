@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 import torch
-from prodigyopt import Prodigy
+from prodigyopt import Prodigy  # type: ignore[import-untyped]
 from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
