@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from gradientmail_core.algorithms.job_rate import Scaling
@@ -15,14 +15,16 @@ SETTLING_STEPS: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class ProdigyScaling:
-    """A parameter group whose ``estimate`` has last jumped at the optimizer's ``step``."""
+    """An optimizer at its ``step``, whose ``estimate`` has last jumped at the step ``jumped_at``."""
 
     estimate: float = 0.0
+    jumped_at: int = 0
     step: int = 0
 
     def observe(self, group: Mapping[str, Any]) -> "ProdigyScaling":
-        has_jumped = group["d"] > JUMP * self.estimate or _count_steps(group) < self.step
-        return ProdigyScaling(group["d"], _count_steps(group)) if has_jumped else self
+        step = int(group.get("k", group.get("step", 0)))  # the name depends on the package
+        has_jumped = group["d"] > JUMP * self.estimate or step < self.step
+        return ProdigyScaling(group["d"], step, step) if has_jumped else replace(self, step=step)
 
     def choose_values(self, group: Mapping[str, Any], scaling: Scaling) -> dict[str, object]:
         """Return the values that replace those of the ``group`` during one step."""
@@ -31,7 +33,7 @@ class ProdigyScaling:
             # Its steps are longer until the second moment has filled, which must take as many of the job's as alone.
             second **= scaling.stride
             # On stale weights, the longest ones overshoot. So they begin by cancelling the merge's factor.
-            settled = min(max(_count_steps(group) - self.step, 0) / SETTLING_STEPS, 1.0)
+            settled = min((self.step - self.jumped_at) / SETTLING_STEPS, 1.0)
             factor = settled * factor + (1 - settled) / math.sqrt(scaling.nodes)
             if group.get("safeguard_warmup"):  # the estimate would shrink with the factor
                 d_coef = d_coef / factor
@@ -42,7 +44,3 @@ def is_prodigy(optimizer: object, group: Mapping[str, Any]) -> bool:
     """Return whether a group belongs to a class of that name, and has its values."""
     is_named = any(kind.__name__ == "Prodigy" for kind in type(optimizer).__mro__)
     return is_named and {"betas", "d", "d_coef"} <= group.keys()
-
-
-def _count_steps(group: Mapping[str, Any]) -> int:
-    return int(group.get("k", group.get("step", 0)))  # the name depends on the package
