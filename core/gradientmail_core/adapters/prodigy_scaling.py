@@ -22,7 +22,7 @@ class ProdigyScaling:
     step: int = 0
 
     def observe(self, group: Mapping[str, Any]) -> "ProdigyScaling":
-        step = int(group.get("k", group.get("step", 0)))  # the name depends on the package
+        step = int(group.get("k", group.get("step", self.step + 1)))  # packages name it differently, or have none
         has_jumped = group["d"] > JUMP * self.estimate or step < self.step
         return ProdigyScaling(group["d"], step, step) if has_jumped else replace(self, step=step)
 

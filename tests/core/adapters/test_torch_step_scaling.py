@@ -7,6 +7,7 @@ import schedulefree
 import torch
 from prodigyopt import Prodigy
 
+from gradientmail_core.adapters.prodigy_scaling import ProdigyScaling
 from gradientmail_core.adapters.torch_step_scaling import ScaledOptimizers
 from gradientmail_core.algorithms.job_rate import Scaling
 
@@ -40,6 +41,13 @@ def test_momentum_fades_with_the_steps_of_the_job(make, settings, stride, beta):
     weights, optimizer = train(make, stride, **settings)
     assert weights == train(make, 1, betas=(beta, 0.999), **settings)[0] != train(make, 1, **settings)[0]
     assert optimizer.param_groups[0]["betas"] == (0.9, 0.999)
+
+
+def test_prodigy_without_a_counter_recovers_its_rate():
+    group, prodigy = {"d": 1.0, "d_coef": 1.0, "lr": 1.0, "betas": (0.9, 0.999)}, ProdigyScaling()
+    for _ in range(11):
+        prodigy = prodigy.observe(group)
+    assert prodigy.choose_values(group, Scaling(4, 4))["lr"] == 2.0
 
 
 def test_prodigy_without_bias_correction_slows_down_after_each_jump_of_its_estimate():

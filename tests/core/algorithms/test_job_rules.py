@@ -10,7 +10,9 @@ import numpy as np
 import pytest
 
 from gradientmail_core import DiLoCo
+from gradientmail_core.algorithms.agreement import Agreement
 from gradientmail_core.algorithms.job_rules import RULES, WITHOUT
+from gradientmail_core.job.capacity import count_carried_nodes
 from gradientmail_core.sim.node import ToyModel, TrainedStep, wait_until_done
 from gradientmail_core.sim.store import NetworkConditions
 from gradientmail_core.sim.virtual_time import run_virtually
@@ -106,6 +108,11 @@ def test_switching_a_rule_off_changes_the_model(rule):
     }.get(rule, {})
     job = {"rate": LOW_RATE, "steps": 40, "nodes": 3} | job
     assert train_shared(rules=WITHOUT[rule], **job)[0].loss != train_shared(**job)[0].loss
+
+
+def test_fewer_nodes_train_at_the_start_and_with_slow_merges():
+    assert [count_carried_nodes(2000, 1, progress, 0) for progress in (0, 0.1)] == pytest.approx([5, 11])
+    assert [Agreement(0.2, 0.11).count_nodes(delay, RULES) for delay in (1, 14)] == pytest.approx([9, 2.5])
 
 
 def test_page_names_each_rule():
