@@ -145,6 +145,9 @@ def examples(draw, has_all_shapes):
         script = replace(script, features=(*script.features, "own_score"))
     if pick(False, True) and script.counts_batches:
         script = replace(script, counts_batches=False, schedule="by_epoch")
+    # The stock LightningCLI can't start again after its own crash, and other devices are another configuration.
+    if pick(False, True) and trainer == "lightning" and not (script.has_checkpoint or late_ranks) and has_all_shapes:
+        script = replace(script, has_cli=True)
     return Example(script, fleet)
 
 

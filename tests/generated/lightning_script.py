@@ -5,6 +5,7 @@ from pathlib import Path
 
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint, StochasticWeightAveraging, WeightAveraging
+from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.utilities import CombinedLoader
 from torch.optim.swa_utils import get_ema_avg_fn
 from torch.utils.data import DataLoader
@@ -53,6 +54,17 @@ def make_loaders(script, seed):
     return loaders if script.combined == "max_size_cycle" else CombinedLoader(loaders, script.combined)
 
 
+def make_trainer(script, model, out, **options):
+    if not script.has_cli:
+        return Trainer(**options)
+
+    def get_model() -> Module:
+        return model
+
+    defaults = options | {"default_root_dir": out}
+    return LightningCLI(get_model, trainer_defaults=defaults, seed_everything_default=False, args=[], run=False).trainer
+
+
 def train(script, out, seed):
     features = {*script.features}
     model = (CollectingModule if "own_evaluation" in features else Module)(script, seed)
@@ -80,7 +92,10 @@ def train(script, out, seed):
     if script.save:
         every = None if script.save == EPOCH_STEPS else script.save
         callbacks.append(ModelCheckpoint(out, every_n_train_steps=every, save_top_k=1 if "limit" in features else -1))
-    trainer = Trainer(
+    trainer = make_trainer(
+        script,
+        model,
+        out,
         **(
             {"max_steps": script.steps}
             if script.data == "stream" and not script.counted

@@ -38,6 +38,8 @@ class Script:
     """Whether Lightning's stream has one epoch's samples, and the trainer has ``max_epochs``."""
     counts_batches: bool = False
     """Whether the Accelerate loop has a progress bar and counts batches, unlike those of diffusers."""
+    has_cli: bool = False
+    """Whether ``LightningCLI`` makes the trainer. It saves its configuration, and refuses to overwrite one."""
 
     @property
     def steps(self) -> int:

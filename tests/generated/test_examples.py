@@ -56,6 +56,13 @@ def test_loaders_of_lightning_agree(options, fleet, tmp_path):
     assert Example(script, fleet).compare(tmp_path) == ("agreed", [])
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_lightning_cli_restarts_in_its_folder(ranks, tmp_path):
+    script = Script("lightning", evaluate=10, save=6, features=("resume",), ranks=ranks, has_cli=True)
+    assert Example(script, Fleet(signal="SIGTERM", keeps_disk=True)).compare(tmp_path) == ("agreed", [])
+
+
 FOUND = {
     "checkpoint from after unfreezing joins the others": Example(
         Script("lightning", evaluate=7, save=6, features=("resume", "unfreeze")), Fleet(signal="SIGTERM", share=0.5)
