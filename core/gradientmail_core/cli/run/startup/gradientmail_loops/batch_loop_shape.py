@@ -78,8 +78,13 @@ class BatchLoopShape:
         self.batches.orelse = parse_at(keep, block[-1], [])
         jump = ast.copy_location(ast.Continue(), block[-1])
         body[: len(block)] = parse_at(first, self.batches.iter, block) + parse_at(last, block[-1], [jump])
-        diff = [f"@@ around lines {block[0].lineno} to {block[-1].end_lineno} @@", f"+{first}", f"+{last} continue"]
-        return [*diff, f"@@ after line {self.batches.end_lineno} @@", f"+{keep}"]
+        return [
+            f"@@ around lines {block[0].lineno} to {block[-1].end_lineno} @@",
+            f"+{first}  # these lines run only for this machine's batches",
+            f"+{last} continue  # a repeated batch, as after a crash, must not count twice",
+            f"@@ after line {self.batches.end_lineno} @@",
+            f"+{keep}  # the next epoch may begin with another machine's batch",
+        ]
 
     def _list_results(self) -> list[str]:
         """Return the variables that only training sets before the other lines read them."""

@@ -12,6 +12,10 @@ from typing import Final
 
 _TRAINS: Final = rb"\.accumulate\(|ccel\w*\.(backward|prepare)\("
 _JOINS: Final = rb"(?s)(from|import) gradientmail_.*(Session|SharedLoop|BatchLoop)"
+_PURPOSE: Final = (
+    "With them, this machine trains its share of the batches, and still counts, logs and saves as the whole job does. "
+    "See docs/accelerate.md."
+)
 
 
 class LoopEditor:
@@ -52,7 +56,7 @@ class LoopEditor:
             return None
         if diff and os.environ.get("LOCAL_RANK", "0") == "0" and "multiprocessing" not in " ".join(sys.orig_argv):
             title = f"GradientMail: {path} runs with these edits. The file stays as it is."
-            print(title, *diff, sep="\n", file=sys.stderr, flush=True)
+            print(title, *diff, _PURPOSE, sep="\n", file=sys.stderr, flush=True)
         return tree if diff else None
 
 
