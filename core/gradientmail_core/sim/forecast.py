@@ -27,7 +27,6 @@ from gradientmail_core.sim.fleet import Fleet
 from gradientmail_core.sim.job_timing import ALIGN_COPIES, HOST_COPY_SECONDS, time_job
 from gradientmail_core.sim.settings_search import (
     BYTES_MERGED,
-    CHOSEN,
     MAX_SIMULATED_FRAGMENTS,
     PlanRequest,
     make_fleet,
@@ -253,7 +252,7 @@ def _list_rhythms(
         merges = SECONDS_PER_DAY / seconds
         bytes_up, bytes_down = merges * cost.bytes_up, merges * cost.bytes_down
         yield Rhythm(
-            name=CHOSEN if factor == 1 else f"sync_every={interval}",
+            name=request.settings_name if factor == 1 else f"sync_every={interval}",
             interval=interval,
             useful_share=_find_useful_share(request, interval),
             bytes_up=bytes_up,

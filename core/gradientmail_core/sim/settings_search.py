@@ -87,6 +87,11 @@ class PlanRequest:
         return 1.0 if self.mtbf is None else self.mtbf / (self.mtbf + self.down)
 
     @property
+    def settings_name(self) -> str:
+        """How tables call a run that chooses everything but its budget."""
+        return CHOSEN if self.max_cost is None else f"max_cost={self.max_cost:g}/day"
+
+    @property
     def evaluations(self) -> int:
         return self.steps // self.eval_every if self.eval_every else 0
 
@@ -229,7 +234,7 @@ def _continue_from(first_step: int, settings: DiLoCo) -> DiLoCo:
 
 def simulate_default(request: PlanRequest) -> Estimate:
     """Simulate a run that has no setting but its budget."""
-    return simulate(request, CHOSEN, DiLoCo(max_cost=request.max_cost))
+    return simulate(request, request.settings_name, DiLoCo(max_cost=request.max_cost))
 
 
 def make_code(request: PlanRequest) -> str:

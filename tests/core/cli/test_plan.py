@@ -67,6 +67,12 @@ def test_long_training_shows_the_price_of_a_day(capsys: pytest.CaptureFixture[st
     assert "take 12 days on one machine, and about 5.8 days on 2" in output and "Per machine and day" in output
 
 
+def test_plan_with_a_budget_names_it_as_a_setting(tmp_path):
+    file = tmp_path / "plan.json"
+    assert run_command(["plan", *FAST, "--parameters", "10M", "--max-cost", "20/day", "--json", str(file)]) == 0
+    assert json.loads(file.read_text())["recommended"]["name"] == "max_cost=20/day"
+
+
 def test_size_comes_from_a_name_or_a_configuration(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     config = tmp_path / "gpt2" / "resolve" / "main" / "config.json"
     config.parent.mkdir(parents=True)
