@@ -64,6 +64,11 @@ def list_layers(optimizers: Iterable[object]) -> list[Optimizer]:
     return list(filter(_has_groups, found))
 
 
+def read_defaults(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the settings that ``optimizer`` was made with. DeepSpeed's wrappers leave them in the inner optimizer."""
+    return next((one.defaults for one in list_layers([optimizer]) if hasattr(one, "defaults")), {})
+
+
 def is_wrapper(optimizer: Optimizer) -> bool:
     """Return whether inner optimizers make the steps, as with Accelerate, DeepSpeed or layer-wise GaLore."""
     inner, own = list_layers([optimizer])[1:], {one for one in _parameters([optimizer]) if one.requires_grad}

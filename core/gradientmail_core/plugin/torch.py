@@ -76,6 +76,7 @@ from gradientmail_core.adapters.torch_lr_schedules import (
     find_schedulers,
 )
 from gradientmail_core.adapters.torch_moving_averages import AverageWatch
+from gradientmail_core.adapters.torch_optimizers import read_defaults
 from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.plugin.attributes import replacing
@@ -124,9 +125,10 @@ class TorchAccess(TrainerAccess):
         batch: int,
     ) -> Identity:
         """Return the identity of a training with these ``settings``, other ``arguments``, and samples in a step."""
-        rates = [one.defaults.get("lr") for one in self._optimizers]
+        defaults = [read_defaults(one) for one in self._optimizers]
+        rates = [one.get("lr") for one in defaults]
         own = {"model": type(self.module).__name__, "learning_rate": rates or None, **settings}
-        details = select_values({**(self._optimizers[0].defaults if self._optimizers else {}), **arguments, "lr": None})
+        details = select_values({**(defaults[0] if defaults else {}), **arguments, "lr": None})
         circumstances = {"batch size": batch, "layers": digest(repr(self.module))[:16]}
         if self._optimizers:
             details["optimizer"] = type(self._optimizers[0]).__name__
