@@ -50,9 +50,9 @@ def test_job_with_the_default_outer_step_and_scaling_survives_faults():
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(1200)
-def test_many_jobs_survive_faults():
-    assert find_violation(range(4, 200)) is None
+@pytest.mark.parametrize("seed", range(4, 200))
+def test_many_jobs_survive_faults(seed):
+    assert find_violation([seed]) is None
 
 
 @pytest.mark.soak
