@@ -103,7 +103,7 @@ def test_node_of_several_processes_publishes(tmp_path, moment):
     command = [sys.executable, "-m", "tests.lightning.terminated_node", str(tmp_path), moment]
     node = subprocess.Popen(command, cwd=Path(__file__).parents[2], start_new_session=True)
     try:
-        assert node.wait(45) == 143
+        assert node.wait(180) == 143  # the two processes import Lightning one after the other
     finally:
         with suppress(ProcessLookupError):
             os.killpg(node.pid, signal.SIGKILL)
