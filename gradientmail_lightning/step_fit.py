@@ -23,7 +23,7 @@ class TrainerFit(StepFit):
         self._trainer, self._replicas, self.undo = trainer, replicas, ExitStack()
         self.until_loaded = ExitStack()
         """Restores the settings that Lightning reads only when it creates the loader."""
-        self._interval = trainer.val_check_interval
+        self._interval = getattr(trainer, "val_check_interval", None)  # Lightning sets none for a duration
 
     def _broadcast(self, work: Callable[[], object]) -> object:
         return self._trainer.strategy.broadcast(work() if self._trainer.is_global_zero else None)

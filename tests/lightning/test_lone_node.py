@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+from datetime import timedelta
 
 import pytest
 import torch
@@ -101,6 +102,13 @@ def test_hook_ends_epochs_early(ends_at, options, tmp_path):
     assert fit(stock, **options) == fit(Recorder(ends_at), tmp_path, **options)
     load_latest(exported, mailbox=tmp_path / "run")
     assert torch.equal(exported.net.weight, stock.net.weight)
+
+
+@pytest.mark.parametrize(("interval", "validations"), [(timedelta(microseconds=1), 18), ("01:00:00:00", 0)])
+def test_validations_go_by_the_clock(interval, validations, tmp_path):
+    events = fit(Recorder(), tmp_path, val_check_interval=interval)
+    assert events == fit(Recorder(), val_check_interval=interval)
+    assert [event[0] for event in events].count("validation") == validations
 
 
 def test_hook_changes_the_weights_after_the_last_step(tmp_path):

@@ -179,7 +179,7 @@ def _check_evaluations(stock: Record, shared: Sequence[Record]) -> Row | None:
         if step not in (right, right + 1):  # one that is due amid accumulated batches follows their step
             reason = "An evaluation is missing." if right < step else "The stock run doesn't evaluate here."
             return row.reject(
-                reason, "Evaluate less often, at an interval in the trainer's settings.", min(right, step)
+                reason, "Evaluate less often, at an interval of steps that the trainer sets.", min(right, step)
             )
     return row if expected else None
 
