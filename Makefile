@@ -15,7 +15,7 @@ json = $(if $(JSON),--json '$(JSON)')
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' Makefile | sed -E 's/:[^#]*## /\t/' | expand -t 17
 
-demo: venv-demo  ## Fine-tune a pretrained model alone and on two nodes; takes five to ten minutes. Options: JSON=FILE SEEDS=0,1,2 ARGS='--help'.
+demo: venv-demo  ## Fine-tune a pretrained model alone and on two nodes; takes ten to fifteen minutes. Options: JSON=FILE SEEDS=0,1,2 ARGS='--help'.
 	$(RUN) -m demo $(json) $(if $(SEEDS),--seeds '$(SEEDS)') $(ARGS)
 
 test: venv-dev  ## Run linters, type checks and all tests except the slowest. Options: ARGS='-k name'.

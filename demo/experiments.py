@@ -140,7 +140,9 @@ class ExperimentRunner:
             case Stepped():
                 self.terminal.show_progress(reports.latest, self.settings.steps)
             case Evaluated(step, seconds, loss):
-                self.terminal.log_event(f"{node}: held-out loss {loss:.3f} at step {step}, after {seconds:.0f} s")
+                self.terminal.log_event(
+                    f"{node}: its copy from step {step} ({seconds:.0f} s) has a held-out loss of {loss:.3f}"
+                )
             case Notice(text):
                 self.terminal.log_event(text if text.startswith(f"{node} ") else f"{node}: {text}")
             case Ended(steps, seconds):

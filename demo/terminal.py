@@ -36,7 +36,7 @@ class Terminal:
         """Show how many of the job's ``steps`` are done, and each node's loss. A file gets a line now and then."""
         step, rounds = max(one.step for one in latest.values()), max(one.rounds for one in latest.values())
         losses = ", ".join(f"{name} {stepped.loss:.2f}" for name, stepped in sorted(latest.items()))
-        text = f"step {step} of {steps}   training loss {losses}" + (f"   round {rounds}" if rounds else "")
+        text = f"step {step} of {steps}   last batch's loss {losses}" + (f"   merge {rounds}" if rounds else "")
         if self._is_terminal:
             self._write(f"  {format_clock(self.seconds)}  {text}")
         elif self.seconds >= self._last_progress_line + PROGRESS_LINE_SECONDS:

@@ -31,7 +31,8 @@ def test_file_gets_progress_now_and_then(monkeypatch) -> None:
 def test_terminal_updates_the_progress_line() -> None:
     out = Tty()
     Terminal(out).show_progress({"a": Stepped(5, 1.0, 2.0, rounds=3)}, 10)
-    assert out.getvalue().startswith("\r\x1b[2K") and "step 5 of 10   training loss a 2.00   round 3" in out.getvalue()
+    assert out.getvalue().startswith("\r\x1b[2K")
+    assert "step 5 of 10   last batch's loss a 2.00   merge 3" in out.getvalue()
 
 
 def test_format_clock() -> None:

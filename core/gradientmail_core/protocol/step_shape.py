@@ -80,7 +80,8 @@ class StepShape:
         return None
 
     def __str__(self) -> str:
-        total = f"{self.size:,} samples" if self.batch else f"{self.size:,} batch{'es' * (self.size > 1)}"
+        one, several = ("sample", "samples") if self.batch else ("batch", "batches")
+        total = f"{self.size:,} {several if self.size > 1 else one}"
         processes = f"{self.processes} process{'es' * (self.processes > 1)}"
         batch = f" x batch size {self.batch:,}" if self.batch else ""
         rounds = f", generated in {self.rounds} parts" if self.rounds > 1 else ""
