@@ -25,6 +25,7 @@ from tests.core.mailbox.servers import MEMORY, AzureServer, S3Server, azurite, a
 from tests.sweeps import mark_other_cases
 
 ROOM_BYTES = 8 << 30  # the folders of all tests need a small part of this
+SOAK_SECONDS = 1800  # only ends a hang: the longest soak test takes about 400 s on two slow, busy cores
 
 # Tests run in parallel with tiny models, for which more threads only cost time.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -64,8 +65,11 @@ def pytest_sessionstart() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Run the files with slow tests first, so that parallel workers finish at about the same time."""
+    """Give soak tests more time. Run the files with slow tests first, so that parallel workers finish together."""
     mark_other_cases(items)
+    for item in items:
+        if item.get_closest_marker("soak") and not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(SOAK_SECONDS))
     slow = {item.path for item in items if item.get_closest_marker("slow") or hasattr(item.module, "ForkedPython")}
     items.sort(key=lambda item: item.path not in slow)
 

@@ -60,7 +60,6 @@ def find_violations(seed):
 
 
 @pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 60), marks=pytest.mark.soak)])
-@pytest.mark.timeout(900)
 def test_held_models_survive_faults_and_the_rest_is_deleted(seeds):
     assert {seed: found for seed in seeds if (found := find_violations(seed))} == {}
 
