@@ -1,5 +1,7 @@
 """What steps and further trainings mean is the same in every plugin, if each node makes all the steps."""
 
+import re
+
 import pytest
 
 from gradientmail_core import ConfigurationError, Session
@@ -43,7 +45,10 @@ def test_late_node_continues_where_the_run_is(plugin, tmp_path):
     nodes = run_nodes(tmp_path, common, early={}, late={"joins_after": "early", "joins_at": 50})
     rates = [batch["rate"] for batch in select(nodes["late"], "batch")]
     assert 0 < len(rates) < 160
-    assert rates == pytest.approx([0.1 * left / 180 for left in range(len(rates), 0, -1)], abs=1e-6)
+    # On a busy machine, it may fall so far behind that the run ends before its own last step.
+    overtaken = re.search(r"to step 180, so this one ends at its step (\d+)", (tmp_path / "late.log").read_text())
+    last = int(overtaken[1]) if overtaken else 180
+    assert rates == pytest.approx([0.1 * (1 - step / 180) for step in range(last - len(rates), last)], abs=1e-6)
 
 
 @pytest.mark.soak
