@@ -178,7 +178,8 @@ class NodeCallback(TrainingCallback):
             self._finish_iteration(iteration)
             if self._node.is_overtaken:  # mlx-lm writes its file when the batches end
                 if self._node.is_leader:
-                    print(f"GradientMail: {plugin.describe_overtaken(iteration, self._args.iters)}", flush=True)
+                    trained, last = (self._previous_iterations + count for count in (iteration, self._args.iters))
+                    print(f"GradientMail: {plugin.describe_overtaken(trained, last)}", flush=True)
                 self._leave()
                 return
 

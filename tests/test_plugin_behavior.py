@@ -40,12 +40,14 @@ def test_slow_node_ends_when_the_run_has_reached_the_last_step(plugin, tmp_path)
 
 
 @pytest.mark.soak
-def test_late_node_continues_where_the_run_is(plugin, tmp_path):
+@pytest.mark.parametrize("seconds", [0.05, 0.3])
+def test_late_node_continues_where_the_run_is(plugin, seconds, tmp_path):
     common = {"plugin": plugin, "split_work": False, "every": 1000, "epochs": 6, "batch_seconds": 0.05}
-    nodes = run_nodes(tmp_path, common, early={}, late={"joins_after": "early", "joins_at": 50})
+    late = {"joins_after": "early", "joins_at": 50, "batch_seconds": seconds}
+    nodes = run_nodes(tmp_path, common, early={}, late=late)
     rates = [batch["rate"] for batch in select(nodes["late"], "batch")]
     assert 0 < len(rates) < 160
-    # On a busy machine, it may fall so far behind that the run ends before its own last step.
+    # A slow or busy node falls so far behind that the run ends before its own last step.
     overtaken = re.search(r"to step 180, so this one ends at its step (\d+)", (tmp_path / "late.log").read_text())
     last = int(overtaken[1]) if overtaken else 180
     assert rates == pytest.approx([0.1 * (1 - step / 180) for step in range(last - len(rates), last)], abs=1e-6)
