@@ -13,6 +13,13 @@ ROOT = Path(__file__).parents[2]
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
 # What a process does when it starts under the launcher; a fork has started before.
 START = f"import sys; sys.path.insert(0, {str(STARTUP)!r}); sys.modules.pop('sitecustomize', 0); import sitecustomize\n"
+# A process holds its output folder until it ends. After a program, this waits for {count} processes in all.
+OUTLIVE = """
+import glob, os, time
+open(f"ended-{{os.getpid()}}", "w").close()
+while len(glob.glob("ended-*")) < {count}:
+    time.sleep(0.05)
+"""
 
 
 def make_environment(**variables):

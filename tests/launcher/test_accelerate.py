@@ -9,13 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 from tests.forked_python import ForkedPython
-from tests.launcher.commands import PIPES, finish, fork, launch
+from tests.launcher.commands import OUTLIVE, PIPES, finish, fork, launch
 
 PROGRAM = Path(__file__).with_name("accelerate_program.py")
 
 
-def start(folder, nodes=1, program=PROGRAM, **args):
-    return fork(folder, f"import runpy; runpy.run_path({str(program)!r})", json.dumps(args), nodes=nodes)
+def start(folder, nodes=1, program=PROGRAM, before="", after="", **args):
+    text = f"{before}import runpy; runpy.run_path({str(program)!r}){after}"
+    return fork(folder, text, json.dumps(args), nodes=nodes)
 
 
 def read(*processes):
@@ -34,16 +35,36 @@ def stock():
 
 
 def test_two_machines_see_all_steps_and_train_each_cached_sample_once(stock, tmp_path):
-    first, second = both = read(start(tmp_path, 2), start(tmp_path, 2))
+    first, second = both = read(*[start(tmp_path, 2, after=OUTLIVE.format(count=2)) for _ in range(2)])
     assert first.samples and second.samples and sorted(first.samples + second.samples) == sorted(stock.samples)
     assert first.hooks == second.hooks == stock.hooks
     assert first.scores == second.scores and len(first.scores) == len(stock.scores)
     assert first.weights == second.weights == first.saved == second.saved
     assert [log["loss"] > 0 for one in both for log in one.logs if log] == [True] * len(stock.logs)
-    assert sorted(one.folder == "out" for one in both) == sorted(one.uploads for one in both) == [False, True]
+    assert sorted(one.folder == "out" for one in both) == [False, True]
+    assert sorted(one.uploads for one in both) == [False, True]
     (late,) = read(start(tmp_path))
     assert (late.hooks, late.uploads, late.end, late.scores) == ([], False, stock.end, first.scores[-1:])
     assert late.weights == first.weights != late.average == first.average == second.average
+
+
+SECOND_ENDS_LATER = """
+import pathlib, time
+from gradientmail_core.session import script_outputs
+
+def choose(self, last_step, *more, stock=script_outputs.ScriptOutputs.choose):
+    while last_step and not script_outputs._claim(pathlib.Path("out").resolve() / script_outputs.LOCK):
+        time.sleep(0.05)
+    return stock(self, last_step, *more)
+
+script_outputs.ScriptOutputs.choose, script_outputs.HEAD_START_SECONDS = choose, 1
+"""
+
+
+def test_result_goes_to_the_folder_whose_holder_has_ended_and_is_uploaded_once(tmp_path):
+    first, second = both = read(*[start(tmp_path, 2, before=SECOND_ENDS_LATER) for _ in range(2)])
+    assert first.folder == second.folder == "out" and len([*tmp_path.glob("out-*")]) == 1
+    assert first.saved == second.saved and sorted(one.uploads for one in both) == [False, True]
 
 
 @pytest.mark.soak

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from gradientmail_core import ConfigurationError, Session
-from tests.launcher.commands import finish, fork
+from tests.launcher.commands import OUTLIVE, finish, fork
 
 LOOP = """
 import argparse, os, pathlib, time, accelerate, torch
@@ -35,15 +35,15 @@ session.close()
 BREAK = "if loader.position >= 16: break"
 
 
-def run(folder, nodes=2, args="args", ending=BREAK, ranks=None):
+def run(folder, nodes=2, args="args", ending=BREAK, ranks=None, after=""):
     (path := folder / "loop.py").write_text(LOOP.format(args=args, ending=ending))
-    program = f"import runpy; runpy.run_path({str(path)!r})"
+    program = f"import runpy; runpy.run_path({str(path)!r}){after}"
     return "".join(finish(*[fork(folder, program, nodes=nodes, ranks=ranks) for _ in range(nodes)]))
 
 
 @pytest.mark.parametrize(("ending", "ranks"), [(BREAK, None), pytest.param("", 2, marks=pytest.mark.soak)])
 def test_one_machine_keeps_the_folder_and_the_upload(ending, ranks, tmp_path):
-    printed = run(tmp_path, ending=ending, ranks=ranks)
+    printed = run(tmp_path, ending=ending, ranks=ranks, after=OUTLIVE.format(count=2 * (ranks or 1)))
     assert printed.count("UPLOAD") == (ranks or 1) and "give split() args" not in printed
     assert printed.count("another machine uploads the result") == 1
     assert [len([*one.glob("*.pt")]) for one in tmp_path.glob("out*")] == [ranks or 1] * 2
