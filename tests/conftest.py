@@ -25,7 +25,7 @@ from tests.core.mailbox.servers import MEMORY, AzureServer, S3Server, azurite, a
 from tests.sweeps import mark_other_cases
 
 ROOM_BYTES = 8 << 30  # the folders of all tests need a small part of this
-SOAK_SECONDS = 1800  # only ends a hang: the longest soak test takes about 400 s on two slow, busy cores
+SOAK_SECONDS = 1800  # only ends a hang: the longest soak test takes about 500 s on two slow, busy cores
 
 # Tests run in parallel with tiny models, for which more threads only cost time.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
