@@ -50,6 +50,9 @@ def test_late_node_continues_where_the_run_is(plugin, seconds, tmp_path):
     # A slow or busy node falls so far behind that the run ends before its own last step.
     overtaken = re.search(r"to step 180, so this one ends at its step (\d+)", (tmp_path / "late.log").read_text())
     last = int(overtaken[1]) if overtaken else 180
+    if overtaken:  # the other node must have been at its end too, apart from steps that this one made ahead of it
+        ended_at = select(nodes["late"], "end")[0]["at"]
+        assert sum(batch["at"] < ended_at for batch in select(nodes["early"], "batch")) > 170
     assert rates == pytest.approx([0.1 * (1 - step / 180) for step in range(last - len(rates), last)], abs=1e-6)
 
 
