@@ -58,8 +58,10 @@ def train_hf(net, seen, folder, options, unfreezes_at=None, hub=None):
         api = huggingface_hub.HfApi(hub, token=options["node"])
         net.config = transformers.PretrainedConfig()  # for the model card
         transformers.trainer.hf_api = lambda: api
+    # Even a stock Trainer loses a checkpoint's push if it deletes an older one while the upload lists the folder.
+    limit = None if hub else 1
     args = TrainingArguments(
-        f"{folder}/output", max_steps=STEPS, per_device_train_batch_size=1, save_steps=20, save_total_limit=1,
+        f"{folder}/output", max_steps=STEPS, per_device_train_batch_size=1, save_steps=20, save_total_limit=limit,
         logging_steps=10, disable_tqdm=True, use_cpu=True, push_to_hub=bool(hub), hub_always_push=True,
     )  # fmt: skip
     callbacks = [Watcher(), *([GradientMailCallback(**options)] if options else [])]
