@@ -68,6 +68,15 @@ def test_nodes_that_count_samples_and_tokens_end_with_one_model(plugin, tmp_path
         assert ends[0] == ends[1] == exported.tolist()
 
 
+@pytest.mark.soak
+def test_node_waits_for_the_last_validation_of_another(plugin, tmp_path):
+    common = {"plugin": plugin, "min_nodes": 2, "split_work": False, "every": 90, "batch_seconds": 0.03}
+    nodes = run_nodes(tmp_path, common, a={"validation_seconds": 2.0}, b={"validation_seconds": 4.0})
+    a, b = (select(lines, "end")[0]["weights"] for lines in nodes.values())
+    (exported,) = download_model(tmp_path / "run").tensors.values()
+    assert a == b == exported.tolist()
+
+
 def test_wrong_option_is_refused_before_anything_is_written(plugin, tmp_path):
     with pytest.raises(ConfigurationError, match="min_nodes is 0"):
         train(Training(plugin, str(tmp_path), "a", min_nodes=0))

@@ -45,6 +45,7 @@ class Training:
     adam: bool = False
     batch_seconds: float = 0.0
     compile_seconds: float = 0.0  # in the first batch
+    validation_seconds: float = 0.0
     min_nodes: int = 1
     lease: float = 120.0
     dies_after: int = 0  # batches
@@ -240,6 +241,9 @@ def train_hf(training):
     from gradientmail_hf import GradientMailCallback
 
     class Watcher(TrainerCallback):
+        def on_prediction_step(self, args, state, control, **_):
+            time.sleep(training.validation_seconds)
+
         def on_evaluate(self, args, state, control, **_):
             training.write("evaluation", step=state.global_step)
 
@@ -298,6 +302,7 @@ def train_lightning(training):
             return self.table(batch)
 
         def validation_step(self, batch):
+            time.sleep(training.validation_seconds)
             training.write("evaluation", step=self.global_step)
 
         def on_train_epoch_end(self):
@@ -346,6 +351,8 @@ def train_mlx(training):
             training.write("log", step=report["iteration"] / training.accumulate, loss=report["train_loss"])
 
     def loss(model, batch, lengths):
+        if not model.training and optimizer.step.item():  # not in the validation before the first step
+            time.sleep(training.validation_seconds)
         values = model.table[batch[:, 0]]
         noise = mx.random.uniform() if training.draws_noise else 0.0
         return 5.0 + noise + (mx.stop_gradient(values) - values).sum(), mx.array(len(batch))

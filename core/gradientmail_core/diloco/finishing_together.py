@@ -75,7 +75,8 @@ class FinalModel:
         longest = max(min(usual, 1.5 * patience), LEAVE_MARGIN_SECONDS)
         while self._host.clock.now() - started_at < longest:
             nodes, waited = self._run_view.nodes, self._host.clock.now() - started_at
-            is_anyone_close = any(waited < self._seconds_behind(node) + 1.5 for node in nodes.other_active_nodes())
+            others = set(nodes.live_trainers()) - {self._host.node}
+            is_anyone_close = any(self._is_at_the_end(n) or waited < self._seconds_behind(n) + 1.5 for n in others)
             if not nodes.finishing_nodes() and not is_anyone_close:
                 break
             has_waited = True
@@ -84,6 +85,13 @@ class FinalModel:
             for fragment in self._fragments:  # maybe nobody else has the parameters that were committed last
                 await fragment.repair()
         return has_waited
+
+    def _is_at_the_end(self, node: str) -> bool:
+        """Return whether the heartbeat of ``node`` is from just before or after this one's last step.
+
+        Scripts validate there. The merged steps don't show it, because a node publishes nothing in a pause.
+        """
+        return 0 <= self._heartbeats.newest.step - self._run_view.nodes.known.heartbeats[node].step <= 1
 
     def _seconds_behind(self, node: str) -> float:
         """Return how long ``node`` needs to have trained as much as this one; ``-inf`` if that is long or long ago."""
