@@ -100,7 +100,7 @@ class JobShare:
         self._estimate = self.position = 0
         self.job = Job(0)
         self.stride = 1
-        self.should_publish = False
+        self._owes_merge = self.should_publish = False
         """Whether the learner publishes after the step that has ended, although no merge is due."""
         self.evaluations = worker.evaluations
         self._earlier, self._last_step = 0, -2
@@ -226,7 +226,10 @@ class JobShare:
         self._trainers_turn = self.position
         self._claims.finish_step(seconds)
         await self._claims.check_progress()
-        self.should_publish = self._needs_merge()
+        is_due = self._owes_merge or self._needs_merge()
+        # A merge also loads the progress of other nodes, which must not come between the steps of a block.
+        self._owes_merge = is_due and self._is_in_block and not self.evaluations.is_alone
+        self.should_publish = is_due and not self._owes_merge
         self._estimate = self._estimate_position()
 
     def rest(self) -> bool:

@@ -1,5 +1,11 @@
+import pytest
+
 from gradientmail_core.job.blocks import Blocks
+from gradientmail_core.job.share import JobShare
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.sim.evaluating_script import Script
+from gradientmail_core.sim.node import wait_until_done
+from tests.core.diloco.jobs import Cluster
 
 
 def test_each_epoch_begins_a_block():
@@ -12,3 +18,25 @@ def test_blocks_are_claimed_and_given_back_whole():
     assert [*Blocks(4).take(steps, 3)] == [2, 3, 8, 9, 10, 11]
     assert Blocks(4).drop_begun(steps) == StepSet.between(8, 20)
     assert Blocks().take(steps, 3) == steps.first(3) and Blocks().drop_begun(steps) == steps
+
+
+@pytest.mark.parametrize("every", [9, 14])
+async def test_merge_for_an_evaluation_waits_for_the_end_of_the_block(loop, monkeypatch, every):
+    stock_open, stock_finish, merged_after = JobShare.open, JobShare.finish_step, []
+
+    async def open_with_blocks(share, *arguments):
+        await stock_open(share, *arguments)
+        share.expect_blocks(4)
+
+    async def finish_and_record(share, seconds):
+        step = share.upcoming[0]
+        await stock_finish(share, seconds)
+        merged_after.extend([step] * share.should_publish)
+
+    monkeypatch.setattr(JobShare, "open", open_with_blocks)
+    monkeypatch.setattr(JobShare, "finish_step", finish_and_record)
+    cluster = Cluster(loop, 120)
+    # While one node evaluates, the other is alone in the rounds, and has to ask for merges.
+    await wait_until_done([cluster.start(name, script=Script(every, 20.0, 80)) for name in "ab"])
+
+    assert {step % 4 for step in merged_after} == {3}
