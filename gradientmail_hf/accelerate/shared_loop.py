@@ -7,8 +7,8 @@ from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from typing import Any, Final
 
+import torch.distributed as dist
 from accelerate import Accelerator
-from accelerate.utils import broadcast_object_list
 
 from gradientmail_core import ConfigurationError, plugin
 from gradientmail_core.plugin.torch import measure_batch
@@ -189,7 +189,13 @@ class SharedLoop:
     def _assign_outputs(self, last_step: int | None) -> None:
         training, is_main = self._training, self._accelerator.is_main_process
         changes = self._outputs.choose(last_step, training.ask, training.stage_number) if is_main else None
-        self._outputs.apply(broadcast_object_list([changes])[0])
+        shared: list[Any] = [changes]
+        if self._accelerator.num_processes > 1:
+            # PyTorch can deadlock if a script that ends frees its own Gloo group right after a broadcast in it.
+            group = dist.new_group(backend="gloo")
+            dist.broadcast_object_list(shared, 0, group)
+            dist.destroy_process_group(group)
+        self._outputs.apply(shared[0])
 
     def _train_step(self) -> Iterator[tuple[int, int, Any]]:
         job = self._job

@@ -11,7 +11,7 @@ from gradientmail_core.session.distributed_session import DistributedSession
 from gradientmail_core.session.node_session import NodeSession
 
 kind = NodeSession if "SharedLoop" in Path(sys.argv[1]).read_text() else DistributedSession
-stock_step = kind.step
+stock_step, stock_broadcast = kind.step, dist.broadcast_object_list
 
 
 def step_and_compare(self: DistributedSession | NodeSession, *args: int, **options: bool) -> bool:
@@ -23,7 +23,14 @@ def step_and_compare(self: DistributedSession | NodeSession, *args: int, **optio
     assert all(torch.equal(replica, values) for replica in replicas), f"replicas differ at step {self._steps}"
     if self._steps == 300 and dist.get_rank() == 0:
         print(f"compared {len(replicas)} replicas")
+    if self._steps == 300 and kind is NodeSession:
+        dist.broadcast_object_list = broadcast_apart
     return changed
+
+
+def broadcast_apart(objects, src=None, group=None):
+    assert group is not None, "after a last broadcast in its own group, the script may hang at its end"
+    stock_broadcast(objects, src, group)
 
 
 kind.step = step_and_compare  # type: ignore[method-assign]  # for this process
