@@ -2,6 +2,9 @@
 
 An optimizer with its own copy of the weights overwrites the model at its next step, and so undoes a merge. To see that,
 a few values of a few tensors are sampled around each write, and again after the next step. Other steps cost nothing.
+
+An ordinary step can take a merge back, too, when the training oscillates. A copy does so every time, so a tensor whose
+earlier writes have mostly lasted is not reported.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -29,6 +32,9 @@ MIN_CHANGED: Final = 8
 UNDONE_DISTANCE: Final = 1 / 3
 """A write is undone if the model is back within this part of the change. After a write that lasts, it is at about 1."""
 
+MAX_TRUST: Final = 10
+"""An oscillation rarely takes back ten more writes than it keeps. A new optimizer with a copy is noticed after ten."""
+
 
 def is_undone(before: Values, after: Values, now: Values, usual_step: Values | float) -> bool:
     """Return whether a step that ended at ``now`` has started from ``before`` a write, instead of ``after`` it."""
@@ -39,13 +45,24 @@ def is_undone(before: Values, after: Values, now: Values, usual_step: Values | f
     return bool(changed.sum() >= MIN_CHANGED and distance < UNDONE_DISTANCE * change)
 
 
+def update_trust(trust: int, before: Values, after: Values, start: Values) -> int:
+    """Add 1 if the next step's ``start`` is nearer to the values ``after`` a write, and subtract 1 if to ``before``."""
+    with np.errstate(invalid="ignore", over="ignore"):
+        to_before, to_after = np.linalg.norm(start - before), np.linalg.norm(start - after)
+    return max(-MAX_TRUST, min(trust + int(to_after < to_before) - int(to_before < to_after), MAX_TRUST))
+
+
 @dataclass(frozen=True, slots=True)
 class _Checked:
-    """A tensor's samples at the ``step`` after a write, and how far that step has moved them."""
+    """A tensor's samples at the ``step`` after a write, and how far that step has moved them.
+
+    ``trust`` is the number of writes that seemed to last, minus the number that didn't.
+    """
 
     values: Values
     step: int
     movement: Values
+    trust: int
 
 
 class WriteWatch:
@@ -95,12 +112,15 @@ class WriteWatch:
             return False
         # A write that drops one step of training looks undone when the next step goes the same way.
         usual_step: Values | float = 0.0
+        trust = earlier_trust = last.trust if last else 0
         with np.errstate(invalid="ignore"):
             if last is not None and last.values.shape == now.shape:
                 steps = self._steps - 1 - last.step
                 usual_step = (before - last.values) / steps if steps else last.movement
-            self._checked[name] = _Checked(now, self._steps, now - after)
-        return is_undone(before, after, now, usual_step)
+                if steps:  # only a step that follows no write shows how far the optimizer itself moves
+                    trust = update_trust(trust, before, after, now - usual_step)
+            self._checked[name] = _Checked(now, self._steps, now - after, trust)
+        return earlier_trust <= 0 and is_undone(before, after, now, usual_step)
 
     def _sample(self, names: Iterable[str]) -> list[tuple[str, Tensor]]:
         """Return a few values of each tensor. They stay on its device, so nothing waits for that."""

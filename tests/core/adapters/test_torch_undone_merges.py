@@ -10,6 +10,7 @@ from torch import nn
 
 from gradientmail_core import DiLoCo, Session
 from gradientmail_core.adapters.torch import TorchModel
+from gradientmail_core.adapters.torch_undone_merges import MAX_TRUST
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session import load_latest
 from tests.sessions import whole
@@ -79,6 +80,44 @@ def test_repeating_a_dropped_step_is_no_undone_merge(steps_between):
             adapter.check_step()
         adapter.add(whole(adapter), np.full(64, -1, np.float32))
     assert (model.weight == 4 * (steps_between - 1)).all()
+
+
+def merge_and_train(adapter, *, lasts, steps=3):
+    """Write a random change, and make small steps. Unless the change lasts, they start from the earlier weights."""
+    weight = adapter.module.weight.data
+    earlier = weight.clone()
+    adapter.add(whole(adapter), torch.randn(64).numpy())
+    if not lasts:
+        weight.copy_(earlier)
+    for _ in range(steps):
+        weight += torch.randn(8, 8) / 100
+        adapter.check_step()
+
+
+def test_steps_that_go_back_now_and_then_are_no_undone_merges():
+    torch.manual_seed(0)
+    adapter = TorchModel(make_model(0.0))
+    for lasts in [True] * 5 + [False, True, False, False, True, True] * 3:
+        merge_and_train(adapter, lasts=lasts)
+    with pytest.raises(ConfigurationError, match="undone a merge"):
+        for _ in range(5):
+            merge_and_train(adapter, lasts=False)
+
+
+@pytest.mark.parametrize(
+    ("lasting", "steps", "unnoticed"),
+    [(1, 3, 0), (20, 1, 0), (100, 3, MAX_TRUST)],
+    ids=["copy is made at the first step", "merge at every step", "optimizer is replaced"],
+)
+def test_copy_is_noticed_after_writes_that_lasted(lasting, steps, unnoticed):
+    torch.manual_seed(0)
+    adapter = TorchModel(make_model(0.0))
+    for _ in range(lasting):
+        merge_and_train(adapter, lasts=True, steps=steps)
+    for _ in range(unnoticed):
+        merge_and_train(adapter, lasts=False)
+    with pytest.raises(ConfigurationError, match="undone a merge"):
+        merge_and_train(adapter, lasts=False)
 
 
 @pytest.mark.parametrize("is_wrapped", [False, True])
