@@ -11,7 +11,7 @@ from gradientmail_core.cli.main import run_command
 
 RUNS = Path(__file__).parent / "runs"
 TAPE = "c57d8d8"
-RELEASED = (TAPE, "985eea5", "387cbfd", "be0e48f")
+RELEASED = (TAPE, "985eea5", "387cbfd", "be0e48f", "c0d830a7")
 
 
 def read_digests(name):
