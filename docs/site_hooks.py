@@ -16,6 +16,7 @@ from mkdocs.utils import get_relative_url
 
 from docs.example_pages import EXAMPLES, TUTORIALS, render_notebook, render_page
 from docs.messages import find_messages, read_error_classes
+from gradientmail_core import old_members
 from gradientmail_core.cli.main import build_app
 from gradientmail_core.session import deprecated
 
@@ -64,12 +65,14 @@ def render_deprecated() -> str:
         ("{}.{}", deprecated.NAMES),
         ("{}({}=)", {**deprecated.ARGUMENTS, **deprecated.PLUGIN_ARGUMENTS}),
         ("{}.{}", {**deprecated.ATTRIBUTES, "DiLoCo": {"solo()": deprecated.SOLO}}),
+        ("{}.{}", old_members.MEMBERS),
+        *((owner + ".{}({}=)", methods) for owner, methods in old_members.KEYWORDS.items()),
         ("{} {}", deprecated.FLAGS),
         ("{}{}", {"": deprecated.VARIABLES}),
     )
     rows = [
         f"| `{form.format(owner.removeprefix('gradientmail_core.'), old)}` | "
-        f"{new.instead if isinstance(new, deprecated.Gone) else f'`{new}`'} |"
+        f"{new.instead if isinstance(new, old_members.Gone) else f'`{new}`'} |"
         for form, table in forms
         for owner, names in table.items()
         for old, new in names.items()

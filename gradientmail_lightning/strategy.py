@@ -67,6 +67,7 @@ class SavedFile(NamedTuple):
     weights_only: bool
 
 
+@plugin.keep_old_members
 class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
     """Arguments of every GradientMail strategy. All others are passed to the stock strategy.
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, get_args
 
-from gradientmail_core import errors, events
+from gradientmail_core import errors, events, old_members
 from gradientmail_core.cli.main import COMMANDS, build_app
 from gradientmail_core.session import deprecated, environment_variables
 from gradientmail_core.sinks.exported_metrics import METRICS
@@ -50,9 +50,6 @@ DOCUMENTED: Final = (
     "gradientmail_lightning.pytorch_lightning.GradientMailStrategy",
 )
 """Further names that the documentation offers."""
-
-WITH_MEMBERS: Final = ("Mailbox", "Session", "SharedQueue", "SplitData", "TokenAccounting")
-"""Classes whose methods and properties are all public. Of the core's other classes, only presets are."""
 
 MADE_BY_SESSIONS: Final = ("SharedQueue", "SplitData", "TokenAccounting")
 
@@ -91,17 +88,16 @@ def _describe(name: str, value: object) -> Iterator[str]:
     if value.__name__ not in MADE_BY_SESSIONS:
         yield from _list_arguments(name, inspect.getattr_static(value, "__init__"))
     for member, attribute in inspect.getmembers_static(value):
-        is_preset = isinstance(attribute, classmethod | staticmethod) and dataclasses.is_dataclass(value)
-        is_public = is_preset or value.__name__ in WITH_MEMBERS or _is_added_by_plugin(value, member)
-        if is_public and not member.startswith("_"):
+        if not member.startswith("_") and _is_own(value, member):
             yield f"{name}.{member}"
             yield from _list_arguments(f"{name}.{member}", getattr(attribute, "__func__", attribute))
+    for method, keywords in old_members.KEYWORDS.get(value.__name__, {}).items():
+        yield from (f"{name}.{method}({keyword}=)" for keyword in keywords)
 
 
-def _is_added_by_plugin(owner: type, member: str) -> bool:
-    """Whether a callback or strategy has this member, and the trainer's base class doesn't. Subclasses can use it."""
-    modules = [base.__module__ for base in owner.__mro__ if member in vars(base)]
-    return not owner.__module__.startswith("gradientmail_core") and all(m.startswith("gradientmail_") for m in modules)
+def _is_own(owner: type, member: str) -> bool:
+    """Whether this member is the library's. One that a trainer's base class has changes with that trainer."""
+    return all(base.__module__.startswith("gradientmail_") for base in owner.__mro__ if member in vars(base))
 
 
 def _list_arguments(name: str, function: object) -> Iterator[str]:

@@ -1,14 +1,19 @@
 """What was public stays public."""
 
 import inspect
+from unittest.mock import Mock
 
 import lightning
+import numpy as np
 import pytest
 from lightning.pytorch.demos.boring_classes import BoringModel
 
 import gradientmail_core as gm
+from gradientmail_core.mailbox.urls import parse_s3_url
+from gradientmail_core.old_members import MEMBERS
 from gradientmail_lightning import GradientMailStrategy
 from scripts.list_public_names import list_public_names, read_list, write_list
+from tests.core.mailbox.servers import given_credentials
 
 
 @pytest.fixture(scope="module")
@@ -76,3 +81,33 @@ def test_leave_run_within_merges_the_last_steps(tmp_path):
     lightning.Trainer(strategy=strategy, accelerator="cpu", max_steps=9, barebones=True).fit(model)
     gm.load_latest(merged, mailbox=tmp_path)
     assert model.global_step == 3 and merged.layer.weight.equal(model.layer.weight)
+
+
+def test_methods_of_all_exported_classes_are_guarded(names):
+    assert "gradientmail_core.S3Mailbox.from_location(credential_provider=)" in names
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("method", ["from_location", "at"])
+async def test_location_with_a_credential_provider(method, moto_server):
+    provider = Mock(wraps=given_credentials)
+    location = parse_s3_url(moto_server.url(method, "obstore"))
+    mailbox = getattr(gm.S3Mailbox, method)(location, credential_provider=provider)
+    await mailbox.put("key", b"body")
+    assert await mailbox.get("key") == b"body" and provider.called
+    await mailbox.close()
+
+
+def test_old_members_lead_to_public_ones(names):
+    for owner, members in MEMBERS.items():
+        public = owner.replace("Mixin", "Strategy")
+        renamed = [new for new in members.values() if isinstance(new, str) and "." not in new]
+        for member in (*members, *renamed):
+            assert any(name.endswith(f".{public}.{member}") for name in names)
+
+
+def test_old_keywords_of_a_method():
+    ones = np.ones(2, np.float32)
+    with pytest.warns(DeprecationWarning, match="theta|into"):
+        old = gm.SGD().step(theta=ones, delta=ones, state={}, version=1, participants=2, into=None)  # type: ignore[call-arg]  # old names
+    assert repr(old) == repr(gm.SGD().step(ones, ones, {}, 1, 2))

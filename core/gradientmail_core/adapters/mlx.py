@@ -34,6 +34,7 @@ from gradientmail_core.adapters.mlx_parameter_selection import (
     select_arrays,
 )
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
@@ -48,6 +49,7 @@ HostArray: TypeAlias = NDArray[np.generic]
 _CHUNK_ELEMENTS: Final = 1 << 22
 
 
+@keep_old_members
 class MlxModel:
     """An MLX module as a :class:`~gradientmail_core.tensors.model.Model`.
 

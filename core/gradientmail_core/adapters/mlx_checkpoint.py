@@ -16,6 +16,7 @@ from mlx.utils import tree_flatten, tree_unflatten
 from gradientmail_core.adapters.mlx_parameter_selection import Tree, trainer_arrays
 from gradientmail_core.adapters.mlx_step_scaling import without_scaling
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.protocol.saved_state import Array, SavedState
 
 
@@ -31,6 +32,7 @@ class PlainStateful(Protocol):
         ...
 
 
+@keep_old_members
 class MlxCheckpoint:
     """The state of an MLX trainer, for ``Session(remote_checkpoint=...)``.
 

@@ -21,6 +21,7 @@ import numpy as np
 from gradientmail_core.algorithms.band_steps import Shares, StepArrays, step_bands
 from gradientmail_core.algorithms.settings_json import NamedAlgorithm, Settings, check_range, parse_algorithm
 from gradientmail_core.algorithms.whitening import MIN_SQUARES, Band, BandSums, group_bands, measure_group
+from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.tensors.codecs import Codec
 from gradientmail_core.tensors.kernels import SPAN, for_each, for_spans, scratch
 from gradientmail_core.tensors.model import FlatArray
@@ -201,6 +202,7 @@ class _IsotropicRound(Isotropic):
         return Shares(trust * lr / max(sums.cosine, MIN_KEPT_COSINE), 1.0 - trust, trust * continued, self.momentum)
 
 
+@keep_old_members
 @dataclass(frozen=True)
 class Nesterov(NamedAlgorithm):
     """SGD with Nesterov momentum, as in DiLoCo (arXiv 2311.08105) and ``torch.optim.SGD(nesterov=True)``.
@@ -288,6 +290,7 @@ class _ShortTrainingNesterov(Nesterov):
         return max(super()._choose_lr(mu, participants), 1.0 - mu)
 
 
+@keep_old_members
 @dataclass(frozen=True)
 class HeavyBall(NamedAlgorithm):
     """SGD with classical momentum, as in ``torch.optim.SGD(momentum=...)``.
@@ -342,6 +345,7 @@ class HeavyBall(NamedAlgorithm):
         return _recover_delta(before, after, warm_up_momentum(self.momentum, version, self.warmup))
 
 
+@keep_old_members
 @dataclass(frozen=True)
 class SGD(NamedAlgorithm):
     """SGD without momentum: ``parameters -= lr*delta``. With ``lr=1`` this averages the models (Local SGD, FedAvg)."""
@@ -388,6 +392,7 @@ class SGD(NamedAlgorithm):
         return moved
 
 
+@keep_old_members
 @dataclass(frozen=True)
 class Adam(NamedAlgorithm):
     """Adam, as in FedAdam (arXiv 2003.00295) and ``torch.optim.Adam``.

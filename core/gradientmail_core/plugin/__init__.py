@@ -16,6 +16,7 @@ from gradientmail_core.events import Callback, combine_callbacks, join_names
 from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.job.position import AwaitedSteps, Interval
 from gradientmail_core.job.saving import Saving
+from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.plugin.attributes import do_nothing, replacing
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name

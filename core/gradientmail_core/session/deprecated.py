@@ -1,39 +1,28 @@
 """The names of earlier releases. Each works as before, with a ``DeprecationWarning`` that says what to write now.
 
 To rename something public, add a line to a table here: ``docs/reference/deprecated.md`` and the list of public names
-are made from them. No other module contains an old name.
+are made from them. Only :mod:`gradientmail_core.old_members` has further old names.
 """
 
 import functools
 import importlib
 import os
 import sys
-import warnings
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
-from types import FrameType, ModuleType
+from dataclasses import asdict, dataclass
+from types import ModuleType
 from typing import Final, ParamSpec, TypeVar
 
 from gradientmail_core.algorithms.alignment import Overwrite
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.old_members import Gone, add_attributes, describe, rename_keywords, warn
 from gradientmail_core.session.migration.translation import translate_session_state
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 CORE: Final = "gradientmail_core"
-_IMPORT_MODULES: Final = ("importlib._bootstrap", "_frozen_importlib")  # warnings.warn doesn't count their frames
-_OWN_MODULES: Final = ("gradientmail_", *_IMPORT_MODULES)
-
-
-@dataclass(frozen=True, slots=True)
-class Gone:
-    """Stands for something whose mechanism is gone: what happens ``instead``, and the ``value`` of an attribute."""
-
-    instead: str
-    value: object = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +31,10 @@ class Strengthen:
 
     threshold: float
     probe: str = "js"
+
+    def settings(self) -> dict[str, object]:
+        """Return the fields as plain JSON."""
+        return {"name": "Strengthen", **asdict(self)}
 
 
 _NO_PROBES: Final = "Mix2 stays as mix2 says; for a stronger one, use mix2=All() or mixes_per_round"
@@ -113,6 +106,9 @@ ATTRIBUTES: Final[Mapping[str, Mapping[str, str | Gone]]] = {
         "begin": "start_pass", "confirm": "mark_trained", "drop_last": "discard_last",
     },
     f"{CORE}.FactoredGossip": {"blocking": "is_blocking"},
+    f"{CORE}.DirectoryMailbox": {"abandoned": "find_unfinished_writes", "surroundings": "read_store_info"},
+    f"{CORE}.mailbox.RetryingMailbox": {"whole": "list_all"},
+    f"{CORE}.mailbox.store_info.StoreInfo": {"expiring": "expiration_rules", "locked": "object_lock"},
     f"{CORE}.mailbox.ProbeResult": {"store": "create_guarantee"},
     f"{CORE}.events.RunCreated": {"elements": "parameters"},
     f"{CORE}.events.RunJoined": {"live": "live_nodes"},
@@ -144,11 +140,6 @@ VARIABLES: Final = {"GRADIENTMAIL_HANDOFF_EVERY": "GRADIENTMAIL_REMOTE_CHECKPOIN
 SOLO: Final = Gone("a node that is alone trains as it would without the run, and takes no outer step; use DiLoCo()")
 
 
-def describe(old: str, new: str | Gone) -> str:
-    """Return the warning about an ``old`` name."""
-    return f"{old} is deprecated: {new.instead if isinstance(new, Gone) else f'use {new}'}."
-
-
 def accept_old_arguments(name: str) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Return a decorator for the function or constructor that has this ``name`` in the tables of arguments."""
     table, short = {**ARGUMENTS, **PLUGIN_ARGUMENTS}[name], name.rpartition(".")[2]
@@ -159,7 +150,7 @@ def accept_old_arguments(name: str) -> Callable[[Callable[P, T]], Callable[P, T]
             has_state = any(keywords.get(state) is not None for state in ("handoff", "remote_checkpoint"))
             if short == "Session" and "handoff_every" in keywords and not has_state:
                 keywords["handoff_every"] = None  # it was ignored, and is an error under its new name
-            _rename_keywords(short, table, keywords)
+            rename_keywords(short, table, keywords)
             if name in PLUGIN_ARGUMENTS:
                 _adapt_plugin_keywords(keywords)
             return function(*values, **keywords)
@@ -176,7 +167,7 @@ def rename_flags(command: str, arguments: Sequence[str]) -> list[str]:
         flag, equals, value = argument.partition("=")
         new = table.get(flag, flag)
         if new != flag:
-            _warn(describe(f"{command} {flag}", new))
+            warn(describe(f"{command} {flag}", new))
         if not is_dropping and not isinstance(new, Gone):
             renamed.append(f"{new}{equals}{value}")
         is_dropping = isinstance(new, Gone) and not equals
@@ -197,16 +188,16 @@ def install() -> None:
         kind = _find(name)
         setattr(kind, "__init__", accept_old_arguments(name)(vars(kind)["__init__"]))  # noqa: B010
         if name != f"{CORE}.Session":
-            _add_attributes(kind, {old: new for old, new in arguments.items() if not hasattr(kind, old)})
+            add_attributes(kind, {old: new for old, new in arguments.items() if not hasattr(kind, old)})
     for name, attributes in ATTRIBUTES.items():
-        _add_attributes(_find(name), attributes)
-    _add_attributes(_find(f"{CORE}.session.distributed_session.DistributedSession"), ATTRIBUTES[f"{CORE}.Session"])
+        add_attributes(_find(name), attributes)
+    add_attributes(_find(f"{CORE}.session.distributed_session.DistributedSession"), ATTRIBUTES[f"{CORE}.Session"])
     setattr(DiLoCo, "solo", classmethod(_solo))  # noqa: B010
     _accept_old_states(_find(f"{CORE}.Session"))
 
 
 def _solo(kind: type[DiLoCo], /, **settings: object) -> DiLoCo:
-    _warn(describe("DiLoCo.solo()", SOLO))
+    warn(describe("DiLoCo.solo()", SOLO))
     return kind._preset(
         settings, sync_every=32, fragments=1, in_flight=1, overlap_steps=0, follow=False, quorum_size=1,
         outer=Nesterov(lr=0.7, momentum=0.9), delta_codec="F32", alignment=Overwrite(), stale="reject",
@@ -223,26 +214,15 @@ def _accept_old_states(session: object) -> None:
     setattr(session, "load_state_dict", load_state_dict)  # noqa: B010
 
 
-def _rename_keywords(owner: str, table: Mapping[str, str | Gone], keywords: dict[str, object]) -> None:
-    for old in [name for name in keywords if name in table]:
-        new, value = table[old], keywords.pop(old)
-        _warn(describe(f"{owner}({old}=...)", new if isinstance(new, Gone) else f"{new}=..."))
-        if isinstance(new, Gone) or value is None:
-            continue
-        if keywords.get(new) is not None:
-            raise ConfigurationError(f"{owner} got {old} and {new}, which are the same setting.", f"Remove {old}.")
-        keywords[new] = value
-
-
 def _adapt_plugin_keywords(keywords: dict[str, object]) -> None:
     """Follow the old variable, and old names in an algorithm that is given as a dictionary."""
     if isinstance(settings := keywords.get("algorithm"), dict):
         keywords["algorithm"] = settings = dict(settings)
-        _rename_keywords("DiLoCo", ARGUMENTS[f"{CORE}.DiLoCo"], settings)
+        rename_keywords("DiLoCo", ARGUMENTS[f"{CORE}.DiLoCo"], settings)
     for old, new in VARIABLES.items():
         argument = new.removeprefix("GRADIENTMAIL_").lower()
         if old in os.environ:
-            _warn(describe(old, new))
+            warn(describe(old, new))
             text = os.environ[old].strip()
             is_open = keywords.get(argument) is None and keywords.get("session") is None and new not in os.environ
             if is_open and text != "null":
@@ -261,7 +241,7 @@ def _add_names(name: str, table: Mapping[str, str | Gone]) -> None:
     def find(old: str) -> object:
         if old in table:
             new = table[old]
-            _warn(describe(f"{name}.{old}", new))
+            warn(describe(f"{name}.{old}", new))
             return new.value if isinstance(new, Gone) else _find(new if "." in new else f"{name}.{new}")
         if find_other is None:
             raise AttributeError(f"module {name!r} has no attribute {old!r}")
@@ -270,33 +250,6 @@ def _add_names(name: str, table: Mapping[str, str | Gone]) -> None:
     setattr(module, "__getattr__", find)  # noqa: B010
 
 
-class _OldAttribute:
-    """Reads the new attribute of an instance, with a warning."""
-
-    def __init__(self, old: str, new: str | Gone) -> None:
-        self._old, self._new = old, new
-
-    def __get__(self, instance: object, kind: type) -> object:
-        if instance is None:
-            return self
-        _warn(describe(f"{kind.__name__}.{self._old}", self._new))
-        return self._new.value if isinstance(self._new, Gone) else getattr(instance, self._new)
-
-
-def _add_attributes(kind: object, table: Mapping[str, str | Gone]) -> None:
-    for old, new in table.items():
-        setattr(kind, old, _OldAttribute(old, new))
-
-
 def _find(name: str) -> object:
     module, _, attribute = name.rpartition(".")
     return getattr(importlib.import_module(module), attribute)
-
-
-def _warn(text: str) -> None:
-    """Warn at the line of the user's program: Python shows this kind of warning only there."""
-    frame: FrameType | None = sys._getframe()
-    level = 1
-    while frame is not None and (module := str(frame.f_globals.get("__name__"))).startswith(_OWN_MODULES):
-        frame, level = frame.f_back, level + (not module.startswith(_IMPORT_MODULES))
-    warnings.warn(text, DeprecationWarning, stacklevel=level)

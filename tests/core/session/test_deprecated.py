@@ -11,9 +11,9 @@ import pytest
 import gradientmail_core as gm
 from gradientmail_core import events
 from gradientmail_core.cli.main import run_command
+from gradientmail_core.old_members import Gone
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.session import deprecated
-from gradientmail_core.session.deprecated import Gone
 from gradientmail_core.sim.node import ToyModel
 from tests.core.cli.runs import train
 from tests.released import program

@@ -27,9 +27,11 @@ from gradientmail_core.mailbox.urls import (
     parse_s3_url,
     parse_store_url,
 )
+from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.user_text import read_variable
 
 
+@keep_old_members
 class S3Mailbox(ObjectMailbox):
     """A prefix of a bucket on Amazon S3 or an S3-compatible store.
 
@@ -75,10 +77,10 @@ class S3Mailbox(ObjectMailbox):
         )
 
     @classmethod
-    def from_location(cls, location: S3Location) -> "S3Mailbox":
+    def from_location(cls, location: S3Location, credential_provider: CredentialProvider | None = None) -> "S3Mailbox":
         """The mailbox at a location that was parsed from a URL."""
         mailbox = cls.__new__(cls)
-        mailbox._open(location, None)
+        mailbox._open(location, credential_provider)
         return mailbox
 
     def _open(self, location: S3Location, provider: CredentialProvider | None) -> None:

@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import TypeAlias
 
 from gradientmail_core.errors import ConfigurationError, MailboxDenied, MailboxUnavailable
+from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.user_text import clean_text, read_variable
 
 RENEW_BEFORE = timedelta(minutes=2)
 REREAD_INTERVAL = timedelta(minutes=12)  # of credentials from AWS's configuration
 
 
+@keep_old_members
 @dataclass(frozen=True, slots=True)
 class Credentials:
     """An S3 access key. ``expires_at`` needs a time zone; None means that the key doesn't expire."""
