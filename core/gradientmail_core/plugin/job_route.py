@@ -11,7 +11,6 @@ import numpy as np
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import TrainerAccess
 from gradientmail_core.protocol.training_records import MAX_WEIGHTS, Beginning, parse_decisions
-from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.session import Session
 from gradientmail_core.session.stages.run_finder import Destination, Request, RunFinder
@@ -66,11 +65,11 @@ class JobRoute:
         first = self.destination.beginning
 
         def confirm(session: Session) -> None:
-            self.finder.confirm(loop := _get_loop(session))
+            self.finder.confirm()
             if first and self._request and first.step and self._request.decisions == first.decisions:
                 for number, find in enumerate(self._past.list_files()):
                     with session.pause(), session._get_job().timer.waiting(), tempfile.TemporaryDirectory() as folder:
-                        self.finder.upload(loop, first.stage, number, partial(find, Path(folder, "model")))
+                        self.finder.upload(first.stage, number, partial(find, Path(folder, "model")))
 
         node.run_on_leader(confirm)
 
@@ -81,7 +80,7 @@ class JobRoute:
             return
 
         def download(number: int, path: Path) -> bool:
-            is_whole = node.run_on_leader(lambda one: self.finder.download(_get_loop(one), first.stage, number, path))
+            is_whole = node.run_on_leader(lambda _: self.finder.download(first.stage, number, path))
             if not is_whole:
                 self._trainer.tell(
                     f"the best model is from before step {first.step:,}, and the machine with the checkpoint hasn't "
@@ -90,7 +89,3 @@ class JobRoute:
             return is_whole
 
         self._past.restore_best(parse_decisions(first), download)
-
-
-def _get_loop(session: Session) -> BackgroundLoop:
-    return session._state.require_joined().waiting.loop

@@ -59,10 +59,14 @@ class BackgroundLoop:
         if outcome.cancelled():
             self._loop.call_soon_threadsafe(task.cancel)
 
+    def submit(self, work: Coroutine[object, None, T]) -> "Future[T]":
+        """Run a coroutine without waiting for it."""
+        self._check_process(work)
+        return asyncio.run_coroutine_threadsafe(work, self._loop)
+
     def spawn(self, work: Coroutine[object, None, T]) -> "Future[T]":
         """Run a coroutine without waiting for it. If it fails, the error is logged."""
-        self._check_process(work)
-        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        future = self.submit(work)
         future.add_done_callback(_log_failure)
         return future
 

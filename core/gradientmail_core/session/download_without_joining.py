@@ -19,6 +19,7 @@ from gradientmail_core.events import Callback, Event, NodeWaiting, combine_callb
 from gradientmail_core.inspect.kept_lookup import check_choice, find_final_model, find_stored_model
 from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.mailbox.access import find_access
+from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -26,6 +27,7 @@ from gradientmail_core.protocol.node_names import name_node
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.algorithm_dispatch import download_parameters
 from gradientmail_core.session.background_thread import BackgroundLoop
+from gradientmail_core.session.borrowed_mailbox import BorrowedMailbox
 from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.migration.tape_view import read_any_layout
 from gradientmail_core.session.signed_objects import protect_mailbox
@@ -205,9 +207,11 @@ def open_read_only(
 
 
 def resolve_mailbox(mailbox: str | os.PathLike[str] | Mailbox, *, must_exist: bool = False) -> Mailbox:
-    """Return the mailbox that a user's argument names. Raises :class:`ConfigurationError` if it names none."""
+    """Return the mailbox that a user's argument names, for the caller to close. Raises if it names none."""
     if isinstance(mailbox, str | os.PathLike):
         return open_mailbox(mailbox, must_exist=must_exist)
     if not hasattr(mailbox, "create"):
         raise ConfigurationError(f"{mailbox!r} is no mailbox.", "Give a URL such as file:///shared/run, or a path.")
-    return mailbox
+    if isinstance(mailbox, NestedMailbox):  # a stage, which has opened or borrowed the mailbox around it
+        return mailbox
+    return BorrowedMailbox(mailbox)

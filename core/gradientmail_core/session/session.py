@@ -108,7 +108,8 @@ class Session:
 
     * ``model``: a PyTorch or MLX module, or an object with the methods of
       :class:`gradientmail_core.tensors.model.Model`.
-    * ``mailbox``: the URL or path that all nodes share, such as ``s3://bucket/run``, or a :class:`Mailbox`.
+    * ``mailbox``: the URL or path that all nodes share, such as ``s3://bucket/run``, or a :class:`Mailbox`, which
+      stays open.
     * ``split_work``: the script describes one job, and the nodes share its steps; see :meth:`split`. The same on every
       node. By default ``GRADIENTMAIL_SPLIT_WORK``, or else False: then every node makes all the steps.
     * ``algorithm``: :class:`DiLoCo` or :class:`FactoredGossip`, with the same settings on every node.
@@ -322,7 +323,7 @@ class Session:
         own = identify_loop(self._model, optimizer, self._start_step, has_checkpoint=has_checkpoint)
         can_move = self._start_step is not None
         self._destination = found = finder.find(Request(own, Stage(), saved_run=self._saved_run, can_move=can_move))
-        self._parts.meter._inner = resolve_mailbox(found.stage.mailbox(self._store, self._model.schema))
+        self._parts.meter._inner = found.stage.enter(self._store, self._model.schema)
         self._arrival = Arrival(found.patience, can_move=can_move)
 
     def _count_start(self) -> tuple[int, int]:
@@ -333,7 +334,7 @@ class Session:
     def _note_split(self, *, is_over: bool) -> bool:
         """Note that the job has accepted the loop. Return whether that may pass through a job that ``is_over``."""
         if self._finder is not None:
-            self._finder.confirm(self._state.require_joined().waiting.loop)
+            self._finder.confirm()
             if is_over and self._destination.may_pass:
                 logger.warning("GradientMail: %s", self._finder.describe_pass())
         return self._destination.may_pass

@@ -53,6 +53,7 @@ class S3fsTransport:
     def __init__(self, location: S3Location, credentials: CredentialSource) -> None:
         self._location = location
         self._bucket = location.bucket
+        self._loop: asyncio.AbstractEventLoop | None = None
         session = AioSession()
         session._credentials = _RenewingCredentials(credentials)
         configure_session(session)
@@ -102,8 +103,9 @@ class S3fsTransport:
         return await read_bucket_info(self._request, self._location)
 
     async def close(self) -> None:
-        client = await self._files.set_session()
-        await client.close()
+        if self._loop is not None and self._loop.is_running():  # the owner of a mailbox may close it from any loop
+            client = await self._files.set_session()
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(client.close(), self._loop))
 
     def parse_error(self, error: Exception) -> ErrorResponse | None:
         if isinstance(error, aiohttp.ClientError | TimeoutError | OSError):
@@ -111,6 +113,7 @@ class S3fsTransport:
         return parse_botocore_error(error)
 
     async def _request(self, operation: str, **arguments: object) -> S3Response:
+        self._loop = asyncio.get_running_loop()
         response: S3Response = await getattr(await self._files.set_session(), operation)(**arguments)
         return response
 

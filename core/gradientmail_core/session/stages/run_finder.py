@@ -20,7 +20,6 @@ from gradientmail_core.polling import LISTING
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.training_records import REPLACED, Beginning, Identity, TrainingRecord, best_key
-from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.environment_variables import LAUNCHED, read_switch
 from gradientmail_core.session.stages.command_history import Visit, digest_command, read_visits, rewind, write_visits
 from gradientmail_core.session.stages.earlier_trainings import name_mailbox
@@ -101,10 +100,10 @@ class RunFinder:
                 return Destination(request.stage, may_pass=self._is_launched)
             return self._enter(log, request, record)
 
-    def confirm(self, loop: BackgroundLoop) -> None:
-        """Note that the run has accepted the session with this ``loop``. If it had no record, it gets this node's."""
+    def confirm(self) -> None:
+        """Note that the run has accepted the session. If it had no record, it gets this node's."""
         if self._is_unrecorded:
-            with self._open(loop) as log:
+            with self._open() as log:
                 log.append(record := self._visits.pop().record)
                 log.read()
                 self._visit(replace(record, training=(log.records or [record])[0].training))
@@ -254,18 +253,18 @@ class RunFinder:
 
     # -- the best model from before the checkpoint -----------------------------------------------------------
 
-    def upload(self, loop: BackgroundLoop, stage: int, number: int, find_file: Callable[[], Path]) -> None:
+    def upload(self, stage: int, number: int, find_file: Callable[[], Path]) -> None:
         """Store the ``number``-th file, unless another node has. Its first part comes last, and marks it as whole."""
-        with self._open(loop) as log:
+        with self._open() as log:
             if not log.run(list_all(log.host.mailbox, best_key(stage, number, 0))):
                 with (path := find_file()).open("rb") as file:
                     for part in reversed(range(-(-path.stat().st_size // PART_BYTES) + 1)):
                         file.seek(part * PART_BYTES)
                         log.run(log.host.mailbox.put(best_key(stage, number, part), file.read(PART_BYTES)))
 
-    def download(self, loop: BackgroundLoop, stage: int, number: int, path: Path) -> bool:
+    def download(self, stage: int, number: int, path: Path) -> bool:
         """Write the ``number``-th file to ``path``. Return False if the store doesn't have all of it."""
-        with self._open(loop) as log, path.open("wb") as file:
+        with self._open() as log, path.open("wb") as file:
             parts = (log.get(best_key(stage, number, part), PART_BYTES) for part in itertools.count())
             while body := next(parts):
                 file.write(body)

@@ -25,6 +25,7 @@ from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES
+from gradientmail_core.session.borrowed_mailbox import BorrowedMailbox
 from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.tensors.schema import Schema
 
@@ -61,7 +62,13 @@ class Stage:
         """Where nodes that train ``schema`` in this stage meet, if their training began at ``mailbox``."""
         if not self.number:
             return mailbox
-        outer = open_mailbox(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox
+        outer = open_mailbox(mailbox) if isinstance(mailbox, str | os.PathLike) else BorrowedMailbox(mailbox)
+        return self.enter(outer, schema)
+
+    def enter(self, outer: Mailbox, schema: Schema) -> Mailbox:
+        """Return this stage's part of an open mailbox."""
+        if not self.number:
+            return outer
         return NestedMailbox(outer, f"{_PREFIX}{self.number}-{self.tag or schema.inside_model().digest[:8]}")
 
     def role(self, role: str) -> str:

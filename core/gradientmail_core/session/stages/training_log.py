@@ -107,17 +107,14 @@ def open_log(
     secret: str | os.PathLike[str] | None,
     encrypt: bool,
     lease: float,
-    shared: BackgroundLoop | None = None,
 ) -> Iterator[TrainingLog]:
-    """Provide the log of a mailbox. A session that uses the same object has to give its loop as ``shared``."""
+    """Provide the log of a mailbox."""
     store, clock = resolve_mailbox(mailbox), SystemClock()
     host = make_host("reader", store, clock, Timeouts(lease), [log_event], secret=secret, encrypt=encrypt)
-    shared = shared if store is mailbox else None
-    loop = shared or BackgroundLoop()
+    loop = BackgroundLoop()
     try:
         yield TrainingLog(loop, host, store, secret)
     finally:
-        if shared is None:
-            loop.run(host.mailbox.close())
-            loop.stop()
+        loop.run(host.mailbox.close())
+        loop.stop()
         clock.close()
