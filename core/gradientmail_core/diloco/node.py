@@ -137,6 +137,7 @@ class Node(NodeBase[Learner]):
                     self._host, self._settings, schema, frozen, layouts, parameters, self._syncer, model,
                     described, self._start_task,
                 )  # fmt: skip
+            self._host.confine_writes(found.manifest)
             settings = self._settings or parse_diloco(found.manifest.algorithm)
             if not found.is_own:
                 frozen = await accept_model(self._host, found, schema, frozen, model)
@@ -596,7 +597,7 @@ class Node(NodeBase[Learner]):
     async def _maintain(self) -> None:
         while True:
             await self._host.clock.sleep(self._host.add_jitter(self._host.timeouts.heartbeat_interval))
-            await self._list_nodes()
+            await self._heartbeats.list_nodes()
             large_arrays.forget_unused()
             for fragment in self.fragments:
                 await fragment.maintain()

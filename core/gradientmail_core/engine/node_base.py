@@ -19,7 +19,7 @@ from gradientmail_core.engine.min_nodes import must_wait, wait_for_nodes
 from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.run_lookup import FoundRun, check_run_exists, find_run, list_lease_keys
+from gradientmail_core.engine.run_lookup import FoundRun, find_run, list_lease_keys
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.errors import RunMismatch
@@ -236,15 +236,6 @@ class NodeBase(ABC, Generic[L]):
     def live_trainers(self) -> int:
         """Nodes that train now or pause, this one included."""
         return max(len(self.run_view.nodes.live_trainers()), 1)
-
-    async def _list_nodes(self) -> None:
-        """List the nodes, and raise :class:`RunMismatch` if the mailbox no longer holds the run.
-
-        That happens if a directory is emptied, or if its file system is no longer mounted on this machine.
-        """
-        await self._heartbeats.list_nodes()
-        if self._heartbeats.are_missing:
-            await check_run_exists(self._host, self.run_id)
 
     # -- leaving -------------------------------------------------------------------------------------------
 

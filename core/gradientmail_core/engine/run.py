@@ -14,6 +14,7 @@ from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.prices import OWN_STORE, Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import Manifest
+from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.tensors.schema import FragmentLayout
 
@@ -59,6 +60,13 @@ class Host:
     scale: float = 1.0
     """How many parameters each one of the model stands for. A simulation lets a tiny model behave like a large one."""
     rules: JobRules = RULES
+    guard: RunGuard | None = None
+    """What ``mailbox`` asks before each write; None for a process that joins no run."""
+
+    def confine_writes(self, manifest: Manifest) -> None:
+        """From now on, write only while the mailbox holds this run."""
+        if self.guard is not None:
+            self.guard.manifest = manifest
 
     def can_commit(self, node: str) -> bool:
         """Return False if ``node`` hasn't got the run's secret, which commits need."""

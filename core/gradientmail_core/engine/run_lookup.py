@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass, field
 
-from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
 from gradientmail_core.engine.optimizer_handover import HANDOVERS
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import RunMismatch
@@ -91,22 +90,6 @@ async def read_manifest(host: Host) -> bytes | None:
     """Return the bytes of the manifest; None if there is none."""
     # Some stores keep answering that an object is missing once they were asked for it too early.
     return await bounded_get(ListBeforeReadMailbox(host.mailbox), MANIFEST, MAX_MANIFEST_BYTES)
-
-
-async def check_run_exists(host: Host, run: str) -> None:
-    """Raise :class:`RunMismatch` if the mailbox holds another run now, or none for a heartbeat interval."""
-    for _ in range(MIN_FAILED_READS):  # any single read may miss an object
-        body = await bounded_get(host.mailbox, MANIFEST, MAX_MANIFEST_BYTES)
-        if body is not None:
-            manifest = parse_manifest(body)
-            if isinstance(manifest, Rejected) or manifest.run == run:
-                return
-            break
-        await host.clock.sleep(host.timeouts.heartbeat_interval / MIN_FAILED_READS)
-    raise RunMismatch(
-        f"{host.mailbox.url} no longer holds this run, so other nodes wouldn't get what this one trains.",
-        "Check that nobody has deleted the run, and that the file system is still mounted. Then start again.",
-    )
 
 
 async def _check_prefix_is_unused(host: Host) -> None:

@@ -114,6 +114,7 @@ class GossipNode(NodeBase[GossipLearner]):
                     self._host, self._settings, schema, frozen, layouts, parameters,
                     model=model, start_task=self._start_task,
                 )  # fmt: skip
+            self._host.confine_writes(found.manifest)
             frozen = await accept_model(self._host, found, schema, frozen, model)
             own = self._settings
             self._settings = check_same_run(found, own, schema, frozen, self._host.mailbox.url)
@@ -161,7 +162,7 @@ class GossipNode(NodeBase[GossipLearner]):
     async def _keep_listing(self) -> None:
         while True:
             await self._host.clock.sleep(self._host.add_jitter(self._host.timeouts.heartbeat_interval))
-            await self._list_nodes()
+            await self._heartbeats.list_nodes()
             await self._heartbeats.delete_late_heartbeats()
 
     # -- rounds --------------------------------------------------------------------------------------------

@@ -140,7 +140,8 @@ async def await_request(clock: Clock, seconds: float, work: Awaitable[T]) -> T:
 class RetryingMailbox(MailboxWrapper):
     """Repeats failed requests to ``inner``. ``emit`` receives :class:`StoreStalled` during a long outage.
 
-    Without ``access``, every refusal is raised, as a command needs it.
+    Without ``access``, every refusal is raised, as a command needs it. ``before_write`` is part of each attempt at a
+    put, create or delete, and prevents it by raising. It gets that verb and the key.
     """
 
     def __init__(
@@ -151,9 +152,12 @@ class RetryingMailbox(MailboxWrapper):
         emit: Callable[[StoreStalled], None] = lambda event: None,
         policy: RetryPolicy | None = None,
         access: Access | None = None,
+        *,
+        before_write: Callable[[str, str], Awaitable[None]] | None = None,
     ) -> None:
         super().__init__(inner)
         self._access = access
+        self._before_write = before_write
         self._postponed: dict[str, None] = {}
         self._clock = clock
         self._policy = policy or RetryPolicy()
@@ -178,24 +182,35 @@ class RetryingMailbox(MailboxWrapper):
                 touch_pages(body)  # it may be lost with a disk
                 raise
 
-        await self._write(key, body, put_once)
+        await self._write("put", key, body, put_once)
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
         """See :meth:`Mailbox.create`."""
-        return await self._write(key, body, lambda: self._inner.create(key, body))
+        return await self._write("create", key, body, lambda: self._inner.create(key, body))
 
-    async def _write(self, key: str, body: Body, request: Callable[[], Awaitable[T]]) -> T:
+    async def _write(self, verb: str, key: str, body: Body, request: Callable[[], Awaitable[T]]) -> T:
         if key in self._postponed:  # the old object is in the way, and a later delete would hit the new one
             del self._postponed[key]
             await self._try_delete(key)
-        result = await self._retry_with_deadline(memoryview(body).nbytes, request, self._uploads)
+        result = await self._retry_with_deadline(
+            memoryview(body).nbytes, lambda: self._attempt_write(verb, key, request), self._uploads
+        )
         if self._access is not None:
             self._access.has_worked = True
         return result
 
+    async def _attempt_write(self, verb: str, key: str, request: Callable[[], Awaitable[T]]) -> T:
+        if self._before_write is not None:
+            await self._before_write(verb, key)
+        return await request()
+
+    async def _attempt_delete(self, key: str) -> None:
+        await self._attempt_write("delete", key, lambda: self._inner.delete(key))
+
     async def create_without_retries(self, key: str, body: bytes) -> CreateOutcome:
         """Like :meth:`create` with a small body, but raises :class:`MailboxUnavailable` after one attempt."""
-        return await await_request(self._clock, self._policy.deadline, self._inner.create(key, body))
+        attempt = self._attempt_write("create", key, lambda: self._inner.create(key, body))
+        return await await_request(self._clock, self._policy.deadline, attempt)
 
     async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:
         """See :meth:`Mailbox.list`. Reads the whole listing before it returns the first entry."""
@@ -205,7 +220,7 @@ class RetryingMailbox(MailboxWrapper):
     async def delete(self, key: str) -> None:
         """See :meth:`Mailbox.delete`."""
         if not self._policy.postpones_deletes:
-            await self._retry_with_deadline(0, lambda: self._inner.delete(key))
+            await self._retry_with_deadline(0, lambda: self._attempt_delete(key))
         elif key not in self._postponed and await self._delete_or_postpone(key) and self._postponed:
             del self._postponed[oldest := next(iter(self._postponed))]
             await self._delete_or_postpone(oldest)
@@ -227,7 +242,7 @@ class RetryingMailbox(MailboxWrapper):
 
     async def _try_delete(self, key: str) -> MailboxError | None:
         try:
-            await await_request(self._clock, self._policy.deadline, self._inner.delete(key))
+            await await_request(self._clock, self._policy.deadline, self._attempt_delete(key))
         except MailboxError as error:
             return error
         return None

@@ -18,6 +18,7 @@ from gradientmail_core.mailbox.prices import OWN_STORE, find_prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
+from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader
 from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.session.event_counts import SessionStatistics
@@ -59,10 +60,13 @@ def make_host(
     store = follow_conversion(protect_mailbox(mailbox, secret, clock, emit, encrypt=encrypt, outer=outer))
     prices = find_prices(mailbox.url)
     policy = RetryPolicy(connect_timeout=CONNECT_SECONDS, postpones_deletes=True)
+    access = find_access((outer or mailbox).url)
+    guard = RunGuard(store, clock, timeouts)
     return Host(
         node=node,
         incarnation=secrets.token_hex(8),
-        mailbox=RetryingMailbox(store, clock, entropy, emit, policy, find_access((outer or mailbox).url)),
+        mailbox=RetryingMailbox(store, clock, entropy, emit, policy, access, before_write=guard.check),
+        guard=guard,
         signer=store if isinstance(store, ProtectedMailbox) else None,
         clock=clock,
         random=entropy,

@@ -36,6 +36,7 @@ from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.evaluating_script import Script, ScriptProcess
@@ -177,10 +178,19 @@ class SimulatedProcess:
             await asyncio.gather(self.task, return_exceptions=True)
 
     def _make_host(self) -> Host:
+        guard = RunGuard(self.mailbox, self.clock, self.timeouts)
         return Host(
             node=self.name,
             incarnation=self.incarnation,
-            mailbox=RetryingMailbox(self.mailbox, self.clock, random.Random(self.seed + 1), self._emit, self.policy),
+            mailbox=RetryingMailbox(
+                self.mailbox,
+                self.clock,
+                random.Random(self.seed + 1),
+                self._emit,
+                self.policy,
+                before_write=guard.check,
+            ),
+            guard=guard,
             clock=self.clock,
             random=random.Random(self.seed),
             timeouts=self.timeouts,

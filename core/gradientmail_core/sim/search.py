@@ -11,11 +11,13 @@ from typing import Literal, TypeAlias
 
 from gradientmail_core.sim import random_gossip_runs, random_jobs
 from gradientmail_core.sim.random_runs import RunResult, run_scenario, trace_scenario
+from gradientmail_core.sim.reused_mailbox import reuse_mailbox
 from gradientmail_core.sim.scenario import Scenario, draw_scenario
 from gradientmail_core.sim.shrinking import shrink
 
 REPORT_SECONDS = 5.0
 REPEAT_EVERY = 16
+REUSE_EVERY = 4  # that fault has few variants
 CHUNK_SIZE = 8
 
 Algorithm: TypeAlias = Literal["diloco", "gossip", "split_work"]
@@ -32,10 +34,12 @@ class Progress:
 
 
 def run_seed(seed: int, algorithm: Algorithm = "diloco") -> RunResult:
-    """Run the scenario of a seed. Some seeds run twice, to check that the result is reproducible."""
+    """Run the scenario of a seed. Some seeds run twice, to check that they repeat, and some also reuse a mailbox."""
     result = _run_once(seed, algorithm)
     if seed % REPEAT_EVERY == REPEAT_EVERY - 1 and _run_once(seed, algorithm) != result:
         return replace(result, violations=(*result.violations, "a second run had another result"))
+    if seed % REUSE_EVERY == 0:
+        return replace(result, violations=(*result.violations, *reuse_mailbox(seed, algorithm)))
     return result
 
 

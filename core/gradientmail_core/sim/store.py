@@ -13,7 +13,7 @@ from typing import Any
 
 from gradientmail_core.clock import Clock, DeadlineExceeded
 from gradientmail_core.errors import MailboxUnavailable
-from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, MailboxThrottled, list_all
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, Mailbox, MailboxThrottled, list_all
 from gradientmail_core.mailbox.memory import MemoryMailbox
 
 MAX_WRITE_DELAY_SECONDS = 15.0
@@ -165,7 +165,7 @@ class SimulatedStore:
 
     def __init__(
         self,
-        inner: MemoryMailbox,
+        inner: Mailbox,
         clock: Clock,
         seed: int,
         network: NetworkConditions | None = None,
