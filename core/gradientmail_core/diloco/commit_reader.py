@@ -118,9 +118,8 @@ async def _load_latest_commit(
     if isinstance(initial, Rejected):
         return _continue_without_base(host, latest, own, initial)
     latest, parameters = await load_commit(host, run, source, latest)
-    skipped_version = None
     if isinstance(parameters, Rejected):
-        older = await _load_older_parameters(source, latest)
+        older = await _load_older_commit(host, run, source, latest)
         if older is None:
             raise RunMismatch(
                 f"The newest commit of fragment {latest.fragment} at {host.mailbox.url} cannot be read: "
@@ -128,10 +127,9 @@ async def _load_latest_commit(
                 "Restore that object, or start a new run in another mailbox.",
             )
         host.emit(CommitSkipped(latest.fragment, latest.round, parameters.reason))
-        parameters, skipped_version = older, latest.version
-    return LoadedCommit(
-        latest.restart_timing(host.clock.now()), parameters, merged=False, skipped_version=skipped_version
-    )
+        latest = latest.restart_timing(host.clock.now())
+        return LoadedCommit(latest, older.parameters, merged=False, skipped_version=latest.version, older=older.latest)
+    return LoadedCommit(latest.restart_timing(host.clock.now()), parameters, merged=False)
 
 
 async def needs_initial_parameters(source: VersionSource, latest: LatestCommit) -> bool:
@@ -203,12 +201,18 @@ async def _limit_by_previous_commit(host: Host, run: Run, latest: LatestCommit) 
     return before.advance(CommittedRound(latest.record, latest.digest), now)
 
 
-async def _load_older_parameters(source: VersionSource, latest: LatestCommit) -> FlatArray | None:
-    """Return the parameters of the newest version before ``latest`` that can be read, or None."""
+async def _load_older_commit(host: Host, run: Run, source: VersionSource, latest: LatestCommit) -> LoadedCommit | None:
+    """Return the newest version before ``latest`` that can be read, or None."""
     for version in range(latest.version - 1, max(latest.version - MAX_EXTRA_CHANGES, -1) - 1, -1):
-        parameters = await load_version(source, version)
+        older = make_initial_commit(run, latest.fragment, host.clock.now())
+        if version:
+            state = await read_round(host.mailbox, run.id, version * run.fragment_count + latest.fragment)
+            if not isinstance(state, CommittedRound):
+                continue
+            older = older.advance(state, host.clock.now())
+        parameters = await load_parameters(source, version, older.sections)
         if not isinstance(parameters, Rejected):
-            return parameters
+            return LoadedCommit(older, parameters, merged=False)
     return None
 
 

@@ -60,6 +60,7 @@ class LoadedCommit:
     True if the parameters are those that this node's snapshot was taken from, perhaps rounded. ``change`` is what the
     engine has prepared for the training thread. While that was away, so many commits have ``passed`` without reaching
     the model, with so many ``passed_tokens``. ``suspect`` is this node, if the commit counts a refusal against it.
+    If a node that joins has to skip a version, its ``parameters`` are those of the ``older`` commit.
     """
 
     latest: LatestCommit
@@ -74,6 +75,7 @@ class LoadedCommit:
     suspect: Suspect | None = None
     passed: int = 0
     passed_tokens: int = 0
+    older: LatestCommit | None = None
 
     @property
     def fragment(self) -> int:

@@ -29,7 +29,7 @@ from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import GossipRejoined, GossipRoundFinished, RunJoined, SessionEnded, logger
-from gradientmail_core.gossip.context import GossipContext, GossipRun
+from gradientmail_core.gossip.context import GossipContext, GossipRun, MeanValues
 from gradientmail_core.gossip.garbage_collection import collect_garbage
 from gradientmail_core.gossip.learner import (
     GossipLearner,
@@ -324,30 +324,33 @@ class GossipNode(NodeBase[GossipLearner]):
 
 
 async def load_newest_model(host: Host, run: GossipRun) -> tuple[list[FlatArray], int]:
-    """Return the newest mean of each fragment over all nodes, and the run's step. Writes nothing."""
+    """Return the newest mean of each fragment over all nodes, and the step of the oldest. Writes nothing."""
     run_view = RunView(host)
-    newest = await _find_newest_round(GossipContext(host, run, run_view, Heartbeats(run_view, lambda: 0)))
-    return list(newest.parameters), newest.round * run.settings.sync_every
+    context = GossipContext(host, run, run_view, Heartbeats(run_view, lambda: 0))
+    listing = await list_gossip(run_view)
+    means = await transfer_each(run.layouts, lambda layout: _load_newest_mean(context, layout, listing))
+    oldest = min(mean.round for mean in means)
+    return [mean.values for mean in means], max(oldest, 0) * run.settings.sync_every
 
 
 async def _find_newest_round(context: GossipContext) -> Rejoin:
     """Return the newest round with a roster, and the newest readable mean of each fragment."""
     listing = await list_gossip(context.run_view)
-    parameters = await transfer_each(context.run.layouts, lambda layout: _load_newest_mean(context, layout, listing))
-    return Rejoin(await find_newest_roster(context, listing.rosters) or 0, tuple(parameters))
+    means = await transfer_each(context.run.layouts, lambda layout: _load_newest_mean(context, layout, listing))
+    return Rejoin(await find_newest_roster(context, listing.rosters) or 0, tuple(mean.values for mean in means))
 
 
-async def _load_newest_mean(context: GossipContext, layout: FragmentLayout, listing: GossipListing) -> FlatArray:
+async def _load_newest_mean(context: GossipContext, layout: FragmentLayout, listing: GossipListing) -> MeanValues:
     for round in listing.means(layout.fragment):
         record = await read_mean(context, MeanKey(round, layout.fragment, full=True))
         mean = await load_mean(context, record) if isinstance(record, MeanRecord) else None
         if mean is not None and not isinstance(mean, Rejected):
             context.means.add(mean)
-            return mean.values
+            return mean
     return await _load_initial_parameters(context, layout)
 
 
-async def _load_initial_parameters(context: GossipContext, layout: FragmentLayout) -> FlatArray:
+async def _load_initial_parameters(context: GossipContext, layout: FragmentLayout) -> MeanValues:
     host, section = context.host, context.run.manifest.parameters[layout.fragment]
     read = partial(get_section, host.mailbox, host.clock, section, layout)
     parameters = await read_until_lost(host, read, PAYLOAD_RETRY_SECONDS, jitter=True)
@@ -358,4 +361,4 @@ async def _load_initial_parameters(context: GossipContext, layout: FragmentLayou
         )
     mean = make_initial_mean(context.run, layout.fragment, parameters)
     context.means.add(mean)
-    return mean.values
+    return mean

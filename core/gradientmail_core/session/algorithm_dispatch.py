@@ -55,7 +55,8 @@ def create_node(
 async def download_parameters(host: Host, found: FoundRun) -> tuple[Sequence[FlatArray], int, int | None]:
     """Return the newest merged parameters of each fragment, the run's step, and the last one of its job, if any.
 
-    In a shared job, the step counts those of all nodes that the parameters contain. Writes nothing.
+    In a shared job, the step counts those of all nodes that the parameters contain. If the store has lost a
+    commit, both the parameters and the step are those of an older one.
     """
     settings = found.manifest.algorithm
     if settings.get("name") == GOSSIP:
@@ -67,7 +68,8 @@ async def download_parameters(host: Host, found: FoundRun) -> tuple[Sequence[Fla
         sync_every=sync_every if isinstance(sync_every, int) and sync_every > 0 else 10**6, fragments=len(found.layouts)
     )
     commits = await load_latest_commits(host, Run(found.manifest, found.digest, found.layouts, diloco), {})
-    latest = [commit.latest for commit in commits]
+    latest = [commit.older or commit.latest for commit in commits]
     step = await find_tape_step(host, found.manifest.run, latest) or max(commit.newest_step for commit in latest)
+    step = min([step, *(commit.older.newest_step for commit in commits if commit.older is not None)])
     job = await count_job_steps(host, found.manifest, (commit.record for commit in latest))
     return [commit.parameters for commit in commits], *(job or (step, None))
