@@ -1,13 +1,15 @@
-"""``gradientmail export URL DIR --hf CONFIG_DIR``: writes a run's merged model for ``from_pretrained``.
+"""``gradientmail export URL DIR --hf [CONFIG_DIR]``: writes a run's merged model for ``from_pretrained``.
 
 ``CONFIG_DIR`` is a directory like those that ``save_pretrained`` writes. Its ``config.json`` describes the model.
 Tokenizer and other small files are copied. Parameters that the run doesn't train are taken from the weights in
 ``CONFIG_DIR``; without weights there, the run must have all parameters. If ``CONFIG_DIR`` has an
-``adapter_config.json``, the run trains adapters, and PEFT can load the result.
+``adapter_config.json``, the run trains adapters, and PEFT can load the result. Without ``CONFIG_DIR``, the files
+that the run holds take its place.
 """
 
 import json
 import shutil
+import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, cast
@@ -31,12 +33,15 @@ _CONFIG_ADVICE: Final = "Pass a directory that the model was saved to, such as a
 _OWN_FILES: Final = ("gradientmail.json", "trainer_state.json")
 
 
-def export(model: CommittedModel, folder: Path, config: Path) -> None:
-    """Write ``model`` to ``folder`` in the form that the directory ``config`` describes.
+def export(model: CommittedModel, folder: Path, config: Path | None = None) -> None:
+    """Write ``model`` to ``folder`` in the form that the directory ``config`` describes, or else its own files.
 
     Raises :class:`ConfigurationError` if a directory can't be read or written, and :class:`SchemaMismatch` if the run
     trains a different model.
     """
+    if config is None:
+        _export_with_own_files(model, folder)
+        return
     if not config.is_dir():
         raise ConfigurationError(f"There is no directory {config}.", "Pass one that contains a config.json.")
     tensors = {name: torch.from_numpy(values) for name, values in model.tensors.items()}
@@ -53,6 +58,52 @@ def export(model: CommittedModel, folder: Path, config: Path) -> None:
         raise ConfigurationError(
             f"The export with {config} to {folder} failed: {error}", "Check the files in the first directory."
         ) from error
+
+
+def _export_with_own_files(model: CommittedModel, folder: Path) -> None:
+    assert model.files is not None, "they are downloaded with the model"
+    prefix = model.files.prefix
+    tensors = {
+        name.removeprefix(prefix): torch.from_numpy(values)
+        for name, values in model.tensors.items()
+        if name.startswith(prefix)
+    }
+    try:
+        with tempfile.TemporaryDirectory() as temporary:
+            config = Path(temporary)
+            for name, content in model.files.files.items():
+                (config / name).write_text(json.dumps(content, indent=2), encoding="utf-8")
+            folder.mkdir(parents=True, exist_ok=True)
+            if _ADAPTER_CONFIG in model.files.files:
+                _write_adapters(tensors, folder, config)
+            else:
+                _check_model_is_whole(tensors, config)
+                _build_model(tensors, config).save_pretrained(folder)
+            for name in model.files.files.keys() - {"config.json"}:
+                shutil.copyfile(config / name, folder / name)
+    except Exception as error:  # the files come from the store, and transformers raises all kinds of errors
+        cause = error.cause if isinstance(error, GradientMailError) else f"{error!r}."
+        raise ConfigurationError(
+            f"The export to {folder} with the run's own configuration failed: {cause}",
+            "Pass --hf FOLDER, with a folder that your script's model was saved to, trained or not.",
+        ) from error
+
+
+def _check_model_is_whole(tensors: Mapping[str, Tensor], config: Path) -> None:
+    """Check, without memory for weights, that a class of transformers has exactly the run's tensors."""
+    settings = transformers.AutoConfig.from_pretrained(str(config), trust_remote_code=False)
+    name = settings.architectures[0]
+    kind = getattr(transformers, name, None)
+    if not (isinstance(kind, type) and issubclass(kind, transformers.PreTrainedModel)):
+        raise SchemaMismatch(f"{name[:80]!r} is no model of transformers, and a run keeps no code.")
+    with torch.device("meta"):
+        model = kind(settings)
+    state = model.state_dict(keep_vars=True)
+    trained = {id(state[name]) for name in tensors if name in state}
+    missing = [name for name, value in state.items() if id(value) not in trained and value.is_floating_point()]
+    if missing:
+        raise SchemaMismatch(f"The run lacks the tensors that it doesn't train, such as {missing[0]}.")
+    _check_parameters(model, tensors, False, settings)
 
 
 def _write_adapters(tensors: Mapping[str, Tensor], folder: Path, config: Path) -> None:
@@ -73,7 +124,7 @@ def _check_names_suffice(tensors: Mapping[str, Tensor], config: Path) -> None:
     has_head_tokens = any("head." in name and _TOKENS in name for name in tensors)
     if has_head_tokens or settings.get("ensure_weight_tying"):
         raise ConfigurationError(
-            f"The adapters may train tied weights, whose names only an {_ADAPTER_WEIGHTS} in {config} can tell.",
+            f"The adapters may train tied weights, whose names only a saved {_ADAPTER_WEIGHTS} can tell.",
             _CONFIG_ADVICE,
         )
 

@@ -124,7 +124,11 @@ def describe_trainer(trainer: Trainer) -> plugin.Description:
     training |= {"steps": trainer.state.max_steps, "held_out": describe_held_out(trainer.eval_dataset)}
     if template := getattr(processor, "chat_template", None):
         training["chat_template"] = f"digest {plugin.fingerprint(template):.16}"
-    return plugin.Description(model={"tokenizer": tokenizer} if tokenizer else {}, training=training)
+    if processor is None:
+        processor = getattr(trainer.data_collator, "tokenizer", None)
+    return plugin.Description(
+        model={"tokenizer": tokenizer} if tokenizer else {}, training=training, tokenizer=processor
+    )
 
 
 def describe_recipe(trainer: Trainer) -> plugin.Recipe | None:

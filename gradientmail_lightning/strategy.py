@@ -712,14 +712,19 @@ class LightningAccess(TorchAccess):
 
 def _describe_trainer(trainer: "Trainer") -> plugin.Description:
     """Return the data module's tokenizer, the schedule, and the held-out data if it is loaded by now."""
-    tokenizer = plugin.describe_tokenizer(getattr(trainer, "datamodule", None))
+    data = getattr(trainer, "datamodule", None)
+    tokenizer = plugin.describe_tokenizer(data)
     training = {
         "max_steps": trainer.max_steps,
         "max_epochs": trainer.max_epochs,
         "schedulers": [type(config.scheduler).__name__ for config in trainer.lr_scheduler_configs],
         "held_out": describe_held_out(trainer.val_dataloaders),
     }
-    return plugin.Description(model={"tokenizer": tokenizer} if tokenizer else {}, training=training)
+    return plugin.Description(
+        model={"tokenizer": tokenizer} if tokenizer else {},
+        training=training,
+        tokenizer=getattr(data, "tokenizer", None),
+    )
 
 
 class SingleProcessMixin(GradientMailMixin):

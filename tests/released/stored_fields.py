@@ -8,6 +8,7 @@ import json
 import re
 import sys
 import tempfile
+import zlib
 from dataclasses import replace
 from pathlib import Path
 from typing import get_args
@@ -23,6 +24,11 @@ from gradientmail_core.job.script_weights import ScriptWeights, WeightsRecord
 from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records, training_records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.logged_numbers import LOGS, LoggedNumbers
+from gradientmail_core.protocol.model_files import (
+    FILE_NAMES,
+    ModelFiles,
+    model_files_key,
+)
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import canonical_json
@@ -265,8 +271,15 @@ def write_format_9():
 
 
 def write_format_10():
-    yield from ("fence.fence_10", f"assignment has format {records.JOB_FORMAT}")
+    yield from ("fence.fence_10", "assignment has format 10")
     yield from (line for line in (*write_format_5(), *write_format_6()) if line.endswith(SINCE_FORMAT_10))
+    yield from _list_content(keys.MANIFEST, replace(records.parse_manifest(_write_job_manifest()), format=10).encode())
+
+
+def write_format_11():
+    yield from ("fence.fence_11", f"assignment has format {records.JOB_FORMAT}", f"key {model_files_key('RUN')}")
+    files = ModelFiles({name: {} for name in FILE_NAMES})
+    yield from list_fields("model", json.loads(zlib.decompress(files.encode())))
     yield from _list_content(keys.MANIFEST, _write_job_manifest())
 
 
@@ -287,6 +300,7 @@ WRITERS = {
     8: write_format_8,
     9: write_format_9,
     10: write_format_10,
+    11: write_format_11,
 }
 SINCE_FORMAT_10 = "measures.overlap", "measures.redundant", "rate.momentum"
 

@@ -2,9 +2,10 @@
 
 import os
 import sys
-from typing import TYPE_CHECKING, Final, TypeGuard, cast
+from typing import TYPE_CHECKING, Any, Final, TypeGuard, cast
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.protocol.model_files import ModelFiles
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.model import Model
 
@@ -83,3 +84,13 @@ def _is_mlx(model: object) -> TypeGuard["MlxModule"]:
     import mlx.nn
 
     return isinstance(model, mlx.nn.Module)
+
+
+def find_model_files(model: Model) -> ModelFiles | None:
+    """Return what ``gradientmail export --hf`` needs, if ``model`` holds one of transformers or PEFT."""
+    own = getattr(model, "mirrored", model)
+    if not hasattr(own, "trainer_description"):  # only TorchModel has it
+        return None
+    from gradientmail_core.adapters.description.torch_model_files import collect_model_files
+
+    return collect_model_files(cast(Any, own))

@@ -22,10 +22,11 @@ from safetensors.numpy import save
 from gradientmail_core.cli.console import console
 from gradientmail_core.cli.shared_options import Index, Url, dtype_among, parse_file
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.protocol.model_files import VOCABULARY, ModelFiles
 from gradientmail_core.session.download_without_joining import CommittedModel, download_model
 from gradientmail_core.tensors.codec_float import BF16
 
-WriteFolder: TypeAlias = Callable[[CommittedModel, Path, Path], None]
+WriteFolder: TypeAlias = Callable[[CommittedModel, Path, Path | None], None]
 
 ENTRY_POINT_GROUP: Final = "gradientmail.exports"
 DTYPES: Final[dict[str, DTypeLike]] = {"F32": np.float32, "F16": np.float16, "BF16": np.uint16}
@@ -37,7 +38,7 @@ def export_model(
     target: str,
     /,
     *,
-    hf: Annotated[Path | None, Parameter(metavar="CONFIG_DIR")] = None,
+    hf: Annotated[list[Path] | None, Parameter(metavar="[CONFIG_DIR]", consume_multiple=(0, 1))] = None,
     dtype: Annotated[Literal["F32", "F16", "BF16"], dtype_among(*DTYPES)] = "F32",
     step: Index | None = None,
     best: bool = False,
@@ -50,7 +51,8 @@ def export_model(
 
     Args:
         target: The file to write, or the folder with `--hf`.
-        hf: Write a folder for `from_pretrained`. CONFIG_DIR contains the model's `config.json`, such as a checkpoint.
+        hf: Write a folder for `from_pretrained`, with the configuration in the run. Or name a CONFIG_DIR that contains
+            the model's `config.json`, such as a checkpoint.
         dtype: Precision of the file, without `--hf`.
         step: Write the kept model of this step instead of the newest one. `gradientmail status` lists them.
         best: Write the model with the best evaluation.
@@ -63,8 +65,10 @@ def export_model(
         write_safetensors(model, path, DTYPES[dtype])
     else:
         write_folder = find_folder_writer("hf")
-        model = download_model(url, step=step, best=best)
-        write_folder(model, path, hf)
+        model = download_model(url, step=step, best=best, with_files=not hf)
+        write_folder(model, path, hf[-1] if hf else None)
+        if model.files is not None:
+            _report_missing_files(model.files)
         if dtype != "F32":
             console.print("--dtype has no effect with --hf.")
     values = sum(tensor.size for tensor in model.tensors.values())
@@ -75,6 +79,13 @@ def export_model(
     )
     if step is not None:
         console.print("An evaluation of this step may have scored another merge. --best gives scored weights.")
+
+
+def _report_missing_files(stored: ModelFiles) -> None:
+    if VOCABULARY not in stored.files:
+        console.print("The run has no tokenizer. If the model needs one, load it as your script does.")
+    elif stored.had_chat_template:
+        console.print("A run keeps no code, so the tokenizer lacks its chat template. Copy chat_template.jinja to it.")
 
 
 def write_safetensors(model: CommittedModel, path: Path, dtype: DTypeLike = np.float32) -> None:

@@ -25,8 +25,10 @@ from gradientmail_core.protocol.description_record import description_key
 from gradientmail_core.protocol.fragment_plan import encode_plan, encode_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import KnownNodes, is_alive, observe_heartbeats
 from gradientmail_core.protocol.keys import MANIFEST, creation_key
+from gradientmail_core.protocol.model_files import model_files_key
 from gradientmail_core.protocol.records import (
     DESCRIBED_FORMAT,
+    FILES_FORMAT,
     JOB_FORMAT,
     LEAN_FORMAT,
     MAX_MANIFEST_BYTES,
@@ -73,6 +75,7 @@ async def create_run(
     if existing is not None:
         return existing
     sections, base = await store_initial_parameters(host, settings, layouts, parameters, described)
+    files = model.files if model is not None else None
     manifest = Manifest(
         run=run_id,
         node=host.node,
@@ -86,13 +89,15 @@ async def create_run(
         parameters=sections,
         list_before_get=capabilities.needs_listing,
         attribute=schema.attribute,
-        format=_choose_format(host, settings),
+        format=max(_choose_format(host, settings), FILES_FORMAT if files else 0),
         base=base,
         splits_work=host.splits_work,
     )
     body = manifest.encode()
     if model is not None:
         await host.mailbox.put(description_key(run_id), model.description.encode())
+    if files is not None:
+        await host.mailbox.put(model_files_key(run_id), await host.clock.compute(files.encode))
     outcome = await create_once(adapt_mailbox(host, capabilities), host.clock, MANIFEST, body, MAX_MANIFEST_BYTES)
 
     async def read_back() -> FoundRun | Rejected:
@@ -111,6 +116,8 @@ async def create_run(
         return replace(found, is_own=True)
     if model is not None:
         await host.mailbox.delete(description_key(run_id))
+    if files is not None:
+        await host.mailbox.delete(model_files_key(run_id))
     await delete_unused_base(host, manifest, found.manifest)
     return found
 

@@ -20,6 +20,7 @@ from gradientmail_core.protocol.description_record import (
     parse_description,
 )
 from gradientmail_core.protocol.fragment_plan import manifest_schema
+from gradientmail_core.protocol.model_files import ModelFiles
 from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.tensors.batchnorm_buffers import keeps_statistics_local
 from gradientmail_core.tensors.schema import Schema, schema_difference
@@ -49,6 +50,8 @@ class JoiningModel:
     description: Description
     is_resumed: bool = False
     joins_anyway: bool = False
+    files: ModelFiles | None = None
+    """What the node stores for exports if it creates the run."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ It is written once, just before the manifest. Runs of earlier versions have none
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Final, Literal, TypeAlias
 
 DESCRIPTIONS: Final = "descriptions/"
@@ -39,10 +39,14 @@ class Description:
     model: Settings = field(default_factory=dict)
     training: Settings = field(default_factory=dict)
     node: str = ""
+    tokenizer: object = field(default=None, compare=False)
+    """The trainer's tokenizer or processor. It is stored with the model's files, not here."""
 
     def encode(self) -> bytes:
         """Return the stored form."""
-        return json.dumps(asdict(self), separators=(",", ":"), sort_keys=True).encode()
+        fields = asdict(replace(self, tokenizer=None))
+        del fields["tokenizer"]
+        return json.dumps(fields, separators=(",", ":"), sort_keys=True).encode()
 
 
 def description_key(run: str) -> str:

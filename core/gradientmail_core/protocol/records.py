@@ -44,7 +44,9 @@ LEAN_FORMAT = 4
 background. Its other records have the fields of format 1."""
 MEASURES_FORMAT = 5
 """The format of a commit that also has measures."""
-JOB_FORMAT = 10
+FILES_FORMAT = 11
+"""The format in the manifest of any run that has its model's files."""
+JOB_FORMAT = 11
 """The format of a shared job's manifest and assignments. :mod:`gradientmail_core.job.upgrade` converts older jobs."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20

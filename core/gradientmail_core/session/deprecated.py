@@ -171,7 +171,17 @@ def rename_flags(command: str, arguments: Sequence[str]) -> list[str]:
         if not is_dropping and not isinstance(new, Gone):
             renamed.append(f"{new}{equals}{value}")
         is_dropping = isinstance(new, Gone) and not equals
-    return renamed
+    return _move_config_folder(renamed) if command == "gradientmail export" else renamed
+
+
+def _move_config_folder(arguments: list[str]) -> list[str]:
+    """Put ``--hf FOLDER`` last. Its value is optional, so the parser would take a URL after it for a second one."""
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    for index, argument in enumerate(arguments[: end - 1]):
+        if argument.partition("=")[0] == "--hf" and not arguments[index + 1].startswith("-"):
+            stop = index + (2 if argument == "--hf" else 1)
+            return arguments[:index] + arguments[stop:end] + arguments[index:stop] + arguments[end:]
+    return arguments
 
 
 def rename_variables(environment: Mapping[str, str]) -> dict[str, str]:

@@ -21,8 +21,10 @@ from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
+from gradientmail_core.protocol.model_files import MAX_MODEL_FILES_BYTES, ModelFiles, model_files_key, parse_model_files
 from gradientmail_core.protocol.node_names import name_node
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.algorithm_dispatch import download_parameters
@@ -51,6 +53,7 @@ class CommittedModel:
     tensors: Mapping[str, NDArray[np.float32]]
     attribute: str | None = None
     job_steps: int | None = None
+    files: ModelFiles | None = None
 
 
 def load_latest(
@@ -67,7 +70,7 @@ def load_latest(
     ``model`` may be a PyTorch or MLX module. ``secret`` is that of the run, by default ``GRADIENTMAIL_SECRET``. Raises
     :class:`RunMismatch` if there is no run at ``mailbox``, and :class:`SchemaMismatch` if the run has another model.
     """
-    with _open_model(mailbox, secret, step, best) as (found, download):
+    with _open_model(mailbox, secret, step, best) as (found, download, _):
         schema = manifest_schema(found.manifest).inside_model()
         adapted = adapt_model(model, buffers=_find_buffer_mode(schema))
         differences = schema_difference(adapted.schema.inside_model(), schema)
@@ -97,12 +100,14 @@ def download_model(
     *,
     step: int | None = None,
     best: bool = False,
+    with_files: bool = False,
 ) -> CommittedModel:
     """Return the parameters that :func:`load_latest` loads. This needs neither a model nor a training framework.
 
-    Raises :class:`RunMismatch` if there is no run at ``mailbox``.
+    Raises :class:`RunMismatch` if there is no run at ``mailbox``, or if it lacks what ``with_files`` asks for.
     """
-    with _open_model(mailbox, secret, step, best) as (found, download):
+    with _open_model(mailbox, secret, step, best) as (found, download, read_files):
+        files = read_files() if with_files else None
         parameters, step, job_steps = download()
     schema = manifest_schema(found.manifest)
     tensors = {tensor.name: np.empty(tensor.shape, np.float32) for tensor in schema.tensors}
@@ -112,7 +117,7 @@ def download_model(
             tensor = tensors[piece.name]
             (tensor if piece.rows is None else tensor[slice(*piece.rows)])[...] = values
     inside = {name: values for name, values in tensors.items() if not name.startswith(OUTSIDE_MODEL)}
-    return CommittedModel(found.manifest.run, step, inside, schema.attribute, job_steps)
+    return CommittedModel(found.manifest.run, step, inside, schema.attribute, job_steps, files)
 
 
 def download_remote_checkpoint(
@@ -139,19 +144,42 @@ def _log_for_reader(event: Event) -> None:
 @contextmanager
 def _open_model(
     mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None, step: int | None, best: bool
-) -> Iterator[tuple[FoundRun, Callable[[], tuple[Sequence[FlatArray], int, int | None]]]]:
-    """Provide the stage that has the chosen model, and a function like :func:`download_parameters` for that."""
+) -> Iterator[tuple[FoundRun, Callable[[], tuple[Sequence[FlatArray], int, int | None]], Callable[[], ModelFiles]]]:
+    """Provide the chosen model's stage, a function like :func:`download_parameters`, and one for its files."""
     check_choice(step, best)
     store = resolve_mailbox(mailbox, must_exist=True)
     if step is not None or best:
         with open_all_stages(store, secret) as (loop, stages):
             model = loop.run(find_stored_model(stages, step))
-            yield model.found, lambda: loop.run(model.download())
+            yield (
+                model.found,
+                lambda: loop.run(model.download()),
+                lambda: loop.run(_read_files(model.host, model.found)),
+            )
         return
     with open_read_only(store, "reader", (_log_for_reader,), secret) as (loop, host):
         host, found = loop.run(_find_run(loop.run(open_newest_stage(host, store, secret))))
         final = loop.run(find_final_model(host, found))
-        yield found, lambda: loop.run(download_parameters(host, found) if final is None else final.download())
+        yield (
+            found,
+            lambda: loop.run(download_parameters(host, found) if final is None else final.download()),
+            lambda: loop.run(_read_files(host, found)),
+        )
+
+
+async def _read_files(host: Host, found: FoundRun) -> ModelFiles:
+    body = await bounded_get(host.mailbox, model_files_key(found.manifest.run), MAX_MODEL_FILES_BYTES)
+    advice = "Pass --hf FOLDER, with a folder that the model was saved to, such as a checkpoint."
+    if body is None:
+        raise RunMismatch(
+            f"The run at {host.mailbox.url} has no configuration for --hf: it began before version 0.9.0, its model "
+            "isn't one of transformers or PEFT, or you have only an invitation.",
+            advice,
+        )
+    files = parse_model_files(body)
+    if files is None:
+        raise RunMismatch(f"The model's configuration at {host.mailbox.url} is damaged.", advice)
+    return files
 
 
 @contextmanager

@@ -25,6 +25,7 @@ from gradientmail_core.protocol.description_record import MAX_DESCRIPTION_BYTES,
 from gradientmail_core.protocol.job_records import Assignment, assignment_key
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.keys import MANIFEST
+from gradientmail_core.protocol.model_files import MAX_MODEL_FILES_BYTES, model_files_key
 from gradientmail_core.protocol.order_records import MAX_ORDER_BYTES, ORDERS
 from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.records import JOB_FORMAT, MAX_MANIFEST_BYTES, Section
@@ -151,6 +152,7 @@ class ForkWriter:
         if await self._has_manifest():
             raise _describe_taken(host.mailbox.url)
         await self._copy(description_key(old.run), description_key(run), MAX_DESCRIPTION_BYTES)
+        await self._copy(model_files_key(old.run), model_files_key(run), MAX_MODEL_FILES_BYTES)
         orders = await list_all(model.host.mailbox, ORDERS)
         await transfer_each(orders, lambda entry: self._copy(entry.key, entry.key, MAX_ORDER_BYTES))
         async for key, body in convert_orders(model.host, model.found.manifest, old.job):

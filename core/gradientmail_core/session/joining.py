@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
 from gradientmail_core import large_arrays
+from gradientmail_core.adapters.framework_choice import find_model_files
 from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.same_model import JOIN_ANYWAY, JoiningModel
@@ -89,6 +90,8 @@ def _enter_run(parts: Parts, waiting: Waiting, *, is_resumed: bool) -> None:
     parameters = [_read_parameters(model, layout) for layout in layouts]
     frozen = model.frozen_fingerprint
     own = describe_joining(model, host.node, is_resumed=is_resumed)
+    if found is None:
+        own = replace(own, files=find_model_files(model))
     waiting.run(engine.join(found, schema, frozen, layouts, parameters, own))
 
 

@@ -62,19 +62,19 @@ async def upgrade(host, delay=0):
 async def describe(host):
     """All objects but the fences, of which each attempt writes one."""
     objects = await read_all(host.mailbox)
-    others = {key: body for key, body in objects.items() if b'"fence"' not in body}
+    others = {key: body for key, body in objects.items() if b'"fence' not in body}
     assert others != objects
     return others
 
 
-@pytest.mark.parametrize("commit", ["a8ce6dc", "387cbfd", "8ec43ce", "be0e48f"])
+@pytest.mark.parametrize("commit", ["a8ce6dc", "387cbfd", "8ec43ce", "be0e48f", "c0d830a7"])
 async def test_next_node_completes_an_upgrade_that_crashed(open_job, commit):
     whole = await open_job(Store(), commit)
     old = await find_run(whole)
     assignment = (await find_newer_assignment(whole.mailbox, old.manifest.run, 0))[1]
     await upgrade(whole)
     new = await find_run(whole)
-    assert (new.manifest.format, new.digest) == (10, old.digest)
+    assert (new.manifest.format, new.digest) == (11, old.digest)
     for writes in itertools.count():
         host = await open_job(store := Store(), commit)
         store.writes_left = writes
@@ -105,7 +105,7 @@ async def test_member_follows_an_upgrade_but_cannot_make_it(open_job, clock):
         await upgrade(guest)
     assert await read_all(store) == before
     await upgrade(host)
-    assert (await find_run(guest)).manifest.format == 10
+    assert (await find_run(guest)).manifest.format == 11
 
 
 @pytest.mark.parametrize(
@@ -120,7 +120,7 @@ async def test_only_a_silent_old_node_allows_the_upgrade(open_job, clock, sign):
     await host.mailbox.put(sign or HeartbeatKey("joining", 0, "j", 0, "2" * 16).path, b"{}")
     if sign is None:
         await upgrading
-        assert (await find_run(host)).manifest.format == 10
+        assert (await find_run(host)).manifest.format == 11
     else:
         with pytest.raises(RunMismatch, match="still runs on old"):
             await upgrading
