@@ -22,6 +22,7 @@ from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, virtua
 from tests.core.engine import parts
 from tests.core.gossip import parts as gossip_parts
 from tests.core.mailbox.servers import MEMORY, AzureServer, S3Server, azurite, azurite_program, moto, seaweedfs
+from tests.hosts.lab import SSHD, Lab, open_lab
 from tests.sweeps import mark_other_cases
 
 ROOM_BYTES = 8 << 30  # the folders of all tests need a small part of this
@@ -159,6 +160,16 @@ def azure_server() -> Iterator[AzureServer]:
         pytest.skip("Azurite is not installed: install Node.js with npm and run make again, or set AZURITE_BLOB")
     with azurite() as server:
         yield server
+
+
+@pytest.fixture
+def lab(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
+    """Hosts that ``ssh`` reaches."""
+    if SSHD is None:
+        pytest.skip("OpenSSH's server is not installed: on Debian, install openssh-server")
+    with open_lab(tmp_path_factory.mktemp("lab")) as opened:
+        monkeypatch.setenv("PATH", opened.path)
+        yield opened
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,7 @@ import torch
 
 from gradientmail_core import DiLoCo, Session
 from gradientmail_core.adapters.file_claims import claim_file
-from gradientmail_core.mailbox import directory
+from gradientmail_core.mailbox import directory_files
 from gradientmail_core.session import load_latest
 from gradientmail_core.session.stopping import sigterm
 
@@ -42,7 +42,7 @@ def open_files_are_fixed(monkeypatch):
     if sys.platform == "linux":
         for name in ("replace", "rename", "unlink"):
             monkeypatch.setattr(os, name, refusing(getattr(os, name)))
-        monkeypatch.setattr(directory, "sys", type("sys", (), {"platform": "win32"}))
+        monkeypatch.setattr(directory_files, "sys", type("sys", (), {"platform": "win32"}))
 
 
 def test_node_trains_through_a_directory(tmp_path, open_files_are_fixed):

@@ -19,13 +19,15 @@ Temporary faults raise :class:`MailboxUnavailable`, refusals :class:`MailboxDeni
 """
 
 import enum
-import re
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Literal, Protocol, TypeAlias, cast, runtime_checkable
 
-from gradientmail_core.errors import ConfigurationError, MailboxDenied, MailboxUnavailable, PayloadTooLarge
+from gradientmail_core.errors import MailboxDenied, MailboxUnavailable
+from gradientmail_core.mailbox.request_checks import check_key as check_key
+from gradientmail_core.mailbox.request_checks import check_prefix as check_prefix
+from gradientmail_core.mailbox.request_checks import check_size as check_size
+from gradientmail_core.mailbox.request_checks import is_valid_key as is_valid_key
 
 Body: TypeAlias = bytes | bytearray | memoryview
 
@@ -42,8 +44,6 @@ manifest, so that all nodes use the store in the same way (:mod:`gradientmail_co
 
 LARGE_OBJECT_BYTES = 2**23
 """Only payloads and saved states are as large as this."""
-
-_SEGMENT = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}\Z")
 
 
 class CreateOutcome(enum.Enum):
@@ -180,30 +180,3 @@ async def list_all(mailbox: Mailbox, prefix: str, *, after: str = "") -> Sequenc
     if isinstance(mailbox, SupportsFullListing):
         return await mailbox.list_all(prefix, after=after)
     return [entry async for entry in mailbox.list(prefix, after=after)]
-
-
-def check_key(key: str) -> str:
-    """Return ``key``. Raises :class:`ConfigurationError` if it isn't valid on every store."""
-    if not is_valid_key(key):
-        raise ConfigurationError(
-            f"The key {key[:80]!r} has characters that not all stores accept.",
-            "Use letters, digits, '.', '_' and '-' in prefixes and node names.",
-        )
-    return key
-
-
-def check_prefix(prefix: str) -> str:
-    """Return ``prefix``. Raises :class:`ConfigurationError` if no valid key can start with it."""
-    return prefix if not prefix or is_valid_key(prefix + "0") else check_key(prefix)
-
-
-@lru_cache(maxsize=4096)
-def is_valid_key(key: str) -> bool:
-    """Whether ``key`` is valid on every store. Objects with other names aren't the run's."""
-    return len(key) <= 512 and all(map(_SEGMENT.match, key.split("/")))
-
-
-def check_size(key: str, size: int, limit: int | None) -> None:
-    """Raise :class:`PayloadTooLarge` if an object of ``size`` bytes exceeds the reader's ``limit``."""
-    if limit is not None and size > limit:
-        raise PayloadTooLarge(f"{key} has {size} bytes, more than the expected {limit}.")

@@ -1,79 +1,21 @@
-"""A mailbox in a directory, on a local or shared file system.
-
-An object is written to a hidden temporary file, which then gets its name. Of all processes and machines, at most one
-can create a hard link with a name that doesn't exist. File systems without hard links need Linux's ``renameat2`` with
-``RENAME_NOREPLACE``.
-
-Flushing a file to disk takes longer than everything else that a merge does with a small model. So on a local file
-system, ``put`` returns as soon as others can read the file, and a thread flushes it. The same thread deletes files, one
-after the other. So a power cut can't leave a mailbox in which the old parameters are deleted, and the new ones are not
-on disk yet. ``create`` always flushes first, because others act on what was created. So does ``put`` on a network file
-system, where other machines may not see the data before.
-
-The mailbox never leaves its directory: it checks keys, ignores symbolic links, and reads regular files only.
-"""
+"""A mailbox in a directory of this machine; :mod:`~gradientmail_core.mailbox.directory_files` says how it is stored."""
 
 import asyncio
-import ctypes
-import errno
-import io
 import os
-import re
-import secrets
-import stat
-import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import AsyncIterator, Callable
 from typing import TypeVar
 
 from gradientmail_core import large_arrays
-from gradientmail_core.errors import (
-    ConfigurationError,
-    DirectoryNotFound,
-    MailboxDenied,
-    MailboxError,
-    MailboxUnavailable,
-    MailboxUnsupported,
-)
-from gradientmail_core.mailbox.base import (
-    Body,
-    CreateOutcome,
-    Entry,
-    MailboxGone,
-    as_bytes,
-    check_key,
-    check_prefix,
-    check_size,
-    is_valid_key,
-)
+from gradientmail_core.mailbox.base import Body, CreateOutcome, Entry, MailboxGone, as_bytes
 from gradientmail_core.mailbox.daemon_threads import DaemonThreadPool
+from gradientmail_core.mailbox.directory_files import DirectoryFiles
 from gradientmail_core.mailbox.store_info import StoreInfo, UnfinishedWrites
 
 T = TypeVar("T")
 
 CLOSE_SECONDS = 5.0
 _THREADS = 4
-_TEMPORARY_NAME = re.compile(r"\.[0-9a-f]{16}\.tmp\Z")
-_MAX_ATTEMPTS = 100  # to write into a folder that other processes keep deleting as empty
-_OPEN_FILE_PAUSES = (0.002, 0.01, 0.05, 0.25)  # Windows refuses to change a file while another process reads it
-_FILE_IN_USE = (32, 33)  # errors of Windows
-_WRITE_CHUNK = 1 << 30  # read(2) and write(2) transfer at most 2 GiB
-_DENIED_ERRNOS = frozenset(
-    {errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENAMETOOLONG}
-)
-_NO_HARD_LINK_ERRNOS = frozenset(
-    {errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, errno.EMLINK, errno.EINVAL}
-)
-_LOCAL_FILE_SYSTEMS = frozenset({"btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "tmpfs", "xfs", "zfs"})
-_WINDOWS_DEVICES = frozenset(
-    {"con", "prn", "aux", "nul", *(f"{port}{n}" for port in ("com", "lpt") for n in range(10))}
-)
-_READ_FLAGS = os.O_RDONLY | getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0) | getattr(os, "O_CLOEXEC", 0)
-_READ_FLAGS |= getattr(os, "O_BINARY", 0)
-_FOLDER_FLAGS = os.O_RDONLY | getattr(os, "O_DIRECTORY", 0) | getattr(os, "O_CLOEXEC", 0)
-_WRITE_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_EXCL | getattr(os, "O_CLOEXEC", 0) | getattr(os, "O_BINARY", 0)
 
 
 class DirectoryMailbox:
@@ -84,45 +26,40 @@ class DirectoryMailbox:
     """
 
     def __init__(self, path: str | os.PathLike[str], *, must_exist: bool = False) -> None:
-        self._root = _open_root(Path(path).expanduser().absolute(), must_exist)
         self._threads = DaemonThreadPool(_THREADS, "gradientmail-directory")
         self._flusher = DaemonThreadPool(1, "gradientmail-flush")
-        self._is_local = is_on_local_file_system(self._root)
+        self._files = DirectoryFiles(path, must_exist, self._flusher)
         self._closed = False
 
     def __repr__(self) -> str:
-        return f"DirectoryMailbox({str(self._root)!r})"
+        return f"DirectoryMailbox({str(self._files.root)!r})"
 
     @property
     def url(self) -> str:
         """``file:///path``."""
-        return self._root.as_uri()
+        return self._files.root.as_uri()
 
     async def get(self, key: str, *, limit: int | None = None) -> bytes | None:
         """See :meth:`Mailbox.get`."""
-        path = self._resolve_path(key)
-        return await self._run(lambda: self._read(path, limit))
+        return await self._run(lambda: self._read(key, limit))
 
     async def put(self, key: str, body: Body) -> None:
         """See :meth:`Mailbox.put`."""
-        path = self._resolve_path(key)
-        await self._run(lambda: self._write_file(path, body, _replace, flush_first=not self._is_local))
+        await self._run(lambda: self._files.put(key, body))
 
     async def create(self, key: str, body: Body) -> CreateOutcome:
         """See :meth:`Mailbox.create`. Raises :class:`MailboxUnsupported` if the file system has no exclusive create."""
-        path = self._resolve_path(key)
-        return await self._run(lambda: self._create(path, body))
+        is_created = await self._run(lambda: self._files.create(key, body))
+        return CreateOutcome.CREATED if is_created else CreateOutcome.TAKEN
 
     async def list(self, prefix: str, *, after: str = "") -> AsyncIterator[Entry]:
         """See :meth:`Mailbox.list`. Reads only folders that can contain such keys."""
-        directory, _, start = check_prefix(prefix).rpartition("/")
-        for entry in await self._run(lambda: self._list_entries(directory, start, after)):
-            yield entry
+        for entry in await self._run(lambda: self._files.list(prefix, after)):
+            yield Entry(*entry)
 
     async def delete(self, key: str) -> None:
         """See :meth:`Mailbox.delete`. Also deletes folders that are empty afterwards."""
-        path = self._resolve_path(key)
-        await self._run(lambda: self._remove(path), self._flusher)
+        await self._run(lambda: self._files.delete(key), self._flusher)
 
     async def close(self) -> None:
         """Wait until everything is written to disk, at most :data:`CLOSE_SECONDS`, and release the threads."""
@@ -135,315 +72,20 @@ class DirectoryMailbox:
 
     async def find_unfinished_writes(self, older_than: float, *, remove: bool) -> UnfinishedWrites:
         """See :class:`SupportsUnfinishedWrites`: the temporary files of crashed processes."""
-        return await self._run(lambda: self._find_unfinished_writes(older_than, remove))
+        return UnfinishedWrites(*await self._run(lambda: self._files.find_unfinished_writes(older_than, remove)))
 
     async def read_store_info(self) -> StoreInfo:
         """See :class:`SupportsStoreInfo`: a file server's clock may differ from this machine's."""
-        offset = await self._run(lambda: self._read_file_system_time() - time.time())
+        offset = await self._run(lambda: self._files.read_time() - time.time())
         return StoreInfo(offset, versioned=False, expiration_rules=(), object_lock=False, uploads_expire=True)
 
     async def _run(self, work: Callable[[], T], threads: DaemonThreadPool | None = None) -> T:
         if self._closed:
             raise MailboxGone(f"The mailbox {self.url} is closed.")
-        return await asyncio.get_running_loop().run_in_executor(threads or self._threads, self._translate_errors, work)
-
-    def _translate_errors(self, work: Callable[[], T]) -> T:
-        try:
-            return work()
-        except OSError as error:
-            raise _to_mailbox_error(error, self._root) from error
-
-    def _resolve_path(self, key: str) -> Path:
-        for segment in check_key(key).split("/"):
-            if segment.endswith(".") or segment.split(".")[0].lower() in _WINDOWS_DEVICES:
-                raise ConfigurationError(f"{segment!r} isn't a valid file name on Windows.", "Choose another name.")
-        return self._root / key
-
-    def _read(self, path: Path, limit: int | None) -> bytes | None:
-        file = self._open_file(path)
-        if file is None and not self._is_local:
-            self._forget_misses(path.parent)
-            file = self._open_file(path)
-        if file is None:
-            return None
-        try:
-            info = os.fstat(file)
-            if not stat.S_ISREG(info.st_mode):
-                return None
-            check_size(str(path), info.st_size, limit)
-            buffer = large_arrays.empty_bytes(info.st_size).data
-            with open(file, "rb", buffering=0, closefd=False) as source:
-                return as_bytes(buffer[: _read_into(source, buffer)])
-        finally:
-            os.close(file)
-
-    def _open_file(self, path: Path) -> int | None:
-        if self._has_symlink(path.parent):
-            return None
-        try:
-            return _retry_while_open(lambda: os.open(path, _READ_FLAGS))
-        except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENXIO):
-                raise
-        os.stat(self._root)  # raises if the whole mailbox is missing, such as an absent mount
-        return None
-
-    def _forget_misses(self, directory: Path) -> None:
-        """Open the folders from the root down to ``directory``.
-
-        NFS remembers for up to a minute that a name was missing. Opening its folder makes it ask the server again.
-        """
-        folders = directory.relative_to(self._root).parts
-        with suppress(OSError):
-            for depth in range(len(folders) + 1):
-                os.close(os.open(self._root.joinpath(*folders[:depth]), _FOLDER_FLAGS))
-
-    def _has_symlink(self, directory: Path) -> bool:
-        """Whether ``directory`` or a folder between it and the root is a symbolic link."""
-        folders = directory.relative_to(self._root).parts
-        return any(self._root.joinpath(*folders[: n + 1]).is_symlink() for n in range(len(folders)))
-
-    def _create(self, path: Path, body: Body) -> CreateOutcome:
-        if not os.path.lexists(path) and self._write_file(path, body, _link_exclusively, flush_first=True):
-            return CreateOutcome.CREATED
-        with suppress(FileNotFoundError):  # deleted in the meantime
-            if not stat.S_ISREG(os.lstat(path).st_mode):
-                raise OSError(errno.EISDIR, "not a regular file", str(path))
-        return CreateOutcome.TAKEN
-
-    def _write_file(self, path: Path, body: Body, publish: Callable[[Path, Path], bool], *, flush_first: bool) -> bool:
-        """Write ``body`` to a temporary file, and give it its name with ``publish``. Another thread flushes the rest.
-
-        The file is closed before, because Windows can't rename or delete an open file.
-        """
-        flush_first = flush_first or sys.platform == "win32"  # opening it again would block its next writer there
-        temporary, file = self._create_temporary(path)
-        try:
-            try:
-                _write_all(file, body)
-                if flush_first:
-                    os.fsync(file)
-            finally:
-                os.close(file)
-            return publish(temporary, path)
-        finally:
-            with suppress(OSError):
-                os.unlink(temporary)
-            self._flusher.submit(_flush_all, [path.parent] if flush_first else [path, path.parent])
-
-    def _create_temporary(self, path: Path) -> tuple[Path, int]:
-        """Create a temporary file beside ``path``. Tries again if another process deletes the empty folder."""
-        temporary = path.with_name(f".{secrets.token_hex(8)}.tmp")
-        for _ in range(_MAX_ATTEMPTS):
-            if self._has_symlink(path.parent):
-                raise OSError(errno.ELOOP, "a symbolic link", str(path.parent))
-            with suppress(FileNotFoundError):
-                return temporary, os.open(temporary, _WRITE_FLAGS, 0o666)
-            self._make_directory(path.parent)
-            if path.parent == self._root:
-                raise _make_unwritable_error(self._root)
-        raise OSError(errno.EAGAIN, "other processes keep deleting the folder", str(path.parent))
-
-    def _make_directory(self, directory: Path) -> None:
-        """Create missing folders below the root, but not the root itself, which may be an absent mount."""
-        os.stat(self._root)
-        folders = directory.relative_to(self._root).parts
-        for depth in range(len(folders)):
-            try:
-                os.mkdir(self._root.joinpath(*folders[: depth + 1]))
-                _flush_all([self._root.joinpath(*folders[:depth])])
-            except FileExistsError:
-                if not self._is_local:
-                    self._forget_misses(self._root.joinpath(*folders[:depth]))
-            except FileNotFoundError as error:
-                if depth == 0:
-                    raise _make_unwritable_error(self._root) from error
-
-    def _list_entries(self, directory: str, start: str, after: str) -> tuple[Entry, ...]:
-        os.stat(self._root)
-        if not self._is_local:
-            self._forget_misses((self._root / directory).parent if directory else self._root)
-        if self._has_symlink(self._root / directory):
-            return ()
-        return tuple(sorted(self._walk(directory, start, after), key=lambda entry: entry.key))
-
-    def _walk(self, directory: str, start: str, after: str) -> Iterator[Entry]:
-        for item in _scan_directory(self._root / directory):
-            key = f"{directory}/{item.name}" if directory else item.name
-            if not item.name.startswith(start) or not is_valid_key(key):
-                continue
-            with suppress(FileNotFoundError):
-                if item.is_dir(follow_symlinks=False):
-                    if key + "/" > after or after.startswith(key + "/"):
-                        yield from self._walk(key, "", after)
-                elif item.is_file(follow_symlinks=False) and key > after:
-                    info = item.stat(follow_symlinks=False)
-                    yield Entry(key, info.st_size, info.st_mtime)
-
-    def _remove(self, path: Path) -> None:
-        if self._has_symlink(path.parent):
-            return
-        try:
-            _retry_while_open(lambda: os.unlink(path))
-        except (FileNotFoundError, NotADirectoryError):
-            os.stat(self._root)
-        with suppress(OSError):
-            for directory in path.parents[: len(path.relative_to(self._root).parts) - 1]:
-                os.rmdir(directory)
-
-    def _find_unfinished_writes(self, older_than: float, remove: bool) -> UnfinishedWrites:
-        begun_before, sizes = self._read_file_system_time() - older_than, list[int]()
-        for path in self._root.rglob(".*.tmp"):
-            with suppress(FileNotFoundError):  # its writer has just finished
-                info = path.lstat()
-                if _TEMPORARY_NAME.match(path.name) and info.st_mtime < begun_before:
-                    if remove:
-                        path.unlink()
-                    sizes.append(info.st_size)
-        return UnfinishedWrites(len(sizes), sum(sizes))
-
-    def _read_file_system_time(self) -> float:
-        """The file system's clock, read from a new file, in seconds since 1970."""
-        probe, file = self._create_temporary(self._root / "probe")
-        with open(file, "wb"):
-            now = os.fstat(file).st_mtime
-        os.unlink(probe)
-        return now
-
-
-def _open_root(root: Path, must_exist: bool) -> Path:
-    try:
-        if must_exist and not root.exists():
-            raise DirectoryNotFound(
-                f"There is no directory {root}.",
-                "The first node creates it. If one has started, check the path, and that its file system is mounted.",
-            )
-        root.mkdir(parents=True, exist_ok=True)
-    except (FileExistsError, NotADirectoryError) as error:
-        raise ConfigurationError(f"{root} is not a directory.", "Use the path of a directory.") from error
-    except OSError as error:
-        raise _to_mailbox_error(error, root) from error
-    if not os.access(root, os.R_OK | os.X_OK | (0 if must_exist else os.W_OK)):
-        raise _to_mailbox_error(PermissionError(errno.EACCES, "no permission"), root)
-    return root
-
-
-def is_on_local_file_system(path: Path) -> bool:
-    """Return True if the file system at ``path`` is known to be on a disk of this machine or in its memory."""
-    try:
-        mounts = Path("/proc/self/mountinfo").read_text(errors="replace").splitlines()
-    except OSError:  # not Linux
-        return False
-    types: dict[str, str] = {}
-    for mount in mounts:  # the last one that is mounted on a folder counts
-        described, _, source = mount.partition(" - ")
-        types[re.sub(r"\\(\d{3})", lambda code: chr(int(code[1], 8)), described.split()[4])] = source.split()[0]
-    folders = (path.resolve(), *path.resolve().parents)
-    return next((types[str(folder)] for folder in folders if str(folder) in types), "") in _LOCAL_FILE_SYSTEMS
-
-
-def _make_unwritable_error(root: Path) -> MailboxDenied:
-    """The error for a directory such as /proc, which exists but can't store files."""
-    return MailboxDenied(f"No file can be created in {root}.", "Use a directory on another file system.")
-
-
-def _scan_directory(directory: Path) -> list[os.DirEntry[str]]:
-    try:
-        with os.scandir(directory) as entries:
-            return list(entries)
-    except (FileNotFoundError, NotADirectoryError):
-        return []
-
-
-def _write_all(file: int, body: Body) -> None:
-    rest = memoryview(body).cast("B")
-    while rest:
-        rest = rest[os.write(file, rest[:_WRITE_CHUNK]) :]
-
-
-def _read_into(source: io.RawIOBase, buffer: memoryview) -> int:
-    """Fill ``buffer``, and return how many bytes the file had."""
-    position = 0
-    while position < len(buffer) and (count := source.readinto(buffer[position : position + _WRITE_CHUNK])):
-        position += count
-    return position
-
-
-def _retry_while_open(call: Callable[[], T]) -> T:
-    """Return ``call()``. On Windows, repeat it for a moment while another process has the file open."""
-    for pause in _OPEN_FILE_PAUSES if sys.platform == "win32" else ():
-        with suppress(PermissionError):
-            return call()
-        time.sleep(pause)
-    return call()
-
-
-def _replace(temporary: Path, path: Path) -> bool:
-    _retry_while_open(lambda: os.replace(temporary, path))
-    return True
-
-
-def _link_exclusively(temporary: Path, path: Path) -> bool:
-    """Link ``temporary`` to ``path`` if that name is free; returns whether it was."""
-    try:
-        os.link(temporary, path)
-    except OSError as error:
-        if os.stat(temporary).st_nlink == 2:
-            return True  # the link was created, and a file server's response was lost
-        if error.errno in _NO_HARD_LINK_ERRNOS:
-            return _rename_exclusively(temporary, path)
-        if error.errno != errno.EEXIST:
-            raise
-        return False
-    return True
-
-
-def _rename_exclusively(temporary: Path, path: Path) -> bool:
-    """:func:`_link_exclusively` by ``renameat2(RENAME_NOREPLACE)``, for file systems without hard links."""
-    code = errno.ENOSYS
-    if sys.platform == "linux":
-        libc = ctypes.CDLL(None, use_errno=True)
-        current_directory, no_replace = -100, 1
-        if (
-            libc.renameat2(current_directory, os.fsencode(temporary), current_directory, os.fsencode(path), no_replace)
-            == 0
-        ):
-            return True
-        code = ctypes.get_errno()
-    if code == errno.EEXIST:
-        return False
-    if code not in _NO_HARD_LINK_ERRNOS:
-        raise OSError(code, os.strerror(code), str(path))
-    raise MailboxUnsupported(
-        f"The file system of {path.parent} supports neither hard links nor exclusive renames.",
-        "Use a directory on another file system, or an object store.",
-    )
-
-
-def _flush_all(paths: Sequence[Path]) -> None:
-    """Flush files and folders to disk. Errors are ignored, because others may have read the object."""
-    for path in paths:
-        with suppress(OSError):  # it may be gone, and Windows can't open a folder
-            file = os.open(path, _READ_FLAGS & ~getattr(os, "O_NOFOLLOW", 0))
-            try:
-                os.fsync(file)
-            finally:
-                os.close(file)
-
-
-def _to_mailbox_error(error: OSError, root: Path) -> MailboxError:
-    """The mailbox error for an error of the file system."""
-    reason = f"{os.strerror(error.errno) if error.errno else error} ({error.filename or root})"
-    if error.errno in _DENIED_ERRNOS and getattr(error, "winerror", None) not in _FILE_IN_USE:
-        return MailboxDenied(
-            f"The directory {root} refuses access: {reason}.", "Check owner, permissions and mount options."
+        return await asyncio.get_running_loop().run_in_executor(
+            threads or self._threads, self._files.translate_errors, work
         )
-    if not root.is_dir():
-        return MailboxUnavailable(  # for example while a network file system is mounted again
-            f"The directory {root} is missing: {reason}.", "Check that its file system is mounted."
-        )
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return MailboxUnavailable(
-            f"The directory {root} is full: {reason}.", "Free some space; the run continues then."
-        )
-    return MailboxUnavailable(f"The directory {root} can't be used right now: {reason}.")
+
+    def _read(self, key: str, limit: int | None) -> bytes | None:
+        buffer = self._files.get(key, limit, lambda size: large_arrays.empty_bytes(size).data)
+        return None if buffer is None else as_bytes(buffer)

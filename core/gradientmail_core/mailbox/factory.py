@@ -1,12 +1,15 @@
 """Makes the mailbox object for a URL; :mod:`gradientmail_core.mailbox.urls` says what URLs mean."""
 
 import os
+import re
 import threading
 
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.mailbox.directory import DirectoryMailbox
+from gradientmail_core.mailbox.linked import LinkedMailbox
 from gradientmail_core.mailbox.memory import MemoryMailbox
+from gradientmail_core.mailbox.routes import RelayRoute, SshRoute
 from gradientmail_core.mailbox.urls import clean_address, find_scheme, parse_file_url, warn_of_bucket_name
 
 _memory_mailboxes: dict[str, MemoryMailbox] = {}
@@ -29,6 +32,10 @@ def open_mailbox(url: str | os.PathLike[str], *, must_exist: bool = False) -> Ma
             return DirectoryMailbox(parse_file_url(text), must_exist=must_exist)
         case "memory":
             return _open_memory_mailbox(text)
+        case "ssh" if not re.search("[?&]host=", text):  # with that setting, it is a URL of fsspec
+            return LinkedMailbox(SshRoute(text, must_exist=must_exist))
+        case "relay":
+            return LinkedMailbox(RelayRoute(text))
         case _:
             from gradientmail_core.mailbox.objectstore import open_object_store
 

@@ -3,6 +3,7 @@
 ====================================  ==============================================================
 ``memory://name``                     in this process only; equal names share their objects
 ``file:///path`` or a plain path      a directory, local or on a shared file system
+``ssh://user@host:port/path``         a directory of another machine; ``/~/path`` is in its home
 ``s3://bucket/prefix``                Amazon S3 and S3-compatible stores
 ``r2://account/bucket/prefix``        Cloudflare R2
 ``minio://host:port/bucket/prefix``   MinIO (``?tls=false`` for plain HTTP)
@@ -37,7 +38,7 @@ from gradientmail_core.user_text import QUOTES, clean_text, read_variable
 logger = logging.getLogger("gradientmail")
 
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://")
-_MISTYPED_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:|(?:s3|r2|gs|az|hf)//")
+_MISTYPED_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]+:|(?:s3|r2|gs|az|hf|ssh)//")
 # A dollar sign within a name, as in "a$b", is more likely a part of the name than a variable.
 _VARIABLE = re.compile(r"\$\{.*?\}|\$\(.*?\)|\{\{.*?\}\}|\$[A-Z_]\w+|(?<![^/])\$[A-Za-z_]\w*|%[A-Z]*[G-Z_][A-Z_]*%")
 _FREE_PREFIX = re.compile(r"(?:gs|gcs|az|abfss?)://[^/]*/([^?]*)")
@@ -94,8 +95,9 @@ def clean_address(mailbox: str | os.PathLike[str]) -> str:
     scheme = find_scheme(address)
     if scheme is None:
         _check_path(address)
-    if not re.search("://[^/]*@", address):  # such a URL is refused later, by a message that quotes nothing
-        _check_variables(unquote(address[len("file://") :]) if scheme == "file" else address)
+    if scheme == "ssh" or not re.search("://[^/]*@", address):  # a password is refused later, without quoting it
+        shown = re.sub("://[^/]*@", "://", address)
+        _check_variables(unquote(address[len("file://") :]) if scheme == "file" else shown)
     return address
 
 
@@ -123,6 +125,8 @@ def _check_path(path: str) -> None:
         raise ConfigurationError(
             f"The mailbox {path!r} is neither a path nor a URL.", "Use a directory or a URL such as s3://bucket/run."
         )
+    if re.match(r"[\w.-]+@[\w.-]+:", path) and not os.path.isdir(path):
+        raise ConfigurationError(f"{path!r} is neither a path nor a URL.", "Write ssh://user@host/path.")
     if _MISTYPED_SCHEME.match(path):
         raise ConfigurationError(
             f"{path!r} is neither a path nor a URL.", "Write '://' after the scheme, as in s3://bucket/run."

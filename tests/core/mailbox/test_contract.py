@@ -46,6 +46,11 @@ def directory_without_hard_links(request: pytest.FixtureRequest) -> Open:
     return directory(request)
 
 
+def over_ssh(request: pytest.FixtureRequest) -> Open:
+    request.getfixturevalue("lab").add("store")
+    return lambda: open_mailbox("ssh://store/~/mailbox")
+
+
 def memory(request: pytest.FixtureRequest) -> Open:
     mailbox = MemoryMailbox()
     return lambda: mailbox
@@ -82,6 +87,7 @@ MAILBOXES: dict[str, Callable[[pytest.FixtureRequest], Open]] = {
     "memory": memory,
     "directory": directory,
     "directory-without-hard-links": directory_without_hard_links,
+    "ssh": over_ssh,
     "nested": wrapped(lambda inner: NestedMailbox(inner, "folder")),
     "metered": wrapped(MeteredMailbox),
     "signed": wrapped(lambda mailbox: ProtectedMailbox(mailbox, SECRET, SystemClock())),

@@ -24,7 +24,7 @@ from gradientmail_core.errors import (
     PayloadTooLarge,
 )
 from gradientmail_core.mailbox import CreateOutcome, DirectoryMailbox, Entry, Mailbox
-from gradientmail_core.mailbox.directory import is_on_local_file_system
+from gradientmail_core.mailbox.directory_files import is_on_local_file_system
 
 
 @pytest.fixture
@@ -253,7 +253,7 @@ async def test_failed_write_error(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("gradientmail_core.mailbox.directory.is_on_local_file_system", lambda path: False)
+    monkeypatch.setattr("gradientmail_core.mailbox.directory_files.is_on_local_file_system", lambda path: False)
     mailbox = DirectoryMailbox(tmp_path)
     await mailbox.put("a", b"before")
     with monkeypatch.context() as patched:

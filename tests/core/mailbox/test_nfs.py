@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail_core.mailbox import CreateOutcome, DirectoryMailbox, directory
+from gradientmail_core.mailbox import CreateOutcome, DirectoryMailbox, directory_files
 from tests.core.mailbox import contract
 from tests.scenarios.test_object_stores import STEPS, check_nothing_was_lost, train
 
@@ -60,8 +60,8 @@ class RememberingSystem:
 @pytest.fixture
 def mount(tmp_path, monkeypatch):
     """Returns the mailbox of one more machine."""
-    monkeypatch.setattr(directory, "os", RememberingSystem())
-    monkeypatch.setattr(directory, "is_on_local_file_system", lambda path: False)
+    monkeypatch.setattr(directory_files, "os", RememberingSystem())
+    monkeypatch.setattr(directory_files, "is_on_local_file_system", lambda path: False)
     (tmp_path / "server").mkdir()
 
     def mount():

@@ -25,7 +25,9 @@ _AMBIGUOUS_NAME: Final = re.compile(r"(?i)[a-z][ _.-](key|token)$")
 _ACCESS_WORD: Final = re.compile(r"(?i)api|access|account|auth|crypt|hf|hub|license|private|sas|secret|session|wandb")
 _ASSIGNMENT: Final = re.compile(r"""((?:\b[A-Za-z]+ (?=\w+: ))?[\w.-]+)["']?(?:=|: *)|(--[\w.-]+) +""")
 _VALUE: Final = re.compile(r""""[^"]*"|'[^']*'|(Bearer )?[^\s&]+""")
-_KNOWN_FORMS: Final = re.compile(r"\b(hf_[A-Za-z0-9]{20,}|sk-[\w-]{20,}|gh[pos]_\w{20,})|(?<=://)[^/\s]+(?=@)")
+_KNOWN_FORMS: Final = re.compile(
+    r"\b(hf_[A-Za-z0-9]{20,}|sk-[\w-]{20,}|gh[pos]_\w{20,})|(?<=://)(?:(?<!ssh://)|(?=[^/\s@]*:))[^/\s]+(?=@)"
+)
 
 
 def describe_next_machine(words: Sequence[str], environment: Mapping[str, str]) -> str:

@@ -1,0 +1,58 @@
+"""Answers the requests of a :class:`LinkedMailbox` from a directory. Portable; see :mod:`gradientmail_core.ssh`."""
+
+from __future__ import annotations
+
+import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+
+from gradientmail_core.errors import MailboxUnavailable
+from gradientmail_core.mailbox.directory_files import DirectoryFiles
+from gradientmail_core.ssh.link import Link, Message, allocate_bytes, refuse
+from gradientmail_core.ssh.streams import open_pipe
+
+
+class DirectoryServer:
+    """Offers the objects below ``path``, and nothing else of this machine. The first request opens the directory."""
+
+    def __init__(self, path: str, must_exist: bool, was_open: bool = False) -> None:
+        self._was_open = was_open
+        self._path = path
+        self._must_exist = must_exist
+        self._flusher = ThreadPoolExecutor(1, "gradientmail-flush")
+        self._files: DirectoryFiles | None = None
+
+    def answer(self, call: Message) -> Message:
+        """Return the reply, or raise what a :class:`DirectoryMailbox` would."""
+        if self._was_open and self._files is None and not os.path.isdir(os.path.expanduser(self._path)):
+            # After a reboot, its disk may not be mounted yet. A new directory in its place would split the run.
+            raise MailboxUnavailable(f"The directory {self._path} is missing.", "Check that its disk is mounted.")
+        files = self._files or DirectoryFiles(self._path, self._must_exist, self._flusher)
+        self._files = files
+        return files.translate_errors(lambda: self._carry_out(files, call))
+
+    def _carry_out(self, files: DirectoryFiles, call: Message) -> Message:
+        head = call.head
+        if head["do"] == "get":
+            body = files.get(head["key"], head["limit"], allocate_bytes)
+            return Message({"is_found": body is not None}, body or b"")
+        if head["do"] == "put":
+            files.put(head["key"], call.body)
+            return Message({})
+        if head["do"] == "create":
+            return Message({"is_created": files.create(head["key"], call.body)})
+        if head["do"] == "list":
+            return Message({}, json.dumps(files.list(head["prefix"], head["after"])).encode())
+        if head["do"] == "delete":
+            self._flusher.submit(files.delete, head["key"]).result()
+            return Message({})
+        if head["do"] == "find_unfinished_writes":
+            return Message({"found": files.find_unfinished_writes(head["older_than"], head["remove"])})
+        if head["do"] == "read_time":
+            return Message({"time": files.read_time()})
+        return refuse(call)
+
+
+def main(path: str, must_exist: bool, was_open: bool) -> None:
+    """Serve the directory on the standard streams, until the connection ends."""
+    Link(open_pipe(0, "r"), open_pipe(1, "w"), DirectoryServer(path, must_exist, was_open).answer).ended.wait()

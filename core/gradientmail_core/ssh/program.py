@@ -1,0 +1,70 @@
+"""Packs portable modules into one program, and makes the command that runs it from a stream."""
+
+import json
+import re
+import shlex
+import zlib
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from gradientmail_core.ssh.failures import NO_PYTHON
+
+PACKAGE: Final = Path(__file__).parents[1]
+READY: Final = b"GRADIENTMAIL-READY"
+"""Everything before this is the output of a login script."""
+
+_IMPORT: Final = re.compile(r"^from (gradientmail_core[\w.]*) import (\w*)", re.MULTILINE)
+# The user's shell may be fish or csh, so the command is one line without a backslash or an exclamation mark.
+_READER: Final = (
+    "import os,sys,zlib;"
+    "sys.hexversion<0x3080000 and sys.exit(127);"
+    "os.write(1,b{ready}.upper());"
+    "exec(zlib.decompress(sys.stdin.buffer.read({size})))"
+)
+_STARTER: Final = (
+    'c=$1; shift; for p; do command -v "$p" >/dev/null && {{ "$p" -E -S -c "$c"; s=$?; [ $s = 127 ] || exit $s; }}; '
+    'done; echo "{missing}" >&2; exit 127'
+)
+_LOADER: Final = """
+sys.path[:] = [entry for entry in sys.path if entry]  # a file in the home must not replace a module
+import json, types
+sources, arguments = json.loads({packed!r})
+for name, source in sources.items():
+    parent = None
+    for depth, part in enumerate(name.split("."), 1):
+        path = ".".join(name.split(".")[:depth])
+        module = sys.modules.setdefault(path, types.ModuleType(path))
+        parent and setattr(parent, part, module)
+        parent = module
+    exec(compile(source, name, "exec"), vars(module))
+os.write(1, {ready!r})
+module.main(**arguments)
+"""
+
+
+@cache
+def collect_sources(module: str) -> dict[str, str]:
+    """Return the source of a portable module, after those that it imports."""
+    source = PACKAGE.joinpath(*module.split(".")[1:]).with_suffix(".py").read_text("utf-8")
+    sources: dict[str, str] = {}
+    for origin, name in _IMPORT.findall(source):
+        is_package = PACKAGE.joinpath(*origin.split(".")[1:]).is_dir()
+        sources |= collect_sources(f"{origin}.{name}" if is_package else origin)
+    return sources | {module: source}
+
+
+def pack_program(module: str, arguments: Mapping[str, object]) -> bytes:
+    """Return a program that writes :data:`READY`, and calls the module's ``main`` with the ``arguments``."""
+    return zlib.compress(_LOADER.format(packed=json.dumps([collect_sources(module), arguments]), ready=READY).encode())
+
+
+def make_starter(program: bytes, python: str | None) -> str:
+    """Return a shell command that writes :data:`READY`, and then reads the ``program`` and runs it."""
+    reader = _READER.format(ready=json.dumps(READY.decode().lower()), size=len(program))
+    pythons = ["python3", "python", "python3.13", "python3.12", "python3.11", "/opt/conda/bin/python"]
+    if python:
+        given = python.removeprefix("~/")  # a login begins in the home
+        pythons += [f"{given}/bin/python", given]
+    return shlex.join(["sh", "-c", _STARTER.format(missing=NO_PYTHON), "gradientmail", reader, *pythons])
