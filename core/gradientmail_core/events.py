@@ -651,6 +651,16 @@ class TooManyNodes:
 
 
 @dataclass(frozen=True, slots=True)
+class NodeUnneeded:
+    """With ``split_work``: this ``node`` has been spare for a whole lease timeout, although its speed is known."""
+
+    node: str
+
+    def __str__(self) -> str:
+        return f"the job doesn't need node {self.node}"
+
+
+@dataclass(frozen=True, slots=True)
 class ModelMayBeWorse:
     """With ``split_work``: the ``redundant_share`` of the job's steps is too large. Emitted once, near its end."""
 
@@ -1061,6 +1071,7 @@ Event: TypeAlias = (
     | EvaluationTakenOver
     | EvaluationSkipped
     | TooManyNodes
+    | NodeUnneeded
     | ModelMayBeWorse
     | JobSummary
     | TokensAccounted

@@ -7,7 +7,7 @@ from typing import Final
 from gradientmail_core.algorithms.job_rate import Scaling
 from gradientmail_core.engine.membership import Membership
 from gradientmail_core.engine.run import Host, Run
-from gradientmail_core.events import TooManyNodes
+from gradientmail_core.events import NodeUnneeded, TooManyNodes
 from gradientmail_core.job.capacity import Capacity, count_busy_nodes
 from gradientmail_core.job.claim_sizes import count_nodes
 from gradientmail_core.job.claims import JobClaims
@@ -29,6 +29,7 @@ class JobPace:
         self._nodes = nodes
         self._spare: tuple[str, ...] = ()
         self._most_spare = 0
+        self._unneeded_at: float | None = None
         self._doubt: tuple[float, Mapping[str, HeartbeatKey]] | None = None
 
     @property
@@ -47,6 +48,7 @@ class JobPace:
         self._report_spare(capacity := claims.find_capacity())
         if not claims.may_rest:
             return True
+        self._report_unneeded(capacity)
         if upcoming == 1 and capacity.calls_for_change:
             await claims.change_place()
             if capacity.own.is_resting and not claims.is_resting:
@@ -91,6 +93,18 @@ class JobPace:
             self._host.emit(
                 TooManyNodes(len(nodes), spare, capacity.steps, capacity.delay, not self.claims.may_rest, needed)
             )
+
+    def _report_unneeded(self, capacity: Capacity) -> None:
+        """Say that this node may leave. Unlike the advice, that can't be withdrawn, so it must have held for long."""
+        now = self._host.clock.now()
+        is_known = capacity.measures.delay and self.claims.trained >= capacity.rules.trial_steps
+        if not (self.claims.is_resting and is_known and self._host.node in capacity.find_spare_nodes()):
+            self._unneeded_at = None
+        elif self._unneeded_at is None:
+            self._unneeded_at = now + self._host.timeouts.lease  # by then, a crashed node has lost its place
+        elif now >= self._unneeded_at:
+            self._unneeded_at = math.inf
+            self._host.emit(NodeUnneeded(self._host.node))
 
     def _are_up(self, nodes: set[str]) -> bool:
         """Return whether all have sent a heartbeat since the advice became due. Dead ones hold steps for a while."""

@@ -58,6 +58,7 @@ from gradientmail_core.session.evaluation_weights import hold_merged_model
 from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.job_timer import is_on_processor
 from gradientmail_core.session.joining import join_run
+from gradientmail_core.session.launcher_report import LauncherReport, report
 from gradientmail_core.session.metrics import collect_metrics
 from gradientmail_core.session.pattern_requests import load_unit_number
 from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
@@ -222,6 +223,7 @@ class Session:
             self._finder = RunFinder(mailbox, node, secret, lease_timeout, tell, encrypt=encrypt)
         for sentence in find_overridden_run(os.environ, mailbox, secret):
             logger.warning("%s", sentence)
+            report(warning=sentence)
         self._secret, self._encrypt = resolve_secret(secret, os.environ), encrypt
         self._clock = SystemClock()
         self._host = make_host(
@@ -229,7 +231,12 @@ class Session:
             meter,
             self._clock,
             Timeouts(lease_timeout, progress_timeout),
-            (statistics.add_event, *((Reporter(),) if callbacks is None else callbacks), self._note_merge),
+            (
+                statistics.add_event,
+                *((Reporter(),) if callbacks is None else callbacks),
+                self._note_merge,
+                LauncherReport(split_work),
+            ),
             secret=secret,
             encrypt=encrypt,
             outer=mailbox.outer if isinstance(mailbox, NestedMailbox) else store if self._finder else None,

@@ -3,7 +3,7 @@ import asyncio
 import pytest
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.events import TooManyNodes
+from gradientmail_core.events import NodeUnneeded, TooManyNodes
 from gradientmail_core.job.capacity import count_carried_nodes
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.sim.node import wait_until_done
@@ -40,6 +40,16 @@ async def test_nodes_that_the_job_cannot_carry_rest_and_are_named_early(loop):
         assert f"give back {' and '.join(resting)}" in str(verdict)
     assert max(step.scaling.nodes for _, step in cluster.trained) == pytest.approx(2)
     assert {step.position for step in dict(cluster.trained).values()} == {200}
+
+
+async def test_only_a_node_that_stays_spare_may_leave(loop):
+    cluster = Cluster(loop, 200)
+    nodes = start(cluster, [4.0, 4.0, 4.0, 3.0], latency=4.0)
+    await wait_until_done(nodes.values())
+
+    unneeded = [name for name, node in nodes.items() for _, event in node.events if isinstance(event, NodeUnneeded)]
+    assert unneeded and "d" not in unneeded and len(unneeded) == len({*unneeded})
+    assert max(map(cluster.count, unneeded)) <= 4
 
 
 async def test_all_train_if_speed_is_preferred(loop):

@@ -41,12 +41,17 @@ def find_program(name: str) -> str:
     )
 
 
+def add_hooks(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the ``variables`` with those that lead a Python process to the hooks."""
+    paths = os.pathsep.join(filter(None, [str(STARTUP), variables.get("PYTHONPATH")]))
+    # With other hashes, a script that numbers its labels with list(set(...)) would learn other classes on each machine.
+    return {"PYTHONHASHSEED": "0", **variables, "PYTHONPATH": paths}
+
+
 def become(program: str, words: Sequence[str], variables: Mapping[str, str]) -> int:
     """Replace this process, so that the command gets its signals, terminal and parent. Returns only on Windows."""
     mark = tempfile.mkdtemp(prefix="gradientmail-run-")
-    paths = os.pathsep.join(filter(None, [str(STARTUP), variables.get("PYTHONPATH")]))
-    # With other hashes, a script that numbers its labels with list(set(...)) would learn other classes on each machine.
-    environment = {"PYTHONHASHSEED": "0", **variables, "PYTHONPATH": paths, LAUNCHED: mark}
+    environment = {**add_hooks(variables), LAUNCHED: mark}
     try:
         if os.name == "nt":
             return run_as_child([program, *words[1:]], environment)

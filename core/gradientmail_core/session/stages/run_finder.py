@@ -21,6 +21,7 @@ from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.kept_records import FORK_NODE
 from gradientmail_core.protocol.training_records import REPLACED, Beginning, Identity, TrainingRecord, best_key
 from gradientmail_core.session.environment_variables import LAUNCHED, read_switch
+from gradientmail_core.session.launcher_report import report
 from gradientmail_core.session.stages.command_history import Visit, digest_command, read_visits, rewind, write_visits
 from gradientmail_core.session.stages.earlier_trainings import name_mailbox
 from gradientmail_core.session.stages.same_training import KnownTrainings, compare_rest, compare_settings, select_values
@@ -173,6 +174,7 @@ class RunFinder:
                 )
             if log.find_progress(found.training).is_active:
                 self._tell(f"this machine joins the training that is under way, but differs in: {join_names(names)}.")
+                report(warning=f"Its training differs from the run's in: {join_names(names)}.")
                 if log.find_stages(record.beginning):
                     return record
             return record if log.append(record) else None  # a restart finds it by these settings, too

@@ -1,0 +1,53 @@
+"""What is known of a node from outside: the exit code of its command, and what its sessions have reported."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any
+
+KILLED = 128 + 9
+
+
+@dataclass(frozen=True)
+class NodeState:
+    """``code`` is None until the command has ended, and then as a shell shows it. It crosses a link as JSON."""
+
+    label: str = ""
+    code: int | None = None
+    has_joined: bool = False
+    has_left: bool = False
+    is_job_open: bool = False
+    is_unneeded: bool = False
+    is_released: bool = False
+    """Whether it was stopped because the job doesn't need it."""
+    is_stopped: bool = False
+    steps: int = 0
+    restarts: int = 0
+    warning: str = ""
+
+    @property
+    def is_running(self) -> bool:
+        return self.code is None
+
+    @property
+    def has_result(self) -> bool:
+        """Whether the script has ended normally, with the job's final model."""
+        return self.code == 0 and self.has_joined and not self.is_job_open and not self.is_stopped
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether something has killed it. After an error of its own, or SIGTERM, it leaves the run first."""
+        was_torn_out = bool(self.code) and self.has_joined and not self.has_left
+        return (was_torn_out or self.code == KILLED) and not self.is_stopped
+
+
+def apply_report(state: NodeState, report: dict[str, Any]) -> NodeState:
+    """Return the state after one line of :mod:`gradientmail_core.session.launcher_report`."""
+    return replace(state, **{**report, "steps": state.steps + report.get("steps", 0)})
+
+
+def is_machine_done(states: list[NodeState]) -> bool:
+    """Return whether a machine's nodes have ended, and either the job is finished or it needs none of them."""
+    if not states or any(one.is_running for one in states):
+        return False
+    return any(one.has_result for one in states) or all(one.is_released for one in states)

@@ -1,0 +1,43 @@
+"""Tells a ``gradientmail run`` that watches over this node how far it is.
+
+Each report is a line of JSON in a file, with changed fields of ``cli/hosts/agent/node_state.py``. ``steps`` are added.
+"""
+
+import json
+import os
+from contextlib import suppress
+from typing import Final
+
+from gradientmail_core.events import Event, JobSummary, NodeUnneeded, RunJoined, SessionSummary, SnapshotPublished
+
+REPORT: Final = "_GRADIENTMAIL_REPORT"
+"""Names the file."""
+
+
+def report(**changes: object) -> None:
+    """Add a line, if a launcher reads them. A full disk loses only the line."""
+    if path := os.environ.get(REPORT):
+        with suppress(OSError), open(path, "ab", buffering=0) as file:
+            file.write(json.dumps(changes).encode() + b"\n")
+
+
+class LauncherReport:
+    """A callback for one session, which ``splits_work`` or not."""
+
+    def __init__(self, splits_work: bool) -> None:
+        self._splits_work = splits_work
+        self._steps = 0
+
+    def __call__(self, event: Event) -> None:
+        match event:
+            case RunJoined():
+                report(has_joined=True, has_left=False, is_job_open=self._splits_work, is_unneeded=False)
+            case SnapshotPublished(fragment=0):
+                self._steps += event.steps
+                report(steps=event.steps)
+            case NodeUnneeded():
+                report(is_unneeded=True)
+            case JobSummary():
+                report(is_job_open=event.missing_steps > 0, steps=event.own_steps - self._steps)
+            case SessionSummary():
+                report(has_left=True)

@@ -1,0 +1,30 @@
+"""The programs that run on hosts need only the standard library of Python 3.8."""
+
+import ast
+import sys
+
+import pytest
+
+from gradientmail_core.cli.hosts.agent import node
+from gradientmail_core.cli.hosts.host import AGENT
+from gradientmail_core.mailbox import directory_server
+from gradientmail_core.session.environment_variables import LAUNCHED
+from gradientmail_core.session.launcher_report import REPORT
+from gradientmail_core.ssh.program import collect_sources
+from tests.test_layers import imported_roots
+
+SOURCES = collect_sources(AGENT) | collect_sources(directory_server.__name__)
+NEWER = {"removeprefix", "removesuffix", "is_relative_to", "cache", "strict", "slots", "send_fds", "TypeAlias", "Self"}
+
+
+@pytest.mark.parametrize("module", SOURCES)
+def test_module_is_portable(module):
+    parts = list(ast.walk(ast.parse(SOURCES[module], feature_version=(3, 8))))
+    imported = set().union(*map(imported_roots, parts))
+    assert imported <= {*sys.stdlib_module_names, "gradientmail_core"}
+    assert "__future__" in imported or not any(isinstance(one, ast.Subscript | ast.BitOr) for one in parts)
+    assert not NEWER & {getattr(one, field, None) for one in parts for field in ("attr", "arg", "name")}
+
+
+def test_variables_have_the_names_that_sessions_read():
+    assert (node.LAUNCHED, node.REPORT) == (LAUNCHED, REPORT)
