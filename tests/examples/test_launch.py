@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from gradientmail_core.cli.hosts.settings import parse_hosts
+from gradientmail_core.cli.main import _pack_command, build_app
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.units import parse_seconds
@@ -95,43 +97,12 @@ def write_program(path: Path, text: str) -> None:
 
 
 @pytest.mark.soak
-def test_ssh(tmp_path: Path) -> None:
-    """Replaces ``ssh`` and ``scp`` by programs for which each host is a home directory on this computer."""
-    programs, hosts = tmp_path / "bin", [tmp_path / name for name in ("gpu-1", "gpu-2")]
-    for folder in (programs, *hosts):
-        folder.mkdir()
-    write_program(programs / "ssh", f'export HOME={tmp_path}/$1; cd "$HOME"; shift; exec "$@"')
-    write_program(programs / "scp", f'cp "$2" {tmp_path}/"${{3%:}}"')
-    environment = {**python_first(), "GRADIENTMAIL_MAILBOX": str(tmp_path / "run")}
-    environment["PATH"] = f"{programs}{os.pathsep}{environment['PATH']}"
-
-    def start(*names: str) -> subprocess.CompletedProcess[str]:
-        command = [str(LAUNCH / "ssh.sh"), *names]
-        return subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60)
-
-    (tmp_path / "train.py").write_text("import not_installed")
-    failure = start("gpu-1", "gpu-2")
-    assert failure.returncode == 1 and "No module named 'not_installed'" in failure.stdout
-    assert "gpu-1: train.py ended at once" in failure.stderr
-
-    (tmp_path / "train.py").write_text(SMALL_TRAINING.format(steps=140))
-    environment["GRADIENTMAIL_MIN_NODES"] = "2"
-    assert start("gpu-1", "gpu-2").stdout.count("has started") == 2
-    wait_for(lambda: all("GradientMail: Trained" in (host / "train.log").read_text() for host in hosts))
-    assert all("2 nodes took part" in (host / "train.log").read_text() for host in hosts)
-
-
-def test_ssh_brings_the_certificate_authority(tmp_path: Path) -> None:
-    (tmp_path / "host").mkdir()
-    (tmp_path / "ca.pem").write_text("first line\nsecond line\n")
-    write_program(tmp_path / "ssh", f"export HOME={tmp_path}/host; cd; unset SSL_CERT_FILE; exec bash")
-    write_program(tmp_path / "scp", "")
-    write_program(tmp_path / "sleep", 'while [ ! -e "$HOME/done" ]; do :; done')
-    write_program(tmp_path / "gradientmail", 'cat "$SSL_CERT_FILE"; touch done')
-    environment = {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}", "GRADIENTMAIL_MAILBOX": "gs://bucket/run"}
-    command = [str(LAUNCH / "ssh.sh"), "host"]
-    subprocess.run(command, cwd=tmp_path, env={**environment, "SSL_CERT_FILE": "ca.pem"}, check=False, timeout=60)
-    assert (tmp_path / "host" / "train.log").read_text() == "first line\nsecond line\n"
+def test_ssh_script_names_its_hosts(tmp_path: Path) -> None:
+    write_program(tmp_path / "gradientmail", 'printf "%s\\n" "$@"')
+    environment = {"PATH": f"{tmp_path}{os.pathsep}{os.defpath}", "GRADIENTMAIL_MAILBOX": "s3://bucket/run"}
+    words = subprocess.check_output([LAUNCH / "ssh.sh", "gpu-1", "gpu-2"], env=environment, text=True).splitlines()
+    given = build_app().parse_args(_pack_command(words), exit_on_error=False)[1].kwargs
+    assert parse_hosts(given["on"]) == ["gpu-1", "gpu-2"] and given["no_local"]
 
 
 def test_docker_gets_the_settings(tmp_path: Path) -> None:

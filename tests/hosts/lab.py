@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 ROOT = Path(__file__).parents[2]
 SSHD = shutil.which("sshd", path="/usr/sbin:/usr/bin:/sbin") if sys.platform == "linux" else None
@@ -171,7 +172,7 @@ class Lab:
             write_program(folder / "bin" / name, f'{mark}\nexec {program} -F {folder}/config "$@"')
         self.path = os.pathsep.join([str(folder / "bin"), str(Path(sys.executable).parent), os.environ["PATH"]])
 
-    def add(self, name: str, **options) -> LabHost:
+    def add(self, name: str, **options: Any) -> LabHost:
         self.hosts[name] = LabHost(self.folder / name, **options)
         return self.hosts[name]
 

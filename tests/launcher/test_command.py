@@ -117,6 +117,12 @@ def test_script_that_replaces_pythonpath_is_reached(tmp_path, packages):
         ("./run --min-nodes 99999 -- sh", "too large"),
         ("./run -- sh --hub_token ...", "Fill in"),
         ("./run --node a/b -- sh", "a/b"),
+        ("--on a b -- sh", "--on a,b"),
+        ("--on , -- sh", "names no host"),
+        ("--on=-v -- sh", "isn't the name of a host"),
+        ("--on a --include nothing -- sh", "doesn't exist"),
+        ("--on a --env NOT_SET -- sh", "NOT_SET"),
+        ("./run --no-local -- sh", "Add --on"),
     ],
 )
 def test_mistakes_start_nothing(started, line, text):
@@ -178,6 +184,7 @@ def test_bucket_of_hugging_face_gets_a_warning(started, monkeypatch, capsys):
         ["https://name:hunter2@example.com/data"],
         ["--data=https://example.com/data?a=1&sig=hunter2"],
         ["-t", "hf_" + "hunter2" * 4],
+        ["ssh://name:hunter2@host/run"],
         ["-k", "long-hunter2"],
     ],
 )
@@ -187,6 +194,7 @@ def test_secrets_in_the_command_are_hidden(words):
 
 def test_other_arguments_are_shown():
     words = ["--tokenizer", "gpt2", "--max_tokens=5", "--eos_token", "</s>", "--use_auth_token", "--lr", "1"]
+    words += ["ssh://me@host:22/run"]
     assert hide_secrets(words, {"USE_TOKEN": "1"}) == words
 
 

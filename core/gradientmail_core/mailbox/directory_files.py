@@ -18,6 +18,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import io
+import mmap
 import os
 import re
 import secrets
@@ -81,8 +82,10 @@ class DirectoryFiles:
         except OSError as error:
             raise _to_mailbox_error(error, self.root) from error
 
-    def get(self, key: str, limit: int | None, allocate: Callable[[int], memoryview]) -> memoryview | None:
-        """Return the object in a buffer from ``allocate``; None if it is missing."""
+    def get(
+        self, key: str, limit: int | None, allocate: Callable[[int], memoryview], may_map: bool = False
+    ) -> memoryview | None:
+        """Return the object in a buffer from ``allocate``, or if it ``may_map``, the file itself. None if missing."""
         path = self._resolve_path(key)
         file = self._open_file(path)
         if file is None and not self._is_local:
@@ -95,6 +98,9 @@ class DirectoryFiles:
             if not stat.S_ISREG(info.st_mode):
                 return None
             check_size(str(path), info.st_size, limit)
+            # Another machine could delete a mapped file of a network file system, which would end this process.
+            if may_map and self._is_local and info.st_size > mmap.PAGESIZE:
+                return memoryview(mmap.mmap(file, info.st_size, access=mmap.ACCESS_READ))
             buffer = allocate(info.st_size)
             with open(file, "rb", buffering=0, closefd=False) as source:
                 return buffer[: _read_into(source, buffer)]

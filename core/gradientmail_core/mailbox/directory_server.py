@@ -34,7 +34,7 @@ class DirectoryServer:
     def _carry_out(self, files: DirectoryFiles, call: Message) -> Message:
         head = call.head
         if head["do"] == "get":
-            body = files.get(head["key"], head["limit"], allocate_bytes)
+            body = files.get(head["key"], head["limit"], allocate_bytes, may_map=True)  # sending begins at once
             return Message({"is_found": body is not None}, body or b"")
         if head["do"] == "put":
             files.put(head["key"], call.body)

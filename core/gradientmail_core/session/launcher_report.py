@@ -6,12 +6,9 @@ Each report is a line of JSON in a file, with changed fields of ``cli/hosts/agen
 import json
 import os
 from contextlib import suppress
-from typing import Final
 
 from gradientmail_core.events import Event, JobSummary, NodeUnneeded, RunJoined, SessionSummary, SnapshotPublished
-
-REPORT: Final = "_GRADIENTMAIL_REPORT"
-"""Names the file."""
+from gradientmail_core.sinks.console_messages import REPORT
 
 
 def report(**changes: object) -> None:

@@ -1,6 +1,7 @@
 """Tells the person who started a training what happens in the run, in a few lines."""
 
 import logging
+import os
 import re
 import sys
 import time
@@ -41,6 +42,8 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.sinks.base import Sink
 
+REPORT = "_GRADIENTMAIL_REPORT"
+"""Set if ``gradientmail run`` watches over this node. It names a file; see ``session/launcher_report.py``."""
 REPEAT_SECONDS = 600.0
 MAX_NODES_ANNOUNCED = 5
 LEAST_REPORTED_BYTES = 10**9
@@ -160,6 +163,8 @@ class Reporter(Sink):
             position = f". The run is at step {event.step:,}" if event.step else ""
             return f"{text}, together with {join_names(others)}{position}"
         alone = "No other node is training now" if event.step else "Nobody else has joined yet"
+        if REPORT in os.environ:  # the launcher says how others join
+            return f"{text}. {alone}"
         return f"{text}. {alone}. Start the same script on another machine with the same mailbox"
 
     def _describe_node(self, event: NodeAppeared | NodeGone) -> str | None:

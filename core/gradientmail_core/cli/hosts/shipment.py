@@ -80,7 +80,7 @@ class Shipment:
     def deliver(self, access: Access) -> None:
         """Return when the host's nodes have started."""
         chosen = self._choose_packages()
-        local = [self._supplies.read_local(one) for one in chosen if one.is_local]
+        local = {one.name: self._supplies.read_local(one) for one in chosen if one.is_local}
         requirements = [one.requirement for one in chosen if not one.is_local]
         call = {"do": "install", "version": self._supplies.packages.python, "requirements": requirements}
         installation = self._link.call(Message(call))
@@ -90,7 +90,7 @@ class Shipment:
             doing = self._link.ask("poll", offsets=[]).head["doing"]
             self._lines.show_progress(f"still installing. {doing:.60}")
         installation.result()
-        self._start(access, [path for one in local for path in one.paths])
+        self._start(access, [path for one in local.values() for path in one.paths])
 
     def stop(self) -> None:
         """Give up the transfer."""
@@ -127,19 +127,19 @@ class Shipment:
         if differences:
             self._lines.say(f"warning: its environment has {', '.join(differences)}.")
 
-    def _send_files(self, local: list[LocalPackage]) -> None:
+    def _send_files(self, local: dict[str, LocalPackage]) -> None:
         def show(sent: int, size: int) -> None:
             self._lines.show_progress(f"sent {format_bytes(sent)} of {format_bytes(size)}. --exclude leaves files out.")
 
         listing = self._supplies.project.listing
-        for one in local:
+        for one in local.values():
             listing |= one.listing
         self._transfer = transfer = Transfer(self._link, listing, show)
         own = [file for name, file in transfer.missing.items() if name in self._supplies.project.listing.files]
         size = sum(file.size for file in own)
         parts = [f"{count_of(len(own), 'file')} ({format_bytes(size)})"] if own else []
         if len(own) < len(transfer.missing):
-            parts.append(f"{count_of(len(local), 'local package')} ({format_bytes(transfer.size - size)})")
+            parts.append(f"{join_names(list(local))} ({format_bytes(transfer.size - size)})")
         if parts:
             self._lines.say(f"sending {' and '.join(parts)} to {self._root}")
         transfer.send(self._host.address, self._root, has_rsync=self._greeting["has_rsync"])
