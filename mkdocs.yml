@@ -77,6 +77,7 @@ nav:
   - Home: index.md
   - Get started:
       - get-started.md
+      - Add machines with ssh: hosts.md
       - concepts.md
       - Tutorials:
           - tutorials/index.md
