@@ -147,7 +147,7 @@ def main() -> int:
         pins = pin_lowest(ENVIRONMENTS[name].extras)
         install(folder, [torch if torch and pin.startswith("torch==") else pin for pin in pins])
     with ExitStack() as stack:
-        s3 = stack.enter_context(servers.seaweedfs())
+        s3 = stack.enter_context(servers.seaweedfs() if servers.WEED else servers.moto())
         azure = stack.enter_context(servers.azurite()) if servers.azurite_program() else None
         results = [check(folder / "bin" / "python", ENVIRONMENTS[name], s3, azure) for name, folder in folders.items()]
     return 0 if all(results) else 1

@@ -21,7 +21,7 @@ from gradientmail_core.session.stages import earlier_trainings
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, virtual_loop
 from tests.core.engine import parts
 from tests.core.gossip import parts as gossip_parts
-from tests.core.mailbox.servers import MEMORY, AzureServer, S3Server, azurite, azurite_program, moto, seaweedfs
+from tests.core.mailbox.servers import MEMORY, WEED, AzureServer, S3Server, azurite, azurite_program, moto, seaweedfs
 from tests.hosts.lab import SSHD, Lab, open_lab
 from tests.sweeps import mark_other_cases
 
@@ -152,6 +152,12 @@ def seaweedfs_server() -> Iterator[S3Server]:
 def moto_server() -> Iterator[S3Server]:
     with moto() as server:
         yield server
+
+
+@pytest.fixture(scope="session")
+def s3_server(request: pytest.FixtureRequest) -> S3Server:
+    """SeaweedFS if it is installed, and otherwise moto."""
+    return request.getfixturevalue("seaweedfs_server" if WEED else "moto_server")
 
 
 @pytest.fixture(scope="session")

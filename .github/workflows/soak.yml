@@ -11,4 +11,5 @@ jobs:
         with: {fetch-depth: 0}  # the examples of released commits come from the history
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
-      - run: make soak ROUNDS=1
+      - run: conda create -q -y -p "$PWD/build/seaweedfs" --override-channels -c conda-forge seaweedfs=4.18
+      - run: PATH="$PATH:$PWD/build/seaweedfs/bin" make soak ROUNDS=1

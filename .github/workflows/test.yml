@@ -11,7 +11,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
-      - run: make test
+      - run: .ci/run
       - run: make docs
   lowest:
     runs-on: ubuntu-latest

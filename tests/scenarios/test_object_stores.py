@@ -129,9 +129,9 @@ def check_same_parameters(trained: list[TrainingResult], expected: list[Training
 
 @pytest.mark.parametrize("backend", ["obstore", "s3fs"])
 def test_object_store_gives_same_result_as_directory(
-    seaweedfs_server: S3Server, backend: str, directory_results: list[TrainingResult]
+    s3_server: S3Server, backend: str, directory_results: list[TrainingResult]
 ) -> None:
-    url = seaweedfs_server.url(f"same-{backend}", "s3fs" if backend == "s3fs" else "obstore")
+    url = s3_server.url(f"same-{backend}", "s3fs" if backend == "s3fs" else "obstore")
     trained = Fleet(url).results()
     check_nothing_was_lost(trained, url)
     check_same_parameters(trained, directory_results)
@@ -160,8 +160,8 @@ def proxy_before(server: S3Server, prefix: str) -> Iterator[tuple[Proxy, str]]:
 
 @pytest.mark.parametrize("seconds", [1.0, pytest.param(60.0, marks=pytest.mark.soak)])
 @pytest.mark.timeout(240)
-def test_nothing_is_lost_while_server_is_busy(seaweedfs_server: S3Server, seconds: float) -> None:
-    with proxy_before(seaweedfs_server, f"busy-{seconds:.0f}") as (proxy, url):
+def test_nothing_is_lost_while_server_is_busy(s3_server: S3Server, seconds: float) -> None:
+    with proxy_before(s3_server, f"busy-{seconds:.0f}") as (proxy, url):
         fleet = Fleet(url)
         fleet.wait_for(STEPS // 3)
         proxy.weather = Weather(busy=1.0)
@@ -173,8 +173,8 @@ def test_nothing_is_lost_while_server_is_busy(seaweedfs_server: S3Server, second
         assert seconds < 30.0 or stalls, "a long outage is reported"
 
 
-def test_nothing_is_lost_over_bad_connection(seaweedfs_server: S3Server) -> None:
-    with proxy_before(seaweedfs_server, "connection") as (proxy, url):
+def test_nothing_is_lost_over_bad_connection(s3_server: S3Server) -> None:
+    with proxy_before(s3_server, "connection") as (proxy, url):
         proxy.weather = Weather(latency=0.005, bandwidth=5e6, refuse=0.05, cut=0.02, cut_answer=0.02)
         fleet = Fleet(url)
         fleet.wait_for(STEPS // 2)

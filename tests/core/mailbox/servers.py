@@ -32,6 +32,8 @@ ACCESS_KEY, SECRET_KEY = "AKIDCONTRACTTEST", "secret-of-the-contract-test"
 BUCKET = "mailbox"
 START_SECONDS = 60.0
 MEMORY = "/dev/shm"
+WEED = shutil.which("weed")
+NO_WEED = "SeaweedFS is not installed: put its program weed on the PATH, for example from conda-forge"
 PORTS = (
     "master.port",
     "master.port.grpc",
@@ -47,8 +49,6 @@ FLAGS = (
     "-ip.bind=127.0.0.1",
     "-filer",
     "-s3",
-    "-s3.port.iceberg=0",
-    "-s3.port.lance=0",
     "-master.telemetry=false",
     "-master.electionTimeout=1s",
     "-volume.max=16",  # without a volume for its own log, the server stops answering after a quarter of an hour
@@ -116,9 +116,13 @@ class RestartableServer:
 
     def start(self) -> None:
         """Start it and wait until it accepts an object."""
-        weed, log = Path(sys.executable).with_name("weed"), Path(self.directory) / "log"
+        assert WEED is not None, NO_WEED
+        log = Path(self.directory) / "log"
+        # Newer versions open further servers, on fixed ports.
+        usage = subprocess.run([WEED, "server", "-h"], capture_output=True, text=True, check=False)
+        off = [f"{flag}=0" for flag in ("-s3.port.iceberg", "-s3.port.lance") if flag in usage.stdout + usage.stderr]
         ports = (f"-{name}={port}" for name, port in self._ports.items())
-        command = [str(weed), "server", f"-dir={self.directory}", *FLAGS, *self._flags, *ports]
+        command = [WEED, "server", f"-dir={self.directory}", *FLAGS, *off, *self._flags, *ports]
         with log.open("ab") as output:
             self._process = subprocess.Popen(command, env=environment(), stdout=output, stderr=subprocess.STDOUT)
         _wait_for_bucket(self.server.endpoint_url, self._process, log)
@@ -139,6 +143,8 @@ class RestartableServer:
 @contextlib.contextmanager
 def restartable_seaweedfs(parent: str | None = None, flags: Sequence[str] = ()) -> Iterator[RestartableServer]:
     """Run a SeaweedFS server that can be restarted, with its data in ``parent``, or in memory if possible."""
+    if WEED is None and "PYTEST_CURRENT_TEST" in os.environ:
+        sys.modules["pytest"].skip(NO_WEED)
     server = RestartableServer(parent or (MEMORY if os.access(MEMORY, os.W_OK) else None), flags)
     try:
         server.start()

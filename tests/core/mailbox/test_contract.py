@@ -26,7 +26,7 @@ from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.urls import Backend
 from tests.core.mailbox import contract
 from tests.core.mailbox.contract import Open, Scenario
-from tests.core.mailbox.servers import AzureServer, S3Server
+from tests.core.mailbox.servers import WEED, AzureServer, S3Server
 
 Wrap = Callable[[Mailbox], Mailbox]
 
@@ -105,7 +105,9 @@ MAILBOXES: dict[str, Callable[[pytest.FixtureRequest], Open]] = {
 
 
 # SeaweedFS is the stricter one of the two S3 servers.
-@pytest.fixture(params=[pytest.param(name, marks=[pytest.mark.soak] * ("moto" in name)) for name in MAILBOXES])
+@pytest.fixture(
+    params=[pytest.param(name, marks=[pytest.mark.soak] * bool(WEED and "moto" in name)) for name in MAILBOXES]
+)
 def open_fresh(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Open:
     scrypt = hashlib.scrypt  # each racer derives keys from a salt of its own, which is slow on purpose
     monkeypatch.setattr(hashlib, "scrypt", lambda secret, **settings: scrypt(secret, **settings | {"n": 16}))

@@ -46,9 +46,9 @@ def test_directory_has_one_winner(request: pytest.FixtureRequest) -> None:
 
 
 @pytest.mark.parametrize("backend", ["obstore", "s3fs"])
-def test_object_store_has_one_winner(seaweedfs_server: S3Server, backend: Backend) -> None:
-    winners = raced(seaweedfs_server.url(f"races-{backend}", backend), 3)
-    asyncio.run(holds_winners(seaweedfs_server.mailbox(f"races-{backend}", backend), winners))
+def test_object_store_has_one_winner(s3_server: S3Server, backend: Backend) -> None:
+    winners = raced(s3_server.url(f"races-{backend}", backend), 3)
+    asyncio.run(holds_winners(s3_server.mailbox(f"races-{backend}", backend), winners))
 
 
 @pytest.mark.parametrize("backend", ["obstore", "fsspec"])
