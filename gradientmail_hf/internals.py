@@ -24,7 +24,7 @@ from transformers.trainer_callback import DefaultFlowCallback
 from transformers.utils import chat_template_utils
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.plugin import LAUNCHED, check_internals
+from gradientmail_core.plugin import LAUNCHED, check_internals, warn_if_untested
 from gradientmail_core.plugin.torch import is_a
 
 Method: TypeAlias = Callable[..., object]
@@ -49,7 +49,9 @@ _AVERAGE_STARTS: Final = ("_globalstep_last_logged", "_initial_global_step")
 
 def check_version(trainer: Trainer, *, splits_work: bool) -> None:
     """Raise :class:`ConfigurationError` if a trainer that begins to train lacks something that is used here."""
-    check_internals(trainer, [SAVE_CHECKPOINT], "transformers", "4.46 to 5.24")
+    check_internals(trainer, [SAVE_CHECKPOINT], "transformers", "4.46")
+    if any(kind.__module__.startswith("trl.") for kind in type(trainer).__mro__):
+        warn_if_untested("trl")
     if not splits_work:
         return
     version = tuple(map(int, transformers.__version__.split(".")[:2]))
@@ -60,7 +62,7 @@ def check_version(trainer: Trainer, *, splits_work: bool) -> None:
         )
     loop = [RUN_EPOCH, "_tr_loss"] if version >= (5, 3) else ["get_batch_samples"]
     names = [*loop, EVALUATE, FINISH_STEP, DETERMINE_BEST, "_load_rng_state", "_globalstep_last_logged"]
-    check_internals(trainer, names, "transformers", "4.56 to 5.24, or leave split_work out")
+    check_internals(trainer, names, "transformers", "4.56")
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from lightning.pytorch.loops.fetchers import _DataFetcher
     from lightning.pytorch.loops.progress import _ProcessedTracker
 
-VERSIONS: Final = "2.4 to 2.6"
+OLDEST: Final = "2.4"
 _SWA: Final = "StochasticWeightAveraging"
 _NAMES: Final = (
     "_checkpoint_connector._loaded_checkpoint",
@@ -51,9 +51,11 @@ def replace_strategy(trainer: "Trainer", strategy: object) -> None:
 
 def find_trainer(module: "LightningModule") -> "Trainer | None":
     """Return the module's trainer, if any. Raises :class:`ConfigurationError` if it lacks a name that is used here."""
-    check_internals(module, ["_trainer", "_on_before_batch_transfer", "_current_fx_name"], "lightning", VERSIONS)
+    is_standalone = any(kind.__module__.startswith("pytorch_lightning.") for kind in type(module).__mro__)
+    package = "pytorch-lightning" if is_standalone else "lightning"
+    check_internals(module, ["_trainer", "_on_before_batch_transfer", "_current_fx_name"], package, OLDEST)
     if module._trainer is not None:
-        check_internals(module._trainer, _NAMES, "lightning", VERSIONS)
+        check_internals(module._trainer, _NAMES, package, OLDEST)
     return module._trainer
 
 

@@ -9,7 +9,7 @@ from mlx.optimizers import MultiOptimizer, Optimizer
 from mlx_lm.tuner import trainer as stock
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.plugin import check_internals
+from gradientmail_core.plugin import check_internals, warn_if_untested
 
 VERSIONS: Final = "0.32"
 
@@ -54,6 +54,7 @@ def find_train() -> FunctionType:
             "split_work doesn't know how this version of mlx-lm counts its iterations.",
             f"Install mlx-lm {VERSIONS}, or leave split_work out.",
         )
+    warn_if_untested("mlx-lm")
     return train
 
 

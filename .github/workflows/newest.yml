@@ -11,9 +11,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: actions/setup-python@v6
         with: {python-version: "3.11"}
-      - run: make venv-dev
-      - run: .venv/bin/pip install --upgrade transformers accelerate peft trl lightning pytorch-lightning "mlx[cpu]" mlx-lm
-      - run: .venv/bin/python -m pytest -n 3 --dist loadfile tests/{hf,lightning,mlx,split_work,launcher}
+      - run: make newest
   front-ends:
     strategy:
       fail-fast: false

@@ -21,7 +21,7 @@ class Prepared(NamedTuple):
 def list_prepared(accelerator: Accelerator) -> Prepared:
     """Return the accelerator's own lists. Raises :class:`ConfigurationError` if its version lacks them."""
     names = ["_models", "_optimizers", "_schedulers", "_dataloaders"]
-    check_internals(accelerator, [*names, "_do_sync"], "accelerate", "1.0 to 1.16")
+    check_internals(accelerator, [*names, "_do_sync"], "accelerate", "1.0")
     return Prepared(*(getattr(accelerator, name) for name in names))
 
 

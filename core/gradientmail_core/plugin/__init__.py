@@ -25,7 +25,8 @@ from gradientmail_core.plugin.past import Download, Past, copy_numbers
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.plugin.step_fit import StepFit
 from gradientmail_core.plugin.step_hooks import StepHooks, overrides
-from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess, check_internals
+from gradientmail_core.plugin.tested_versions import check_internals, warn_if_untested
+from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
 from gradientmail_core.plugin.training import Training
 from gradientmail_core.protocol.decision_log import Call, Monitor, Result, rank_results
 from gradientmail_core.protocol.description_record import Description

@@ -1,13 +1,11 @@
 """What a plugin implements, so that a :class:`Training` can take its trainer through a run."""
 
-import operator
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource
-from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.plugin.past import Past
@@ -144,15 +142,3 @@ class TrainerAccess(ABC):
     def waiting(self) -> AbstractContextManager[None]:
         """Return the context in which the node may wait for others."""
         return nullcontext()
-
-
-def check_internals(owner: object, names: Iterable[str], package: str, versions: str) -> None:
-    """Raise :class:`ConfigurationError` unless ``owner`` has these attributes, as in ``versions`` of its package."""
-    for name in names:
-        try:
-            operator.attrgetter(name)(owner)
-        except AttributeError:
-            raise ConfigurationError(
-                f"GradientMail needs {name}, which this version of {package} doesn't have.",
-                f"Install {package} {versions}.",
-            ) from None
