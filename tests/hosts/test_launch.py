@@ -129,7 +129,7 @@ def test_host_frees_its_gpu_if_this_computer_is_gone(lab, user):
 
 
 def test_launcher_fetches_the_model_from_hosts_that_meet_on_one_of_them(lab, user):
-    store, _ = lab.add("store"), lab.add("other")
+    store, other = lab.add("store"), lab.add("other")
     user.write("out/result.json", "an earlier model")
     user.write("train.py", (script := (user.project / "train.py").read_text() + "open('train.py', 'w')\n"))
     url = "ssh://store/~/my runs/1"
@@ -141,7 +141,8 @@ def test_launcher_fetches_the_model_from_hosts_that_meet_on_one_of_them(lab, use
     assert user.read_result()["weights"] == user.read_result("store")["weights"] == user.read_result("other")["weights"]
     (kept,) = user.project.glob(".gradientmail/results/*/replaced/out/result.json")
     assert kept.read_text() == "an earlier model" and (user.project / "train.py").read_text() == script
-    assert (store.home / "done").exists() and not lab.find_leftovers()
+    assert "store: holds the run" in output and not (store.home / "done").exists()
+    assert (other.home / "done").exists() and not lab.find_leftovers()
 
 
 def test_host_with_a_bucket_finishes_alone_and_ends_its_rent(lab, user, moto_server):
@@ -177,6 +178,52 @@ def test_each_gpu_is_a_node(lab, user):
     assert [path.stem for path in files] == ["result5", "result7", "result2", "result3"]
     assert sorted(sample for path in files for sample in json.loads(path.read_text())["samples"]) == list(range(60))
     assert "this computer: GPU 7: finished" in output and "gpu: GPU 3: finished" in output
+
+
+def test_variable_that_stays_behind_is_noticed(lab, user):
+    lab.add("without")
+    lab.add("with").configure(SCALE="-1")
+    user.write("parts/__init__.py", "import os\nos.getenv('HF_TOKEN'), os.getenv('UNSET'), os.getenv('SCALE', 1)")
+    user.write(".env", "SCALE=-1")
+    user.hold()
+    script = 'python train.py "$PWD/data" --lr "${LR:-1}"'
+    command = user.run("--on", "with,without", *PYTHON, "--", "sh", "-c", script, LR="2", HF_TOKEN="key")
+    command.wait_for("reads the variable SCALE", "other arguments than this computer's: 1 instead of 2. ")
+    command.process.terminate()
+
+    assert "without: has joined" not in command.finish(143) and not lab.find_leftovers()
+
+
+def test_only_host_returns_from_an_orderly_reboot(lab, user):
+    host = lab.add("gpu")
+    user.hold()
+    (host.home / "env").symlink_to(sys.prefix)
+    flags = ["--on=gpu", "--no-local", "--python=/no-such-home/env", "--when-done=sleep 600 &"]
+    command = user.run(*flags, *TRAIN, HOME="/no-such-home")
+    command.wait_for("gpu: has joined")
+    scripts = [one for one in host.processes if "train.py" in Path(f"/proc/{one}/cmdline").read_text()]
+    kill_all(scripts, signal.SIGTERM)
+    command.wait_for("gpu: stopped after")
+    host.kill()
+    host.boot()
+    command.wait_for("gpu: has joined", count=2)
+    user.let_go("gpu")
+
+    assert "Start the same script" not in command.finish() and user.read_result()["samples"]
+
+
+def test_ctrl_z_suspends_the_script(user):
+    command = user.run("./run", "--leave-if-spare", "--", "sh", "-c", "sleep 1; echo pid $$.; exec sleep 600")
+    command.wait_until(lambda: re.search(r"pid \d+\.", command.output))
+    processes = [command.process.pid, re.search(r"pid (\d+)", command.output)[1]]
+
+    def count_suspended():
+        return sum("(stopped)" in Path(f"/proc/{one}/status").read_text() for one in processes)
+
+    command.process.send_signal(signal.SIGTSTP)
+    command.wait_until(lambda: count_suspended() == 2)
+    command.process.send_signal(signal.SIGCONT)
+    command.wait_until(lambda: count_suspended() == 0)
 
 
 def test_rent_ends_only_after_a_finished_job(user):

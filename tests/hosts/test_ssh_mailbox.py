@@ -6,6 +6,7 @@ import random
 import re
 import shutil
 import signal
+import subprocess
 
 import pytest
 
@@ -99,6 +100,23 @@ async def test_upload_survives_a_cut(lab, number, monkeypatch):
         host.cut(number)
         await upload
     assert (host.home / "run" / "large").read_bytes() == body
+
+
+async def test_master_connection_that_hangs_is_avoided(lab, monkeypatch):
+    monkeypatch.setattr(link, "PING_SECONDS", 0.2)
+    monkeypatch.chdir(lab.folder)
+    lab.add("store")
+    with (lab.folder / "config").open("a") as config:
+        config.write("ControlPath master\n")
+    master = subprocess.Popen(["ssh", "-MN", "store"], stdin=subprocess.DEVNULL)
+    while not os.path.exists("master"):
+        await asyncio.sleep(0.05)
+    async with closing(open_mailbox(URL)) as mailbox:
+        await mailbox.put("a", b"1")
+        master.send_signal(signal.SIGSTOP)
+        with pytest.raises(MailboxUnavailable):
+            await mailbox.get("a")
+        assert await mailbox.get("a") == b"1"
 
 
 async def test_directory_is_not_made_again_after_a_reboot(lab):

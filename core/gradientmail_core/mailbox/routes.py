@@ -81,7 +81,8 @@ class SshRoute(Route):
     def _open(self) -> Link:
         was_connected = self._link is not None
         arguments = {"path": self.path, "must_exist": self._must_exist, "was_open": was_connected}
-        self._connection = Connection(self.address, directory_server.__name__, arguments)
+        lost = self._connection if was_connected else None
+        self._connection = Connection(self.address, directory_server.__name__, arguments, lost)
         try:
             return self._connection.open(allocate=_allocate)
         except MailboxDenied as error:

@@ -5,6 +5,7 @@ Each report is a line of JSON in a file, with changed fields of ``cli/hosts/agen
 
 import json
 import os
+import sys
 from contextlib import suppress
 
 from gradientmail_core.events import Event, JobSummary, NodeUnneeded, RunJoined, SessionSummary, SnapshotPublished
@@ -28,6 +29,7 @@ class LauncherReport:
     def __call__(self, event: Event) -> None:
         match event:
             case RunJoined():
+                report(arguments=sys.argv[1:])
                 report(has_joined=True, has_left=False, is_job_open=self._splits_work, is_unneeded=False)
             case SnapshotPublished(fragment=0):
                 self._steps += event.steps

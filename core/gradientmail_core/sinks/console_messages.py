@@ -81,6 +81,8 @@ class Reporter(Sink):
     def write(self, event: Event) -> None:
         """Print the event, unless it is of no interest or was printed a short while ago."""
         text = self._describe(event)
+        if text is not None and REPORT in os.environ:  # the launcher starts the others, or says how
+            text = re.sub(r" Start the same script .*?(\.(?= )|$)", "", text)
         if isinstance(event, RunJoined):
             self._has_joined = True
         elif isinstance(event, SessionSummary):
@@ -163,8 +165,6 @@ class Reporter(Sink):
             position = f". The run is at step {event.step:,}" if event.step else ""
             return f"{text}, together with {join_names(others)}{position}"
         alone = "No other node is training now" if event.step else "Nobody else has joined yet"
-        if REPORT in os.environ:  # the launcher says how others join
-            return f"{text}. {alone}"
         return f"{text}. {alone}. Start the same script on another machine with the same mailbox"
 
     def _describe_node(self, event: NodeAppeared | NodeGone) -> str | None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.errors import ConfigurationError, MailboxDenied
 from gradientmail_core.ssh.address import Address
 from gradientmail_core.ssh.failures import explain_failure
 from gradientmail_core.ssh.link import Link, Message, allocate_bytes, refuse, write_all
@@ -29,9 +29,21 @@ def make_ssh_environment() -> dict[str, str]:
 
 
 class Connection:
-    """Begins to connect at once. The host will call ``main(**arguments)`` of the portable ``module``."""
+    """Begins to connect at once. The host will call ``main(**arguments)`` of the portable ``module``.
 
-    def __init__(self, address: Address, module: str, arguments: Mapping[str, object], python: str | None = None):
+    If it replaces a ``lost`` one, it avoids the user's master connection, which may hang, unless only that is let in.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        module: str,
+        arguments: Mapping[str, object],
+        lost: "Connection | None",
+        python: str | None = None,
+    ) -> None:
+        self._was_denied: bool = False
+        own = ["-oControlPath=none"] if lost is not None and not lost._was_denied else []
         self._address = address
         self._program = pack_program(module, arguments)
         self._complaint = b""
@@ -42,7 +54,7 @@ class Connection:
         self._writer = open_pipe(own_output, "w")
         try:
             self._process = subprocess.Popen(
-                [*address.command, make_starter(self._program, python)],
+                [address.command[0], *own, *address.command[1:], make_starter(self._program, python)],
                 bufsize=0,
                 stdin=its_input,
                 stdout=its_output,
@@ -78,7 +90,9 @@ class Connection:
             code = self._process.wait()
             self._listener.join(1)  # a proxy may still hold the pipe
             output = (self._noise + b"\n" + self._complaint).decode(errors="replace")
-            raise explain_failure(self._address, code, output) from None
+            error = explain_failure(self._address, code, output)
+            self._was_denied = isinstance(error, MailboxDenied)
+            raise error from None
         finally:
             deadline.cancel()
         return Link(self._reader, self._writer, answer, self.close, allocate)

@@ -12,6 +12,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import asdict
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,12 +20,15 @@ from gradientmail_core.cli.hosts.agent.daemon import Caller
 from gradientmail_core.cli.hosts.agent.node_state import NodeState, is_machine_done
 from gradientmail_core.cli.hosts.agent.tools import quote_end
 from gradientmail_core.cli.hosts.lines import Lines
+from gradientmail_core.cli.hosts.project import FILES
 from gradientmail_core.cli.hosts.results import fetch_results
 from gradientmail_core.cli.hosts.settings import OWN_FOLDER, MachineSettings, make_own_folder
 from gradientmail_core.cli.hosts.shipment import Recipient, Shipment, Supplies
 from gradientmail_core.cli.hosts.store import Access
 from gradientmail_core.cli.number_formatting import format_bytes
+from gradientmail_core.cli.run.next_machine import hide_secrets
 from gradientmail_core.errors import GradientMailError, MailboxDenied
+from gradientmail_core.events import join_names
 from gradientmail_core.polling import Polling
 from gradientmail_core.ssh.address import parse_address
 from gradientmail_core.ssh.connection import Connection
@@ -36,6 +40,8 @@ POLL_SECONDS: Final = 0.25
 RECONNECTING: Final = Polling(share=0.5, floor=1.0)
 LONGEST_PAUSE: Final = 15.0
 """Between two logins. Firewalls commonly block an address after six in half a minute."""
+SHUTDOWN_SECONDS: Final = 30.0
+"""A host that is still connected so long after its script got SIGTERM isn't rebooting."""
 FULL_DISK_BYTES: Final = 1 << 20
 """With less free space, a script's last words may be missing from its log."""
 
@@ -57,6 +63,9 @@ class Host:
         self._shipment: Shipment | None = None
         self._offsets: list[int] = []
         self._lost_at = time.monotonic()
+        self._may_reboot_until = 0.0
+        self._root = ""
+        self._has_compared = False
         self._stop: Message | None = None
         self._dismissed = threading.Event()
         self._releasing = threading.Lock()
@@ -86,7 +95,13 @@ class Host:
         """Whether it trains, or may yet. A host that reboots ends its nodes first."""
         if self.has_failed or is_machine_done(self.states):
             return False
-        return self.is_running or not self.states or self.seconds_away > 0
+        may_return = self.seconds_away > 0 or time.monotonic() < self._may_reboot_until
+        return self.is_running or not self.states or may_return
+
+    @property
+    def is_rented(self) -> bool:
+        """Whether it has yet to be released."""
+        return bool(self.settings.when_done) and not self._releasing.locked()
 
     def stop(self, number: int = signal.SIGTERM, *, spares_joined: bool = False) -> None:
         """End the preparation, and signal the nodes, now or after the next login. Returns at once."""
@@ -96,6 +111,21 @@ class Host:
         if self._link is not None:
             with suppress(LinkLost):
                 self._link.call(self._stop)
+
+    def compare_arguments(self, own: list[str]) -> None:
+        """Warn once if its training has other arguments, as when a shell script fills in a variable."""
+        found = next((one.arguments for one in self.states), None)
+        if found is None or self._has_compared:
+            return
+        self._has_compared = True
+        variables = self._supplies.settings.variables
+        there = hide_secrets([word.replace(f"{self._root}/{FILES}", "") for word in found], variables)
+        pairs = zip_longest(there, hide_secrets(own, variables), fillvalue="nothing")
+        if differences := [f"{one} instead of {other}" for one, other in pairs if one != other]:
+            self.lines.say(
+                f"WARNING: its training has other arguments than this computer's: {join_names(differences)}. "
+                "If they come from a variable, stop, and start over with --env NAME."
+            )
 
     def fetch_results(self) -> bool:
         """Fetch what its script has saved. Return whether that has worked."""
@@ -114,10 +144,13 @@ class Host:
                 break
         return False
 
-    def release(self) -> None:
-        """Run the command of ``--when-done`` there, once."""
+    def release(self, *, is_saved_here: bool = False) -> None:
+        """Run the command of ``--when-done`` there, once. It may destroy the host's disk."""
         command = self.settings.when_done
         if not command or not self._releasing.acquire(blocking=False):
+            return
+        if self.access.holds and not is_saved_here:
+            self.lines.say("holds the run, so --when-done hasn't run. Check that you have the model, and then end it.")
             return
         if self._link is None or self.seconds_away:
             self.lines.say("can't be reached for --when-done. If you rent it, check that it has ended.")
@@ -127,7 +160,7 @@ class Host:
         try:
             self._link.ask("release", command=command, variables=self.settings.env)
         except LinkLost:
-            self.lines.say("has closed the connection, as a machine does that powers off.")
+            self.lines.say("its connection has ended before that command did.")
         except GradientMailError as error:
             self.lines.say(f"--when-done has failed:{quote_end(error.cause)} If you rent the host, end it yourself.")
 
@@ -168,9 +201,11 @@ class Host:
             "slot": f"{_simplify(project.name)}-{_digest(getpass.getuser(), project)}/{self._file_name}",
             "python": self.settings.python,
             "patience": self._supplies.settings.lease_timeout,
+            "home": str(Path.home()),
             "caller": asdict(self._caller),
         }
-        self._connection = Connection(parse_address(self.name), AGENT, arguments, self.settings.python)
+        lost = self._connection if self.was_reached else None
+        self._connection = Connection(parse_address(self.name), AGENT, arguments, lost, self.settings.python)
         link = self._connection.open(self._supplies.store.answer)
         if self.was_reached:
             self.lines.say("is connected again.")
@@ -180,6 +215,7 @@ class Host:
     def _attend(self, link: Link) -> None:
         try:
             greeting = link.ask("greet").head
+            self._root = greeting["root"]
             if not greeting["has_nodes"] and not is_machine_done(self.states):
                 self.states = []
                 self._offsets = []
@@ -222,6 +258,8 @@ class Host:
             self._keep_output(log, node["output"], is_shown=self.shows_output and not number)
             if state.code and before.is_running and reply["free"] < FULL_DISK_BYTES:
                 self._keep_output(log, "\nNo space left on the host's disk\n", is_shown=False)
+            if before.is_running and (state.is_stopped or state.code == 128 + signal.SIGTERM):
+                self._may_reboot_until = time.monotonic() + SHUTDOWN_SECONDS
             self.lines.follow(before, state, log)
             states.append(state)
         self._offsets = [node["offset"] for node in reply["nodes"]]

@@ -1,10 +1,12 @@
 """Starts the nodes of this computer and of its hosts, and sees the job to its end."""
 
 import os
+import shlex
 import signal
 import threading
 import time
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from gradientmail_core.cli.hosts.agent.node_state import NodeState, is_machine_done
@@ -66,6 +68,7 @@ class Launch:
             for number in SIGNALS:
                 if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
                     signal.signal(number, self._note_signal)
+            signal.signal(signal.SIGTSTP, self._local.suspend)
             for name in self._settings.hosts:
                 self._add(name, self._settings.machine)
             self._train()
@@ -76,6 +79,8 @@ class Launch:
             self._signals.append(0)
             self._on_all_hosts(Host.dismiss)
             self._store.close()
+            if rented := [host.name for host in self._hosts.values() if host.is_rented]:
+                tell(f"The command of --when-done hasn't run on {join_names(rented, shown=16)}.")
 
     def _note_signal(self, number: int, frame: object) -> None:
         self._signals.append(number)
@@ -92,7 +97,7 @@ class Launch:
         """Start a host, or try one again that has ended."""
         known = self._hosts.get(name)
         if known is not None:
-            if known.may_train:
+            if known.may_train and (known.is_running or not known.states):
                 return
             known.dismiss()
         self._supplies = self._supplies or self._read_supplies()
@@ -105,6 +110,10 @@ class Launch:
     def _pause(self) -> None:
         time.sleep(POLL_SECONDS)
         self._local.poll()
+        own = next((one.arguments for one in self._local.states), None)
+        if own is not None:
+            for host in self._hosts.values():
+                host.compare_arguments(own)
 
     def _on_all_hosts(self, work: Callable[[Host], None]) -> None:
         threads = [threading.Thread(target=work, args=(host,), daemon=True) for host in self._hosts.values()]
@@ -142,7 +151,7 @@ class Launch:
         minimum = resolve_min_nodes(1, self._settings.variables)
         count = len(self._local.states) + sum(len(host.states) or 1 for host in able)
         has_begun = any(one.steps or one.has_joined for one in (*self._local.states, *self._remote_states))
-        if len(able) < len(self._hosts) and count < minimum and not has_begun and not self._has_warned_of_minimum:
+        if len(able) < len(self._hosts) and 0 < count < minimum and not has_begun and not self._has_warned_of_minimum:
             self._has_warned_of_minimum = True
             tell(
                 f"A new run waits for {minimum} nodes, and this command has {count_of(count, 'node')} left. "
@@ -164,15 +173,15 @@ class Launch:
             # A script's own best model or average is most complete on the host that has been there longest.
             finishers.sort(key=lambda host: -sum(one.steps for one in host.states))
             if not any(host.fetch_results() for host in finishers):
-                raise GradientMailError(
-                    "No host has delivered the model.",
-                    f"Run the same command again, or get what the run has: gradientmail export {self._store.url} FILE",
-                )
+                remedy = "Mend what the lines above say, and run the same command again."
+                if any(one.steps for one in self._remote_states):
+                    remedy += f" Or get what the run has: gradientmail export {shlex.quote(self._store.url)} FILE"
+                raise GradientMailError("No host has delivered the model.", remedy)
         elif finishers and not is_machine_done(self._local.states):
             tell("The hosts have finished the job. Run the same command again to save its model here.")
         if finishers or is_machine_done(self._local.states):
             self._release()
-        elif self._settings.machine.when_done and self._settings.trains_here:
+        elif self._settings.machine.when_done and not self._settings.hosts:
             tell("The script hasn't finished the job, so the command of --when-done hasn't run.")
         return self._local.code
 
@@ -199,12 +208,12 @@ class Launch:
     def _release(self) -> None:
         """Run ``--when-done``: on the hosts, or else here."""
         command = None if self._settings.hosts else self._settings.machine.when_done
-        rented = [host for host in self._hosts.values() if host.settings.when_done]
+        rented = [host for host in self._hosts.values() if host.is_rented]
         while any(0 < host.seconds_away < RETURN_SECONDS and host.may_train for host in rented):
             self._pause()
         if (command and self._store.is_on_this_disk) or any(host.access.holds for host in rented):
             self._wait_for_others()
-        self._on_all_hosts(Host.release)
+        self._on_all_hosts(partial(Host.release, is_saved_here=any(one.has_result for one in self._local.states)))
         if command:
             self._local.release(command)
 
@@ -222,6 +231,7 @@ class Launch:
         if number == signal.SIGHUP:
             for host in [one for one in self._hosts.values() if one.access.url and one.is_running]:
                 self._hosts.pop(host.name).dismiss(ends_agent=False)
+                host.lines.say("trains on without this computer.")
         self._stop_all(signal.SIGTERM if number == signal.SIGHUP else number)
         # Tools such as `timeout` and `uv run` deliver one signal twice.
         repeated_until = time.monotonic() + 0.5

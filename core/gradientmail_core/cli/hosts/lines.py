@@ -23,6 +23,9 @@ _REMEDIES: Final = {
     "No space left|Disk quota": "Its disk is full. Free some space, or choose another disk with --host-folder PATH.",
     "(?i)out of memory": "Its memory is too small for the script. Use a smaller batch with more accumulation.",
     r"(?i)gated repo|\b401 |token is required|api[_ ]key": "If it lacks a key, send that, as in --env HF_TOKEN.",
+    "reads the variable": "Send it with --env NAME, so that all machines train alike.",
+    "activate: No such|open .*activate|conda: (command )?not found": "Remove the line that activates an environment, "
+    "and activate that before `gradientmail run`.",
     "No module named": "If the module is yours, add --include PATH. With --python, install it in that environment.",
     "FileNotFoundError|No such file": "If the file is outside of this folder, add --include PATH, and give the script "
     "a relative path or an argument.",

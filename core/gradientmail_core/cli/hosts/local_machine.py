@@ -1,6 +1,7 @@
 """The nodes on this computer. The first one has the terminal."""
 
 import os
+import signal
 import subprocess
 from dataclasses import replace
 
@@ -47,6 +48,16 @@ class LocalMachine:
         """Signal all nodes."""
         for node in self._nodes:
             node.stop(number)
+
+    def suspend(self, *_: object) -> None:
+        """Handle Ctrl-Z, which the nodes don't get from the terminal. Returns when the user continues."""
+        for node in self._nodes:
+            node.pause(True)
+        try:
+            os.kill(os.getpid(), signal.SIGSTOP)
+        finally:
+            for node in self._nodes:
+                node.pause(False)
 
     def release(self, command: str) -> None:
         """Run the command of ``--when-done``."""

@@ -123,6 +123,9 @@ class Packages:
 
 def find_python(program: str) -> str:
     """Return the Python of the environment that has the command's ``program``; otherwise this one."""
+    if program == "uv":
+        own = [folder / ".venv" / "bin" / "python" for folder in (Path.cwd(), *Path.cwd().parents)]
+        return str(next(filter(os.path.exists, own), sys.executable))
     folder = Path(shutil.which(program) or program).absolute().parent
     return str(folder / "python") if is_environment(folder.parent) and (folder / "python").exists() else sys.executable
 

@@ -32,6 +32,11 @@ class Project:
     def folder(self) -> Path:
         return self.tops[0]
 
+    @property
+    def left_out(self) -> list[str]:
+        """The private paths that the user hasn't included."""
+        return [path for path in self.listing.left_out if Path(path) not in self.tops]
+
     def holds(self, path: str | Path) -> bool:
         """Return whether an absolute path is within what is sent."""
         return any(Path(os.path.normpath(path)).is_relative_to(top) for top in self.tops)
@@ -66,7 +71,7 @@ class Project:
         largest = ", ".join(f"{name} ({format_bytes(size)})" for name, size in sizes.most_common(3))
         amount = f"{count_of(len(self.listing.files), 'file')}, {format_bytes(sizes.total())}"
         sentences = [f"Hosts get this folder: {amount}." + f" Largest: {largest}." * bool(sizes)]
-        left_out = [os.path.relpath(one) for one in self.listing.left_out if Path(one) not in self.tops]
+        left_out = [os.path.relpath(one) for one in self.left_out]
         if left_out:
             sentences.append(
                 f"Not sent, as private: {join_names(left_out)}. If the script needs one, add --include PATH."

@@ -25,7 +25,8 @@ CODE: Final = (".py", ".pyc", ".so", ".sh", ".ipynb")
 def fetch_results(link: Link, project: Path, show: Callable[[int, int], None]) -> str:
     """Put the host's new files into the ``project``, and return what to tell the user."""
     listed = json.loads(bytes(link.ask("list_outputs").body))
-    sizes = {name: int(size) for name, size in listed.items() if name == FILES + os.path.normpath(f"/{name[6:]}")}
+    sizes = {name: int(size) for name, size in listed.items() if name.startswith(f"{FILES}/")}
+    sizes = {name: size for name, size in sizes.items() if name == os.path.normpath(name)}
     if not sizes:
         return "saved nothing in the project's folder. `gradientmail export` gets the model from the run."
     total = sum(sizes.values())
@@ -42,7 +43,8 @@ def fetch_results(link: Link, project: Path, show: Callable[[int, int], None]) -
         targets = [Path(name.removeprefix(FILES)) for name in sizes]
         placed = [_place(Path(arrived, str(number)), one, project, aside) for number, one in enumerate(targets)]
     tops = sorted({path.relative_to(project).parts[0] for path in placed if not path.is_relative_to(aside)})
-    text = f"its results are here now ({format_bytes(total)}): {join_names(tops) if tops else 'see below'}."
+    names = join_names(tops) if tops else "see below"
+    text = f"what it has saved in this folder is here now ({format_bytes(total)}): {names}."
     if (aside / "replaced").exists():
         text += f" The files that they replace are in {os.path.relpath(aside / 'replaced')}."
     if (aside / "held-back").exists():

@@ -4,6 +4,7 @@ import os
 import platform
 import sys
 import threading
+from collections import Counter
 from concurrent.futures import wait
 from dataclasses import dataclass
 from functools import cache
@@ -18,9 +19,10 @@ from gradientmail_core.cli.hosts.project import FILES, Project
 from gradientmail_core.cli.hosts.settings import MachineSettings, Settings
 from gradientmail_core.cli.hosts.store import Access, Store
 from gradientmail_core.cli.hosts.transfer import Transfer
-from gradientmail_core.cli.hosts.variables import collect_credentials, select_settings
+from gradientmail_core.cli.hosts.variables import collect_credentials, list_withheld, select_settings
 from gradientmail_core.cli.number_formatting import format_bytes
 from gradientmail_core.cli.run.process import STARTUP
+from gradientmail_core.cli.run.startup.gradientmail_hooks import WITHHELD
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import count_of, join_names
 from gradientmail_core.ssh.address import Address
@@ -88,7 +90,8 @@ class Shipment:
         while wait([installation], timeout=1).not_done:
             self._lines.say(f"installing {count_of(len(requirements), 'package')}, in your versions.")
             doing = self._link.ask("poll", offsets=[]).head["doing"]
-            self._lines.show_progress(f"still installing. {doing:.60}")
+            is_progress = doing.startswith(("Download", "Building", "Built"))
+            self._lines.show_progress(f"still installing. {doing:.60}" if is_progress else "still installing.")
         installation.result()
         self._start(access, [path for one in local.values() for path in one.paths])
 
@@ -157,10 +160,11 @@ class Shipment:
         variables[ENV_PREFIX + "MAILBOX"] = access.url or self._greeting["relay"]
         variables[ENV_PREFIX + "NODE"] = self._host.node
         variables["PYTHONUNBUFFERED"] = "1"  # its output goes to a file
+        variables[WITHHELD] = " ".join(list_withheld(settings.variables, project.left_out))
         own_paths = map(os.path.abspath, filter(None, settings.variables.get("PYTHONPATH", "").split(os.pathsep)))
         paths = [f"{PACKAGES}/{STARTUP.relative_to(PACKAGE.parent)}"]
         paths += [f"{FILES}{path}" for path in own_paths if project.holds(path)]
-        self._link.ask(
+        reply = self._link.ask(
             "start",
             command={
                 "words": project.translate_command(settings.words, self._root),
@@ -176,4 +180,6 @@ class Shipment:
             when_done=None if access.holds else machine.when_done,
         )
         names = sorted({*keys, *key_files, *machine.env})
-        self._lines.say("starts the script" + (f", with your {', '.join(names)}." if names else "."))
+        text = "starts the script" + (f", with your {', '.join(names)}." if names else ".")
+        gpus = ", ".join(f"{count} x {name}" for name, count in Counter(reply.head.get("gpus", ())).items())
+        self._lines.say(f"{text} NVIDIA GPUs: {gpus or 'none found'}.")

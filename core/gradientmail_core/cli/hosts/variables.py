@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,11 @@ OF_THIS_MACHINE: Final = tuple(
 )
 SWITCHES: Final = ("PYTHONHASHSEED", "WANDB_MODE", "WANDB_DISABLED")
 """Without these, a host would order a set differently, or ask for a login that the user has turned off."""
+_NOT_OF_TRAINING: Final = re.compile(
+    r"(_|CUDA_|NCCL_|OMP_|MKL_|OPENBLAS_|(PY)?TORCH_|HF_|TRANSFORMERS_|TOKENIZERS_|WANDB_|GRADIENTMAIL_|AWS_|PYTHON)"
+    r"|(CONDA_|VIRTUAL_ENV|SLURM_|SSH_|XDG_|LD_|LC_)|(TERM|TMPDIR|DISPLAY|LANG|HOSTNAME)$|.*(TOKEN|KEY|SECRET|PASSWORD)$"
+)
+"""These describe a machine or open a door. Without them, a script trains the same, or fails by itself."""
 _S3: Final = re.compile(r"AWS_(ENDPOINT_URL(_S3)?|(DEFAULT_)?REGION|EC2_METADATA_DISABLED)$")
 _AZURE: Final = re.compile(r"AZURE_(STORAGE_\w+|CLIENT_ID|CLIENT_SECRET|TENANT_ID)$")
 _GOOGLE: Final = re.compile(r"GOOGLE_(SERVICE_ACCOUNT_KEY|CLOUD_PROJECT)$|STORAGE_EMULATOR_HOST$")
@@ -41,6 +47,16 @@ def select_settings(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that all nodes of the run share."""
     names = [name for name in environment if name.startswith(ENV_PREFIX) or name in SWITCHES]
     return {"PYTHONHASHSEED": "0"} | {name: environment[name] for name in names if name not in OF_THIS_MACHINE}
+
+
+def list_withheld(environment: Mapping[str, str], left_out: Sequence[str]) -> list[str]:
+    """Return the names that could change a training here, also from a file of variables that is ``left_out``."""
+    names = set(environment)
+    for path in left_out:
+        if path.endswith(".env"):
+            with suppress(OSError, ValueError):
+                names.update(re.findall(r"(?m)^(?:export )?\s*(\w+)\s*=", Path(path).read_text("utf-8-sig")))
+    return sorted(name for name in names if name.isidentifier() and not _NOT_OF_TRAINING.match(name))
 
 
 def collect_credentials(url: str, environment: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:

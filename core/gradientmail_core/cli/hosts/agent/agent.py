@@ -137,10 +137,11 @@ class Agent:
         each_gpu: bool,
         needs_launcher: bool,
         when_done: str | None,
-    ) -> None:
+    ) -> Message:
+        reply = Message({"gpus": self._environment.name_gpus()})
         with self.preparing:
             if self.nodes:
-                return
+                return reply
             self._mirror.save()
             self._variables = command.pop("variables")
             for name, text in credentials.items():
@@ -155,6 +156,7 @@ class Agent:
             self._when_done = when_done
             for one in divide_by_gpu(whole, gpus, self._root):
                 self.nodes.append(Node(one))
+        return reply
 
     def _do_poll(self, offsets: list[int]) -> Message:
         nodes = []
@@ -187,4 +189,6 @@ class Agent:
 
     def _do_release(self, command: str, variables: dict[str, str]) -> None:
         self._when_done = None
-        Tools().run("sh", "-c", f"cd; {command}", variables=variables)
+        # Not into a pipe, which a command that continues in the background would hold open.
+        script = 'cd; sh -c "$0" >"$1" 2>&1 || { code=$?; cat "$1"; exit $code; }'
+        Tools().run("sh", "-c", script, command, self._private / "when-done.log", variables=variables)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import shutil
 import sys
@@ -55,7 +56,7 @@ class Environment:
 
     def install(self, version: str, requirements: list[str]) -> None:
         """Make sure that the host has these packages, if possible with this ``version`` of Python."""
-        has_gpu = not self._is_given and self._has_nvidia_gpu()
+        has_gpu = not self._is_given and bool(self.name_gpus())
         stamp = self._folder / "installed.json"
         wanted = json.dumps([str(self.python), version, requirements, has_gpu])
         if not (stamp.exists() and stamp.read_text() == wanted and self.python.exists()):
@@ -145,11 +146,13 @@ class Environment:
         variables = {**uv.make_variables(sources, self._shared), "PATH": path}
         self._tools.run(program, *words, variables=variables)
 
-    def _has_nvidia_gpu(self) -> bool:
+    def name_gpus(self) -> list[str]:
+        """Return the model of each NVIDIA GPU."""
+        program = shutil.which("nvidia-smi") or "/usr/lib/wsl/lib/nvidia-smi"  # a login to WSL lacks that folder
         try:
-            return "GPU " in self._tools.run("nvidia-smi", "-L")
+            return [name.strip() for name in re.findall(r"GPU \d+: ([^(\n]*)", self._tools.run(program, "-L"))]
         except ToolFailed:
-            return False
+            return []
 
     def _check_gpu(self) -> None:
         try:

@@ -22,8 +22,10 @@ from gradientmail_core.ssh.link import PING, Link, Message
 from gradientmail_core.ssh.streams import open_pipe
 
 
-def main(folder: str, slot: str, python: str | None, patience: float, caller: dict[str, str]) -> None:
-    """Serve the ``caller`` in ``folder/slot``, until the connection ends."""
+def main(folder: str, slot: str, python: str | None, patience: float, caller: dict[str, str], home: str) -> None:
+    """Serve the ``caller``, who has this ``home``, in ``folder/slot``, until the connection ends."""
+    folder = _restore_tilde(folder, home)
+    python = python and _restore_tilde(python, home)
     shared = Path.home() / os.path.expanduser(folder)
     try:
         shared.mkdir(0o700, parents=True, exist_ok=True)
@@ -36,6 +38,12 @@ def main(folder: str, slot: str, python: str | None, patience: float, caller: di
         _refuse_all(explain_disk_error(error, shared))
     except GradientMailError as error:
         _refuse_all(error)
+
+
+def _restore_tilde(path: str, home: str) -> str:
+    """The user's shell has turned ``~/venv`` into a path that this host may lack."""
+    is_foreign = path.startswith(f"{home}/") and not os.access(home, os.X_OK)
+    return "~" + path[len(home) :] if is_foreign else path
 
 
 def _hand_over(root: Path, shared: Path, python: str | None, patience: float, caller: Caller) -> bool:

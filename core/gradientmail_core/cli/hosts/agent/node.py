@@ -62,6 +62,11 @@ class Node:
         if self._signal is None or number == signal.SIGKILL:
             self._signal = number
 
+    def pause(self, is_paused: bool) -> None:
+        """Suspend its processes, or let them continue."""
+        if self.state.is_running:
+            self._signal_all(signal.SIGSTOP if is_paused else signal.SIGCONT)
+
     def _start(self) -> tuple[subprocess.Popen[bytes], IO[bytes]]:
         command = self.command
         with ExitStack() as cleanup:

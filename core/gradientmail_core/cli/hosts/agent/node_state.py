@@ -24,6 +24,8 @@ class NodeState:
     steps: int = 0
     restarts: int = 0
     warning: str = ""
+    arguments: list[str] | None = None
+    """Those of its first process that has joined."""
 
     @property
     def is_running(self) -> bool:
@@ -43,7 +45,10 @@ class NodeState:
 
 def apply_report(state: NodeState, report: dict[str, Any]) -> NodeState:
     """Return the state after one line of :mod:`gradientmail_core.session.launcher_report`."""
-    return replace(state, **{**report, "steps": state.steps + report.get("steps", 0)})
+    changes = {**report, "steps": state.steps + report.get("steps", 0)}
+    if state.arguments is not None:
+        changes.pop("arguments", None)
+    return replace(state, **changes)
 
 
 def is_machine_done(states: list[NodeState]) -> bool:

@@ -23,6 +23,8 @@ VARIABLE = "_GRADIENTMAIL_RUN"
 """Set for the command only. It names an empty directory, which the first process that joins the run removes."""
 ORDERS = "_GRADIENTMAIL_COMPARE"
 """Set by ``gradientmail compare``: what this machine does, as JSON."""
+WITHHELD = "_GRADIENTMAIL_WITHHELD"
+"""Set on a host: the names of the variables that the user's computer has kept."""
 
 TORCH_LOOP = """\
 +import os
@@ -273,6 +275,8 @@ def install() -> None:
     hooks.install()
     if _splits_work() and sys.hexversion >= 0x030B0000 and importlib.util.find_spec("gradientmail_hf"):
         hooks.edit_loops()
+    if WITHHELD in os.environ:
+        importlib.import_module("gradientmail_variables").install(os.environ[WITHHELD].split())
     if ORDERS in os.environ:
         importlib.import_module("gradientmail_observer").install(hooks, os.environ[ORDERS])
 
