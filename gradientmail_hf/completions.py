@@ -1,11 +1,13 @@
 """Keeps TRL's generating trainers, such as GRPO, in step with the job. They go by counters of their own."""
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from transformers import Trainer
 
 from gradientmail_core import RunMismatch
-from gradientmail_core.plugin import JobLoop, StepShape
+from gradientmail_core.plugin import JobLoop, StepShape, replacing
 from gradientmail_hf.internals import BATCH_COUNT, COMPLETIONS, GENERATOR_STEP
 
 
@@ -45,11 +47,19 @@ class Completions:
                 "the GPUs.",
             )
 
-    def begin_step(self, number: int, epoch_steps: int) -> None:
-        """Prepare the job's step ``number``. The rest of another node's block is generated again, as after resuming."""
-        outdate_generator(trainer := self._trainer)
-        if self.steps > 1 and number != self._next:
-            step = number % epoch_steps if epoch_steps else number
-            setattr(trainer, BATCH_COUNT, step * trainer.args.gradient_accumulation_steps)
-            setattr(trainer, COMPLETIONS, None)
+    @contextmanager
+    def training(self, number: int, epoch_steps: int) -> Iterator[None]:
+        """The context of the job's step ``number``. The rest of another node's block is generated again."""
+        trainer = self._trainer
+        outdate_generator(trainer)
+        has_jumped = number != self._next
         self._next = number + 1
+        if self.steps == 1 or not has_jumped:
+            yield
+            return
+        step = number % epoch_steps if epoch_steps else number
+        setattr(trainer, BATCH_COUNT, step * trainer.args.gradient_accumulation_steps)
+        setattr(trainer, COMPLETIONS, None)
+        # Otherwise TRL 1.21 takes missing completions for a resume, and computes the count from global_step.
+        with replacing(trainer.args, ignore_data_skip=True):
+            yield

@@ -41,7 +41,7 @@ class TrainerJob(JobLoop):
         state, stepped = trainer.state, partial(find_stepped_schedulers, trainer)
         self._shape, self._first = find_shapes(trainer, loader)
         self._job = Job(state.max_steps, self._shape.epoch_steps, count_dataset(loader))
-        self._long_step, self._completions = ExitStack(), Completions(trainer)
+        self._in_step, self._completions = ExitStack(), Completions(trainer)
         self._schedules = TrainerSchedules(stepped, partial(skip_schedules, trainer), state.global_step)
         self.hooks = ScriptHooks(trainer, access.tell)
         self.is_following = False
@@ -95,7 +95,7 @@ class TrainerJob(JobLoop):
             self.evaluator.offer(shared, dict, is_start=False)
 
     def close(self) -> None:
-        self._long_step.close()
+        self._in_step.close()
         self.hooks.release()
         super().close()
 
@@ -170,8 +170,8 @@ class TrainerJob(JobLoop):
         if not batches:
             return []
         if len(batches) > self._shape.accumulate:  # it has the batches that a short epoch has left over
-            self._long_step.enter_context(replacing(self._trainer.args, gradient_accumulation_steps=len(batches)))
-        self._completions.begin_step(self.shared.current_step, self._job.epoch_steps)
+            self._in_step.enter_context(replacing(self._trainer.args, gradient_accumulation_steps=len(batches)))
+        self._in_step.enter_context(self._completions.training(self.shared.current_step, self._job.epoch_steps))
         self._schedules.begin_step(self.shared.position)
         self._move_counters(self.shared.position - 1)
         self.is_following, self._loss = False, -get_loss_sum(self._trainer)
@@ -191,7 +191,7 @@ class TrainerJob(JobLoop):
         evaluate_and_save(trainer, self.evaluator.ignored_keys)
 
     def finish_step(self) -> None:
-        self._long_step.close()
+        self._in_step.close()
         self._loss = self._loss + get_loss_sum(self._trainer)
         self._move_counters(self.shared.position)  # the Trainer has taken the step for a whole epoch
         if self.shared.position == self._before:

@@ -1,6 +1,7 @@
 """GRPO in a shared job."""
 
 import json
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from transformers import Trainer, TrainingArguments
 from gradientmail_core import ConfigurationError
 from gradientmail_core.cli.main import run_command
 from gradientmail_hf import GradientMailCallback
+from gradientmail_hf.completions import Completions
 from tests.forked_python import ForkedPython
 from tests.hf.grpo_node import train
 from tests.hf.test_trl import QUIET
@@ -32,6 +34,14 @@ def test_replacement_trains_the_rest_of_a_block(tmp_path):
     first, late = train(tmp_path, "first", until=3, num_iterations=4), train(tmp_path, "late", num_iterations=4)
 
     assert first["trained"] + late["trained"] == stock["trained"]
+
+
+def test_jump_to_another_block_does_not_look_like_a_resume():
+    args = SimpleNamespace(gradient_accumulation_steps=2, steps_per_generation=4, ignore_data_skip=False)
+    trainer = SimpleNamespace(args=args, _step=4, _buffered_inputs=["old"])
+    with Completions(trainer).training(16, epoch_steps=10):
+        assert (trainer._step, trainer._buffered_inputs, args.ignore_data_skip) == (12, None, True)
+    assert not args.ignore_data_skip
 
 
 @pytest.mark.soak
