@@ -50,12 +50,13 @@ def consume_exception(task: "asyncio.Future[T]") -> None:
 
 
 class SystemClock:
-    """The machine's monotonic clock, with one worker thread for :meth:`compute`."""
+    """The machine's monotonic clock, with one worker thread for :meth:`compute`, and one for :func:`read_device`."""
 
     def __init__(self) -> None:
         # One worker is enough: the kernels use several threads themselves, and two merges at once would only compete
         # for memory bandwidth.
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="gradientmail-compute")
+        self._reader = ThreadPoolExecutor(max_workers=1, thread_name_prefix="gradientmail-device")
         self.busy_seconds = 0.0
 
     def now(self) -> float:
@@ -92,13 +93,21 @@ class SystemClock:
             self.busy_seconds += self.now() - started_at
 
     def close(self) -> None:
-        """Stop the worker thread. If that is still busy after a second, it ends by itself later."""
+        """Stop the worker threads. One that is still busy after a second ends by itself later."""
         try:
-            idle = self._worker.submit(int)
+            idle = {worker: worker.submit(int) for worker in (self._worker, self._reader)}
         except RuntimeError:  # it was stopped before, or the interpreter is exiting
             return
-        wait([idle], timeout=CLOSE_SECONDS)
-        self._worker.shutdown(wait=idle.done())
+        wait(idle.values(), timeout=CLOSE_SECONDS)
+        for worker, last_work in idle.items():
+            worker.shutdown(wait=last_work.done())
+
+
+async def read_device(clock: Clock, read: Callable[[], T]) -> T:
+    """Return the result of ``read()``, which may wait for a busy GPU, without holding up :meth:`Clock.compute`."""
+    if isinstance(clock, SystemClock):
+        return await asyncio.get_running_loop().run_in_executor(clock._reader, read)
+    return await clock.compute(read)  # virtual time has neither threads nor devices
 
 
 def smooth(average: float | None, value: float, weight: float = 0.3) -> float:

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from gradientmail_core.adapters.description.torch_fingerprint import wraps_tensors
 from gradientmail_core.adapters.torch_deepspeed import is_managed
-from gradientmail_core.adapters.torch_device_copies import overwrite, to_host
+from gradientmail_core.adapters.torch_device_copies import copy_to_host, overwrite
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import Array, SavedState
 
@@ -204,19 +204,31 @@ def encode_value(value: object, path: str, arrays: dict[str, Array]) -> object:
     ``path`` is the name of the value in ``arrays`` and in messages. Raises :class:`ConfigurationError` if it contains
     anything but numbers, text, tensors, lists, tuples and dictionaries.
     """
+    return encode_values({path: value}, arrays)[path]
+
+
+def encode_values(values: Mapping[str, object], arrays: dict[str, Array]) -> dict[str, object]:
+    """As :func:`encode_value`, for several values by their paths. That needs fewer transfers from a device."""
+    tensors: dict[str, Tensor] = {}
+    plain = {path: _encode(value, path, arrays, tensors) for path, value in values.items()}
+    for path, copy in copy_to_host(tensors).items():
+        arrays[path] = copy.reshape(-1).view(torch.uint8).numpy()
+    return plain
+
+
+def _encode(value: object, path: str, arrays: dict[str, Array], tensors: dict[str, Tensor]) -> object:
     match value:
         case Tensor() if wraps_tensors(value):
             if type(value).dequantize is Tensor.dequantize:
                 raise ConfigurationError(f"{path} is a {type(value).__name__}, which can't be saved.")
-            return encode_value(value.dequantize(), path, arrays)
+            return encode_value(value.dequantize(), path, arrays)  # at once: together they might not fit the device
         case Tensor():
             name = str(value.dtype).removeprefix("torch.")
             if name not in _DTYPES:
                 raise ConfigurationError(
                     f"{path} is a tensor of {value.dtype}, which can't be saved.", "Convert it to another dtype."
                 )
-            copy = to_host(value, copy=True).contiguous()
-            arrays[path] = copy.reshape(-1).view(torch.uint8).numpy()
+            tensors[path] = value
             return {"tensor": path, "dtype": name, "shape": list(value.shape)}
         case np.ndarray() if str(value.dtype) in _DTYPES:
             arrays[path] = value.copy()
@@ -224,18 +236,19 @@ def encode_value(value: object, path: str, arrays: dict[str, Array]) -> object:
         case Mapping():
             return {
                 "dict": [
-                    [_check_key(key, path), encode_value(item, f"{path}/{key}", arrays)] for key, item in value.items()
+                    [_check_key(key, path), _encode(item, f"{path}/{key}", arrays, tensors)]
+                    for key, item in value.items()
                 ]
             }
         case list() | tuple():
             kind = "list" if isinstance(value, list) else "tuple"
-            return {kind: [encode_value(item, f"{path}/{index}", arrays) for index, item in enumerate(value)]}
+            return {kind: [_encode(item, f"{path}/{index}", arrays, tensors) for index, item in enumerate(value)]}
         case float() if not math.isfinite(value):
             return {"float": str(float(value))}
         case None | bool() | int() | float() | str():
             return value
         case np.bool_() | np.integer() | np.floating():
-            return encode_value(value.item(), path, arrays)
+            return _encode(value.item(), path, arrays, tensors)
         case _:
             raise ConfigurationError(
                 f"{path} is a {type(value).__name__}, which can't be saved.",

@@ -10,13 +10,13 @@ copies, because MPS reads wrong bytes or kills the process unless these rules ho
 Host memory is always requested with ``device="cpu"``, because the program may have set another default device.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import torch
 from torch import Tensor
 
-from gradientmail_core.adapters.torch_staging import StagingBuffers, as_tensor
+from gradientmail_core.adapters.torch_staging import STAGING_ELEMENTS, StagingBuffers, as_tensor
 from gradientmail_core.tensors.model_formats import ModelArray
 
 HOST: Final = torch.device("cpu")
@@ -33,6 +33,39 @@ def to_host(tensor: Tensor, *, copy: bool = False) -> Tensor:
     if tensor.device.type == "cpu":
         return tensor.clone() if copy else tensor
     return _as_whole(tensor).cpu()
+
+
+def copy_to_host(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return contiguous copies in host memory.
+
+    Each transfer waits for the kernels that training has queued, so small tensors travel together.
+    """
+    copies: dict[str, Tensor] = {}
+    for names in _group_small(tensors):
+        flat = [tensors[name].detach().reshape(-1) for name in names]
+        joined = to_host(torch.cat(flat)) if len(flat) > 1 else to_host(flat[0], copy=True)
+        for name, part in zip(names, joined.split_with_sizes([one.numel() for one in flat]), strict=True):
+            copies[name] = part.view(tensors[name].shape)
+    return copies
+
+
+def _group_small(tensors: Mapping[str, Tensor]) -> Iterator[list[str]]:
+    """Yield the names of tensors with one device and dtype. Joined, they need no more memory than a merge does."""
+    kinds: dict[tuple[torch.device, torch.dtype], list[str]] = {}
+    for name, tensor in tensors.items():
+        kinds.setdefault((tensor.device, tensor.dtype), []).append(name)
+    for (device, _), names in kinds.items():
+        limit = STAGING_ELEMENTS if is_thread_safe(device) else 0
+        group: list[str] = []
+        elements = 0
+        for name in names:
+            if group and elements + tensors[name].numel() > limit:
+                yield group
+                group = []
+                elements = 0
+            group.append(name)
+            elements += tensors[name].numel()
+        yield group
 
 
 def to_device(tensor: Tensor, device: torch.device) -> Tensor:

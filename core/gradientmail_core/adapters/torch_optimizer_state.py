@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from gradientmail_core.adapters.torch_checkpoint import decode_value, encode_value, quantize_state
+from gradientmail_core.adapters.torch_checkpoint import decode_value, encode_values, quantize_state
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.saved_state import Array, SavedState
 
@@ -33,11 +33,14 @@ def read_states(optimizers: Iterable[Optimizer], names: Mapping[Tensor, str], wa
     """Return a copy of the states of the ``wanted`` parameters. Raises :class:`ConfigurationError` for unusual ones."""
     arrays: dict[str, Array] = {}
     states: dict[str, object] = {}
+    kinds: dict[str, str] = {}
     for optimizer in optimizers:
         for parameter, state in list(optimizer.state.items()):
             if (name := names.get(parameter)) in wanted:
-                states[str(name)] = [type(optimizer).__name__, encode_value(dict(state), str(name), arrays)]
-    return SavedState(arrays, states)
+                states[str(name)] = dict(state)
+                kinds[str(name)] = type(optimizer).__name__
+    encoded = encode_values(states, arrays)
+    return SavedState(arrays, {name: [kind, encoded[name]] for name, kind in kinds.items()})
 
 
 def write_states(optimizers: Sequence[Optimizer], names: Mapping[Tensor, str], saved: SavedState) -> None:

@@ -20,6 +20,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol, runtime_checkable
 
+from gradientmail_core.clock import read_device
 from gradientmail_core.engine.remote_checkpoint_storage import MAX_BYTES, MAX_PARTS, PART_BYTES
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import HandoverSkipped
@@ -164,7 +165,7 @@ class HandoverWriter:
     async def _upload(self, group: tuple[str, ...]) -> None:
         optimizer, clock = self._optimizer, self._host.clock
         assert optimizer is not None, "without an optimizer there are no groups"
-        body = await clock.compute(lambda: encode_state(optimizer.read_optimizer(group)))
+        body = await read_device(clock, lambda: encode_state(optimizer.read_optimizer(group)))
         part = StoredPart(self._uploads, len(body), digest(body))
         self._uploads += 1
         await self._host.uploader.upload(self._host.mailbox, clock, self._key(part), body)

@@ -8,6 +8,7 @@ import torch
 from torch import nn
 
 from gradientmail_core import DiLoCo, Session
+from gradientmail_core.adapters import torch_device_copies
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.adapters.torch_staging import _PinnedBuffer
@@ -94,3 +95,15 @@ def test_default_device_does_not_move_host_memory(monkeypatch):
         model.add(whole(model), np.ones(6, np.float32))
         model.restore(model.backup())
     assert read_all(model.module).tolist() == [2.0] * 6
+
+
+def test_tensors_that_travel_together_arrive_as_separate_copies(monkeypatch):
+    monkeypatch.setattr(torch_device_copies, "STAGING_ELEMENTS", 10)
+    values = torch.arange(1.0, 25.0)
+    views = [values[0], values[:0], values[:6].view(2, 3).T, values[::2], values[:3].bfloat16(), values[:5], values]
+    tensors = {str(number): view for number, view in enumerate(views)}
+    expected = {name: tensor.clone() for name, tensor in tensors.items()}
+    copies = torch_device_copies.copy_to_host(tensors)
+    values.zero_()
+    torch.testing.assert_close(copies, expected)
+    assert all(copy.is_contiguous() for copy in copies.values())

@@ -1,14 +1,16 @@
 import asyncio
+import threading
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 import numpy as np
 import pytest
 
-from gradientmail_core.clock import DeadlineExceeded
+from gradientmail_core.clock import DeadlineExceeded, SystemClock
 from gradientmail_core.engine.optimizer_handover import HandoverWriter, take_handover
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import HandoverSkipped
+from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
 from tests.core.engine.parts import Place
@@ -111,3 +113,29 @@ async def test_damaged_handover_is_skipped(place: Place) -> None:
     found = await take_handover(place.host("new"), RUN)
     assert found is not None and found.node == "older"
     assert [event.predecessor for event in place.events(HandoverSkipped)] == ["old"]
+
+
+def test_merges_are_computed_while_the_handover_waits_for_the_device(place: Place, tmp_path) -> None:
+    is_reading = threading.Event()
+    has_merged = threading.Event()
+    clock = SystemClock()
+    host = replace(place.host("old"), clock=clock, mailbox=DirectoryMailbox(tmp_path))
+
+    class OnBusyDevice(Optimizer):
+        def read_optimizer(self, names: Collection[str]) -> SavedState:
+            is_reading.set()
+            assert has_merged.wait(30)
+            return super().read_optimizer(names)
+
+    async def merge() -> None:
+        await asyncio.to_thread(is_reading.wait, 30)
+        await clock.compute(has_merged.set)
+
+    async def save_and_merge() -> None:
+        writer = HandoverWriter(host, RUN, OnBusyDevice())
+        await writer.begin(700, POSITION)
+        await asyncio.gather(writer.save_optimizer(), merge())
+        await host.mailbox.close()
+
+    asyncio.run(save_and_merge())
+    clock.close()
