@@ -21,7 +21,15 @@ from gradientmail_core.adapters.data_loading.random_states import (
     list_data_generators,
     preserved,
 )
-from gradientmail_core.adapters.data_loading.sample_digests import ROUNDED, Digests, digest_fields, find_changed
+from gradientmail_core.adapters.data_loading.sample_digests import (
+    ROUNDED,
+    Digests,
+    digest_fields,
+    find_changed,
+    is_exact_content,
+    is_floating,
+    split_fields,
+)
 from gradientmail_core.errors import RunMismatch
 
 logger = logging.getLogger("gradientmail")
@@ -36,8 +44,12 @@ CHANCE_FINDS: Final = 1
 """A search that runs out of time needs more finds than this to show another order."""
 ROUNDING_SHARE: Final = 0.02
 """So many samples with fractions may differ, which is many times what rounding explains."""
+DISTINCT_SHARE: Final = 0.9
+"""Fields identify the samples if they have so many different values. Real datasets have some duplicates."""
 OWN_DATA: Final = "own_order=False (gradientmail run --no-own-order)"
 
+Selection: TypeAlias = tuple[tuple[str, str], ...]
+"""The names and digests of the fields of a sample that are compared."""
 Run: TypeAlias = Callable[[Callable[[Sequence[object]], Any]], Any]
 """Calls a function with the dataset, in a process in which the script reads it."""
 
@@ -75,7 +87,19 @@ def check_samples(
                 "can't be read by number. Make sure that each machine has the same samples in the same order."
             )
         return
-    share: float | None = ranks.ask_first(lambda: call(partial(_find_common_share, theirs, random)))
+    names = {name for fields in changed.values() for name, _ in fields}
+    computed: list[str] = ranks.ask_first(lambda: call(partial(_find_computed, mine[: len(pairs)])))
+    if names.issubset(computed):
+        if ranks.rank == 0:
+            logger.warning(
+                "GradientMail: this node has the run's samples, but other floating-point values in the fields %s. "
+                "That is harmless if another kind of GPU has computed them. Otherwise, check their preprocessing.",
+                sorted(names),
+            )
+        return
+    ignored = random.union(computed)
+    wanted = [_select(sample, ignored) for sample in first.samples]
+    share: float | None = ranks.ask_first(lambda: call(partial(_find_common_share, wanted, ignored)))
     if share is None or share > COMMON_SHARE:
         raise RunMismatch(
             f"This machine's dataset differs from the run's in {len(changed):,} of {len(pairs):,} compared samples, "
@@ -104,6 +128,19 @@ def take_probes(dataset: Sequence[object]) -> Probes:
             if random.issuperset(sample) or (len(samples) >= MIN_PROBES and time.monotonic() > end):
                 break
     return Probes(samples, sorted(random))
+
+
+def _find_computed(probes: Sequence[Selection], dataset: Sequence[object]) -> list[str]:
+    """Return the floating-point fields, which may depend on the GPU, if the others tell the ``probes`` apart."""
+    floating: set[str] = set()
+    content: set[str] = set()
+    with preserved(list_data_generators() + find_own_generators(dataset)):
+        for place in itertools.islice(_list_places(len(dataset)), min(len(probes), MIN_PROBES)):
+            fields = split_fields(dataset[place])
+            floating.update(name for name, value in fields.items() if is_floating(value))
+            content.update(name for name, value in fields.items() if is_exact_content(value))
+    distinct = {tuple(digest for name, digest in probe if name in content) for probe in probes} - {()}
+    return sorted(floating) if len(distinct) >= DISTINCT_SHARE * len(set(probes)) else []
 
 
 def _find_common_share(probes: Sequence[object], random: set[str], dataset: Sequence[object]) -> float | None:
@@ -152,7 +189,7 @@ def _list_places(length: int) -> Iterator[int]:
     return (number * stride % length for number in range(length))
 
 
-def _select(sample: Digests, random: set[str]) -> tuple[tuple[str, str], ...]:
+def _select(sample: Digests, random: set[str]) -> Selection:
     return tuple(sorted(item for item in sample.items() if item[0] not in random))
 
 

@@ -14,15 +14,40 @@ ROUNDED: Final = "~"
 """Begins the digest of fractions. About one in a thousand lies so near a border that machines disagree."""
 _MAX_FIELDS, _MAX_DEPTH = 32, 6
 """Longer tuples are one field, such as tokens. Objects may refer to themselves."""
+_MIN_SYMBOLS: Final = 3
+"""A mask or a one-hot label has two different values."""
 
 
 def digest_fields(sample: object) -> Digests:
     """Return a digest for each part of a sample, such as its image and its label."""
+    return {name: _digest(value) for name, value in split_fields(sample).items()}
+
+
+def split_fields(sample: object) -> dict[str, object]:
+    """Return the parts of a sample by their names."""
     if isinstance(sample, Mapping) and len(sample) <= _MAX_FIELDS:
-        return {str(name): _digest(value) for name, value in sample.items()}
+        return {str(name): value for name, value in sample.items()}
     if isinstance(sample, tuple | list) and len(sample) <= _MAX_FIELDS and not _are_whole(sample):
-        return {str(place): _digest(value) for place, value in enumerate(sample)}
-    return {"": _digest(sample)}
+        return {str(place): value for place, value in enumerate(sample)}
+    return {"": sample}
+
+
+def is_exact_content(value: object) -> bool:
+    """Return whether a field holds text, tokens or raw pixels. An index or a label says too little about a sample."""
+    if isinstance(value, str):
+        return len(set(value.split())) >= _MIN_SYMBOLS
+    if isinstance(value, list | tuple) and _are_whole(value):
+        return len(set(value)) >= _MIN_SYMBOLS
+    numbers = _to_array(value)
+    return numbers is not None and numbers.dtype.kind != "f" and len(np.unique(numbers)) >= _MIN_SYMBOLS
+
+
+def is_floating(value: object) -> bool:
+    """Return whether a field holds floating-point numbers. They may be whole, as all above 128 are in bf16."""
+    if isinstance(value, list | tuple):
+        return bool(value) and all(map(is_floating, value))
+    numbers = _to_array(value)
+    return numbers is not None and numbers.dtype.kind == "f"
 
 
 def find_changed(first: Digests, second: Digests) -> set[str]:

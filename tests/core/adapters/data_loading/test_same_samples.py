@@ -125,3 +125,24 @@ def test_search_that_runs_out_of_time_only_warns(monkeypatch, caplog):
     monkeypatch.setattr(same_samples, "SEARCH_SECONDS", -1)
     join(Data(lambda n: f"Monday {n}"), Data(lambda n: f"Tuesday {n}"))
     assert "another date" in caplog.text
+
+
+@pytest.mark.parametrize("every", [1, 3])
+@pytest.mark.parametrize(
+    "score", [lambda n: -n / 7, lambda n: torch.tensor(-130.0 - n).bfloat16(), lambda n: [[n / 7]]]
+)
+@pytest.mark.parametrize("content", [lambda n: [1, n, 2], lambda n: torch.arange(n, n + 4), "this is text {}".format])
+def test_scores_from_another_gpu_are_accepted_for_the_same_content(content, score, every, caplog):
+    def make_other(n):
+        return {"input": content(n), "score": score(n + (n % every == 0))}
+
+    job = join(Data(lambda n: {"input": content(n), "score": score(n)}), Data(make_other))
+    assert "floating-point values in the fields ['score']" in caplog.text
+    with pytest.raises(RunMismatch):
+        join(Data(make_other, range(99, -1, -1)), job=job)
+
+
+@pytest.mark.parametrize("label", [int, "image-{}".format, lambda n: np.arange(100) == n, lambda n: [7, 8, n % 5]])
+def test_same_labels_do_not_excuse_other_images(label):
+    with pytest.raises(RunMismatch):
+        join(Data(lambda n: (IMAGES[n], label(n))), Data(lambda n: (IMAGES[n if n < 50 else 149 - n], label(n))))
