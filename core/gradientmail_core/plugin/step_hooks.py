@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
+from gradientmail_core.adapters.device_failures import is_device_failure
 from gradientmail_core.plugin.attributes import do_nothing, replacing
 
 _MISSING_DATA: Final = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
@@ -58,6 +59,8 @@ def _call(failures: dict[str, str], name: str, hook: Any, /, *args: object, **kw
     try:
         return hook(*args, **kwargs)
     except _MISSING_DATA as error:
+        if is_device_failure(error):
+            raise
         _, *frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
         is_in_script = frames and frames[-1].f_code.co_filename == frames[0].f_code.co_filename
         if is_in_script and dis.opname[frames[-1].f_code.co_code[frames[-1].f_lasti]] == "RAISE_VARARGS":

@@ -1,6 +1,8 @@
 import copy
+from unittest.mock import Mock
 
 import pytest
+import torch
 
 from gradientmail_core.plugin.step_hooks import StepHooks
 
@@ -37,3 +39,23 @@ def test_hook_without_its_outputs_is_named_and_its_own_error_is_raised():
         script.give_up()
     hooks.release()
     assert [text.split()[0] for text in told] == ["Script.consume"]
+
+
+@pytest.mark.parametrize(
+    "library_call",
+    [
+        lambda: torch.empty(2**60, dtype=torch.uint8),
+        Mock(side_effect=torch.OutOfMemoryError()),
+        Mock(side_effect=torch.AcceleratorError()),
+        Mock(side_effect=torch.distributed.DistBackendError()),
+        Mock(side_effect=RuntimeError("MPS backend out of memory (MPS allocated: 17.54 GB)")),
+        Mock(side_effect=RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`")),
+    ],
+)
+def test_failure_of_the_device_is_raised(library_call):
+    script = Script()
+    script.generate = lambda: library_call()
+    hooks = StepHooks(pytest.fail)
+    hooks.tolerate([script], "generate")
+    with pytest.raises(RuntimeError):
+        script.generate()
