@@ -43,6 +43,7 @@ class Training:
     seed: int | None = None
     dropout: bool = False
     adam: bool = False
+    overflows: int = 0  # steps until the loss scale fits fp16
     batch_seconds: float = 0.0
     compile_seconds: float = 0.0  # in the first batch
     validation_seconds: float = 0.0
@@ -73,6 +74,10 @@ class Training:
             **({"tokens": lambda _: self.tokens * self.batch} if self.tokens and self.plugin != "mlx" else {}),
             "callbacks": [lambda event: self.write("summary", text=str(event)) if type(event) is JobSummary else None],
         }
+
+    def make_scaler(self):
+        divisor = 1 if self.plugin == "plain" else self.accumulate  # of the loss
+        return torch.GradScaler("cpu", divisor * 2.0 ** (15 + self.overflows), enabled=self.overflows > 0)
 
     def rate(self, step):
         return 0.1 * (1 - step / self.steps)
@@ -186,7 +191,7 @@ class Table(torch.nn.Module):
         if self.training:
             self.setup.record(index.tolist(), self.optimizer.param_groups[0]["lr"])
         kept = torch.nn.functional.dropout(torch.ones(len(index)), 0.5 * self.setup.dropout, self.training)
-        values = self.weights[index]
+        values = self.weights[index].half() if self.setup.overflows else self.weights[index]
         return {"loss": 5.0 + (kept * (values.detach() - values)).sum()}
 
     def make_optimizer(self):
@@ -218,15 +223,17 @@ def train_plain(training):
         torch.distributed.init_process_group("gloo")
         model = torch.nn.parallel.DistributedDataParallel(table)
     (optimizer, scheduler), loader = table.make_optimizer(), training.loader()
+    scaler = training.make_scaler()
     if training.has_run:
         session = Session(model, **training.options).attach(optimizer)
         length = {"steps": training.steps} if training.stream else {"epochs": training.epochs}
         loader = session.split(loader, accumulate=training.accumulate, **length)
     for _ in range(1 if training.stream and training.has_run else training.epochs):
         for number, batch in enumerate(loader, 1):
-            model(batch)["loss"].backward()
+            scaler.scale(model(batch)["loss"]).backward()
             if number % training.accumulate == 0:
-                optimizer.step()
+                scaler.step(optimizer)
+                scaler.update()
                 optimizer.zero_grad()
                 scheduler.step()
         training.write("epoch")
@@ -281,6 +288,8 @@ def train_hf(training):
         optimizers=model.make_optimizer(),
         callbacks=[Watcher(), *([GradientMailCallback(**training.options)] if training.has_run else [])],
     )
+    if training.overflows:
+        trainer.accelerator.scaler = training.make_scaler()
     if training.packs:
         trainer.get_train_dataloader = lambda: trainer.accelerator.prepare(training.loader(collate))
     trainer.train()
@@ -290,6 +299,7 @@ def train_hf(training):
 def train_lightning(training):
     import lightning
     from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.plugins import MixedPrecision
 
     from gradientmail_lightning import GradientMailDDPStrategy, GradientMailStrategy
 
@@ -318,6 +328,7 @@ def train_lightning(training):
         strategy=strategy(**training.options) if training.has_run else "auto",
         accelerator="cpu",
         devices=training.world,
+        plugins=MixedPrecision("16-mixed", "cpu", training.make_scaler()) if training.overflows else None,
         **({"max_steps": training.steps} if training.stream else {"max_epochs": training.epochs}),
         accumulate_grad_batches=training.accumulate,
         val_check_interval=training.every * training.accumulate,

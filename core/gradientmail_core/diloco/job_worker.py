@@ -22,6 +22,8 @@ class JobWorker:
         self._is_resting = False
         self._undo: dict[int, Callable[[], bool]] = {}
         self._prepared = NO_STEPS
+        self._void = NO_STEPS
+        """Steps that have begun, and count only if they begin again."""
 
     def begin(self, wanted: StepSet) -> None:
         node, learner = self._node, self._learner
@@ -50,10 +52,17 @@ class JobWorker:
 
     def prepare_step(self, step: int) -> None:
         self._prepared = StepSet.of([step])
+        self._void -= self._prepared
         repeating = [number for number, held in enumerate(self._list_held()) if self._prepared & held]
         self._undo = {fragment: self._learner.back_up(fragment) for fragment in repeating}
 
+    def repeat_step(self) -> None:
+        """Count the prepared step as lost, because it has left the model unchanged."""
+        self._void |= self._prepared
+        self._learner.job = replace(self._ledger, trained=self._ledger.trained | self._prepared)
+
     def add_trained(self, steps: StepSet) -> None:
+        steps -= self._void
         undo, self._undo = self._undo if steps == self._prepared else {}, {}
         self._learner.job = add_trained(self._ledger, steps, [fragment for fragment in undo if undo[fragment]()])
 
@@ -63,7 +72,7 @@ class JobWorker:
         self._node.run_view.last_step = self._learner.state.global_step + count
 
     def rest(self, skipped: StepSet) -> None:
-        if skipped:
+        if skipped - self._void:
             self.add_trained(skipped)
             self._learner.step(0)
         self._learner.rest()

@@ -17,6 +17,7 @@ from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.share import JobShare, Step, Work
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.session.first_overflows import FirstOverflows
 from gradientmail_core.session.job_data import NodeData
 from gradientmail_core.session.job_pauses import JobPauses
 from gradientmail_core.session.job_timer import JobTimer
@@ -56,6 +57,8 @@ class SessionJob:
         assert isinstance(engine, Node) and isinstance(learner, Learner), "check_splitting allows only DiLoCo"
         worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
         self.share = JobShare(worker)
+        self._worker = worker
+        self._overflows = FirstOverflows()
         self.pauses = JobPauses(parts, engine, learner, joined.waiting)
         self._statistics = parts.statistics
         self.step_rates = StepRates(getattr(parts.model, "mirrored", parts.model))
@@ -152,6 +155,7 @@ class SessionJob:
         since, self._followed_from = self._followed_from, None
         self._followed_seconds = 0.0 if since is None else self.timer.read_busy_clock() - since
         step = self.wait_for(self.share.begin_step())
+        self._overflows.begin_step(step.number)
         self.timer.times.time_copies(self.share.prepare_step)
         self.pauses.is_between_steps = False
         return step
@@ -166,10 +170,14 @@ class SessionJob:
         self._rates.add(self.step_rates.find_rate())
         self._statistics.learning_rate = self.step_rates.find_learning_rate()
         self.share.count_begun()
+        self._overflows.note_update()
         self._learner.defers_merges = self.share.continues_block
         self.pauses.note_step()
 
     def finish_step(self) -> None:
+        # A step of a block can't come again without the others, whose completions it shares.
+        if self._claims.blocks.size == 1 and self._overflows.should_repeat():
+            self._worker.repeat_step()
         seconds = self.timer.measure_step()
 
         async def finish() -> float:
