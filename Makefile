@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test pytest check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest front-ends official-scripts public-scripts docs venv-demo venv-dev pins clean
+.PHONY: help demo test test-gpu pytest check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest front-ends official-scripts public-scripts docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
 ROUNDS ?= 10
@@ -21,6 +21,10 @@ demo: venv-demo  ## Fine-tune a pretrained model alone and on two nodes; takes t
 test: venv-dev  ## Run linters, type checks and all tests except the slowest. Options: ARGS='-k name'.
 	@# mypy uses one core, so the tests begin meanwhile.
 	@$(MAKE) --no-print-directory -j2 lint pytest
+
+test-gpu: venv-dev  ## Run the tests for CUDA on this machine's GPUs, instead of the emulation. Options: ARGS='-x'.
+	$(RUN) -m tests.cuda --gpu $(ARGS)
+	$(RUN) -m tests.cuda --gpu tests/cuda/on_device -m soak
 
 pytest: venv-dev
 	$(RUN) -m pytest -rfEs $(WORKERS) $(ARGS)

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import sys
 import threading
+import unittest
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import forkserver
@@ -23,9 +24,11 @@ from typing import IO, Any
 from uuid import uuid4
 
 from gradientmail_core.adapters import instances
+from tests.device import GPUS, IS_CPU, IS_EMULATED
 
 # Other systems have no safe way to fork a process with these libraries, so there each program imports them itself.
-START_METHOD = "forkserver" if sys.platform == "linux" else "spawn"
+# The same holds for a real CUDA driver, which an import may start.
+START_METHOD = "forkserver" if sys.platform == "linux" and (IS_CPU or IS_EMULATED) else "spawn"
 PRELOADED = ["tests.preloaded"]
 _POLLING = threading.RLock()
 """Starting a process polls all others. If two threads read one exit code, the second gets 255."""
@@ -49,6 +52,11 @@ class ForkedPython:
         stderr: int | IO[Any] | None = None,
         ranks: int | None = None,
     ) -> None:
+        environment = dict(os.environ if env is None else env)
+        if ranks is not None and not IS_CPU:
+            if ranks > len(GPUS):
+                raise unittest.SkipTest(f"needs {ranks} GPUs")
+            environment["CUDA_VISIBLE_DEVICES"] = ",".join(GPUS[:ranks])
         inputs, self.stdin = _connect(stdin, 0)
         outputs, self.stdout = _connect(stdout, 1)
         errors, self.stderr = (os.dup(outputs), None) if stderr == subprocess.STDOUT else _connect(stderr, 2)
@@ -58,7 +66,6 @@ class ForkedPython:
             context.set_forkserver_preload(PRELOADED)
             with contextlib.chdir(Path(__file__).parents[1]):  # the server imports from its own folder
                 forkserver.ensure_running()
-        environment = dict(os.environ if env is None else env)
         self._process = context.Process(target=_run, args=(list(command), ranks, str(cwd or "."), environment, streams))
         with _POLLING:
             self._process.start()

@@ -7,12 +7,13 @@ from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader
 from tqdm import tqdm
 
+from tests.device import IS_CPU
 from tests.generated.script import EPOCH_STEPS
 from tests.generated.torch_parts import Net, OwnCode, make_loader, make_optimizer, make_rows, save
 
 
 def train(script, out, seed):
-    accelerator, net = Accelerator(cpu=True, gradient_accumulation_steps=script.accumulate), Net(script, seed)
+    accelerator, net = Accelerator(cpu=IS_CPU, gradient_accumulation_steps=script.accumulate), Net(script, seed)
     model, optimizer, scheduler, loader, held_out = accelerator.prepare(
         net, *make_optimizer(script, net), make_loader(script, seed), DataLoader(make_rows(8), 4)
     )

@@ -7,6 +7,7 @@ from torch.utils.data import default_collate
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 
+from tests.device import IS_CPU
 from tests.generated.script import EPOCH_STEPS, NEVER_BETTER
 from tests.generated.torch_parts import Net, OwnCode, make_data, make_optimizer, make_rows, save
 
@@ -31,7 +32,8 @@ def train(script, out, seed):
 
     class ScoreWithoutTrainer(TrainerCallback):
         def on_epoch_end(self, args, state, control, **_):
-            loss = model(**default_collate(make_rows(8)))["loss"].item()
+            batch = {name: values.to(args.device) for name, values in default_collate(make_rows(8)).items()}
+            loss = model(**batch)["loss"].item()
             trainer.callback_handler.on_evaluate(args, state, control, metrics={"eval_loss": loss})
 
     strategies = {0: "no", EPOCH_STEPS: "steps" if script.data == "stream" else "epoch"}
@@ -53,7 +55,7 @@ def train(script, out, seed):
         load_best_model_at_end="best" in features,
         metric_for_best_model="loss" if features & {"best", "stop"} or script.schedule == "plateau" else None,
         accelerator_config={"dispatch_batches": False},
-        use_cpu=True,
+        use_cpu=IS_CPU,
         disable_tqdm=True,
     )
     callbacks = {

@@ -10,6 +10,7 @@ from lightning.pytorch.utilities import CombinedLoader
 from torch.optim.swa_utils import get_ema_avg_fn
 from torch.utils.data import DataLoader
 
+from tests.device import DEVICE
 from tests.generated.script import EPOCH_STEPS, NEVER_BETTER
 from tests.generated.torch_parts import Net, OwnCode, make_loader, make_optimizer, make_rows, save
 
@@ -107,7 +108,7 @@ def train(script, out, seed):
         num_sanity_val_steps=int("evaluate_first" in features),
         callbacks=callbacks,
         enable_checkpointing=any(isinstance(one, ModelCheckpoint) for one in callbacks),
-        accelerator="cpu",
+        accelerator=DEVICE,
         devices=int(os.environ.get("WORLD_SIZE", 1)),
         logger=False,
         enable_progress_bar=False,

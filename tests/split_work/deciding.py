@@ -18,6 +18,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DataLoader
 
 from gradientmail_core import Session
+from tests.device import DEVICE, IS_CPU
 from tests.split_work.trainings import Table, Training, collate
 
 
@@ -67,10 +68,8 @@ class Deciding(Training):
 
 
 def train_plain(training):
-    table = model = Table(training)
-    if training.world > 1:
-        torch.distributed.init_process_group("gloo")
-        model = torch.nn.parallel.DistributedDataParallel(table)
+    table = Table(training)
+    model = table.distribute()
     (optimizer, scheduler), loader, losses, saved = training.make_optimizer(table), training.loader(), {}, {}
 
     def decide(step, metrics):
@@ -84,7 +83,7 @@ def train_plain(training):
         loader.evaluate(lambda: training.score(loader.position, table.eval().weights), on_result=decide, monitor="loss")
     for epoch in range(1, training.epochs + 1):
         for batch in loader:
-            model(batch)["loss"].backward()
+            model(batch.to(DEVICE))["loss"].backward()
             optimizer.step()
             optimizer.zero_grad()
         step = epoch * training.epoch_steps
@@ -140,7 +139,7 @@ def train_hf(training):
         f"{training.folder}/{training.name}", num_train_epochs=training.epochs, eval_strategy=strategy,
         per_device_train_batch_size=training.batch, save_strategy=strategy, eval_steps=training.every,
         save_steps=training.every, save_total_limit=2, eval_on_start=not training.by_epoch and not training.resumes,
-        greater_is_better=False, max_grad_norm=0.0, remove_unused_columns=False, disable_tqdm=True, use_cpu=True,
+        greater_is_better=False, max_grad_norm=0.0, remove_unused_columns=False, disable_tqdm=True, use_cpu=IS_CPU,
         gradient_accumulation_steps=training.accumulate, **(decisions if training.decides else {}),
     )  # fmt: skip
     callbacks = [Watcher(), *([GradientMailCallback(**training.options)] if training.has_run else [])]
@@ -221,7 +220,7 @@ def train_lightning(training):
     strategy = GradientMailStrategy if training.world == 1 else GradientMailDDPStrategy
     last = [ModelCheckpoint(folder, "newest", enable_version_counter=False)] * training.decides
     trainer = lightning.Trainer(
-        strategy=strategy(**training.options) if training.has_run else "auto", accelerator="cpu",
+        strategy=strategy(**training.options) if training.has_run else "auto", accelerator=DEVICE,
         devices=training.world, max_epochs=training.epochs, logger=Logger(), enable_model_summary=False,
         val_check_interval=None if training.by_epoch else training.every * training.accumulate,
         accumulate_grad_batches=training.accumulate,

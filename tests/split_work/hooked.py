@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import torch
 from torch.utils.data import DataLoader
 
+from tests.device import DEVICE, IS_CPU
 from tests.split_work.trainings import Table, Training, collate
 
 
@@ -106,7 +107,7 @@ def train_hf(training):
             training.note_result(state.global_step, metrics["eval_sum"], table.weights, table.optimizer.param_groups[0])
 
     class Average(TrainerCallback):
-        mean = torch.zeros(training.samples)
+        mean = torch.zeros(training.samples, device=DEVICE)
 
         def on_step_end(self, args, state, control, **_):
             self.mean.lerp_(table.weights.data, 0.2)
@@ -120,13 +121,13 @@ def train_hf(training):
             table.weights.data.copy_(self.mean)
 
     table = training.make_table()
-    table.register_forward_hook(lambda _, __, outputs: outputs | {"logits": torch.zeros(1)})
+    table.register_forward_hook(lambda _, __, outputs: outputs | {"logits": torch.zeros(1, device=DEVICE)})
     args = TrainingArguments(
         f"{training.folder}/{training.name}", num_train_epochs=training.epochs, eval_strategy="steps",
         max_steps=10**12 if training.endless else -1, eval_steps=training.every, save_steps=training.every,
         per_device_train_batch_size=training.batch, gradient_accumulation_steps=training.accumulate,
         metric_for_best_model="sum", greater_is_better=bool(training.average) and not training.is_first_best,
-        max_grad_norm=0.0, remove_unused_columns=False, disable_tqdm=True, use_cpu=True,
+        max_grad_norm=0.0, remove_unused_columns=False, disable_tqdm=True, use_cpu=IS_CPU,
     )  # fmt: skip
     callbacks = [Switch(), Watcher()] * training.has_hooks + [Average()] * (training.average == "swapped")
     trainer = Trainer(
@@ -201,7 +202,7 @@ def train_lightning(training):
     averages = {"swapped": [EMAWeightAveraging(decay=0.8)], "swa": [StochasticWeightAveraging(0.5, 2)]}
     strategy = GradientMailStrategy if training.world == 1 else GradientMailDDPStrategy
     trainer = lightning.Trainer(
-        strategy=strategy(**training.options) if training.has_run else "auto", accelerator="cpu",
+        strategy=strategy(**training.options) if training.has_run else "auto", accelerator=DEVICE,
         devices=training.world, **({"max_steps": 10**12} if training.endless else {"max_epochs": training.epochs}),
         accumulate_grad_batches=training.accumulate, logger=False, enable_model_summary=False,
         callbacks=[*[Switch(), Watcher()] * training.has_hooks, best, *finetuning, *averages.get(training.average, ())],

@@ -20,6 +20,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 from gradientmail_core import Session
 from gradientmail_core.events import JobSummary
+from tests.device import DEVICE, IS_CPU
 
 PLUGINS = ["plain", "hf", "lightning", "mlx"]
 
@@ -77,7 +78,7 @@ class Training:
 
     def make_scaler(self):
         divisor = 1 if self.plugin == "plain" else self.accumulate  # of the loss
-        return torch.GradScaler("cpu", divisor * 2.0 ** (15 + self.overflows), enabled=self.overflows > 0)
+        return torch.GradScaler(DEVICE, divisor * 2.0 ** (15 + self.overflows), enabled=self.overflows > 0)
 
     def rate(self, step):
         return 0.1 * (1 - step / self.steps)
@@ -92,7 +93,10 @@ class Training:
             os.kill(os.getpid(), signal.SIGKILL)
         self.write("batch", samples=samples, rate=rate)
         if self.draws_noise and self.plugin != "mlx":
-            self.write("noise", draws=[torch.rand((), dtype=torch.float64).item(), np.random.rand(), random.random()])
+            self.write(
+                "noise",
+                draws=[torch.rand((), dtype=torch.float64, device=DEVICE).item(), np.random.rand(), random.random()],
+            )
         time.sleep(self.batch_seconds + self.compile_seconds * (self.batches == 1))
 
     def dataset(self):
@@ -190,9 +194,21 @@ class Table(torch.nn.Module):
     def forward(self, index, labels=None):
         if self.training:
             self.setup.record(index.tolist(), self.optimizer.param_groups[0]["lr"])
-        kept = torch.nn.functional.dropout(torch.ones(len(index)), 0.5 * self.setup.dropout, self.training)
+        kept = torch.nn.functional.dropout(
+            torch.ones(len(index), device=index.device), 0.5 * self.setup.dropout, self.training
+        )
         values = self.weights[index].half() if self.setup.overflows else self.weights[index]
         return {"loss": 5.0 + (kept * (values.detach() - values)).sum()}
+
+    def distribute(self):
+        """Move the table to this process's device, and return the model of a plain loop."""
+        if not IS_CPU:
+            torch.cuda.set_device(self.setup.rank)
+        self.to(DEVICE)
+        if self.setup.world == 1:
+            return self
+        torch.distributed.init_process_group("gloo" if IS_CPU else "nccl")
+        return torch.nn.parallel.DistributedDataParallel(self)
 
     def make_optimizer(self):
         self.optimizer = (torch.optim.AdamW if self.setup.adam else torch.optim.SGD)(self.parameters(), lr=1.0)
@@ -218,10 +234,8 @@ def collate(samples):
 
 
 def train_plain(training):
-    table = model = Table(training)
-    if training.world > 1:
-        torch.distributed.init_process_group("gloo")
-        model = torch.nn.parallel.DistributedDataParallel(table)
+    table = Table(training)
+    model = table.distribute()
     (optimizer, scheduler), loader = table.make_optimizer(), training.loader()
     scaler = training.make_scaler()
     if training.has_run:
@@ -230,7 +244,7 @@ def train_plain(training):
         loader = session.split(loader, accumulate=training.accumulate, **length)
     for _ in range(1 if training.stream and training.has_run else training.epochs):
         for number, batch in enumerate(loader, 1):
-            scaler.scale(model(batch)["loss"]).backward()
+            scaler.scale(model(batch.to(DEVICE))["loss"]).backward()
             if number % training.accumulate == 0:
                 scaler.step(optimizer)
                 scaler.update()
@@ -277,7 +291,7 @@ def train_hf(training):
         max_grad_norm=0.0,
         remove_unused_columns=False,
         disable_tqdm=True,
-        use_cpu=True,
+        use_cpu=IS_CPU,
     )
     trainer = Trainer(
         model,
@@ -326,9 +340,9 @@ def train_lightning(training):
     folder = f"{training.folder}/{training.name}"
     trainer = lightning.Trainer(
         strategy=strategy(**training.options) if training.has_run else "auto",
-        accelerator="cpu",
+        accelerator=DEVICE,
         devices=training.world,
-        plugins=MixedPrecision("16-mixed", "cpu", training.make_scaler()) if training.overflows else None,
+        plugins=MixedPrecision("16-mixed", DEVICE, training.make_scaler()) if training.overflows else None,
         **({"max_steps": training.steps} if training.stream else {"max_epochs": training.epochs}),
         accumulate_grad_batches=training.accumulate,
         val_check_interval=training.every * training.accumulate,
