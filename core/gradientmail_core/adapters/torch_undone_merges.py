@@ -7,6 +7,7 @@ An ordinary step can take a merge back, too, when the training oscillates. A cop
 earlier writes have mostly lasted is not reported.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from torch import Tensor
 
 from gradientmail_core.adapters.torch_deepspeed import is_partitioned
 from gradientmail_core.adapters.torch_device_copies import to_host
+from gradientmail_core.adapters.torch_late_copies import LateCopy
 from gradientmail_core.adapters.torch_shards import local_shard
 
 Values = NDArray[np.float64]
@@ -65,6 +67,15 @@ class _Checked:
     trust: int
 
 
+@dataclass(frozen=True, slots=True)
+class _Unchecked:
+    """A tensor's ``samples`` from before a write, after it, and after the next ``step``."""
+
+    name: str
+    step: int
+    samples: tuple[LateCopy, ...]
+
+
 class WriteWatch:
     """Watches the tensors that ``find`` returns by name."""
 
@@ -73,6 +84,7 @@ class WriteWatch:
         self._before: dict[str, Tensor] = {}
         self._after: dict[str, Tensor] = {}
         self._checked: dict[str, _Checked] = {}
+        self._unchecked: deque[_Unchecked] = deque()
         self._steps = 0
 
     @contextmanager
@@ -88,13 +100,19 @@ class WriteWatch:
         self._after.update(self._sample(name for name in _choose(names) if name not in self._after))
 
     def check_step(self) -> list[str]:
-        """Return the tensors whose last write was undone by the step that has just ended."""
+        """Return the tensors whose last write was undone. On CUDA, that may show only after a later step."""
         self._steps += 1
-        if not self._after:
-            return []
-        samples = self._sample(name for name in self._before if name in self._after)
-        undone = [name for name, now in samples if self._check_tensor(name, _to_array(now))]
-        self._before, self._after = {}, {}
+        if self._after:
+            for name, now in self._sample(name for name in self._before if name in self._after):
+                samples = map(LateCopy, (self._before[name], self._after[name], now))
+                self._unchecked.append(_Unchecked(name, self._steps, tuple(samples)))
+            self._before = {}
+            self._after = {}
+        undone = []
+        while self._unchecked and all(one.has_arrived() for one in self._unchecked[0].samples):
+            write = self._unchecked.popleft()
+            if self._check_tensor(write):
+                undone.append(write.name)
         return undone
 
     def has_changed(self) -> bool:
@@ -105,8 +123,10 @@ class WriteWatch:
                 return True
         return False
 
-    def _check_tensor(self, name: str, now: Values) -> bool:
-        before, after, last = _to_array(self._before[name]), _to_array(self._after[name]), self._checked.get(name)
+    def _check_tensor(self, write: _Unchecked) -> bool:
+        name = write.name
+        before, after, now = (_to_array(one.values) for one in write.samples)
+        last = self._checked.get(name)
         if before.shape != now.shape:  # the program has sharded the model since
             self._checked.pop(name, None)
             return False
@@ -115,11 +135,11 @@ class WriteWatch:
         trust = earlier_trust = last.trust if last else 0
         with np.errstate(invalid="ignore"):
             if last is not None and last.values.shape == now.shape:
-                steps = self._steps - 1 - last.step
+                steps = write.step - 1 - last.step
                 usual_step = (before - last.values) / steps if steps else last.movement
                 if steps:  # only a step that follows no write shows how far the optimizer itself moves
                     trust = update_trust(trust, before, after, now - usual_step)
-            self._checked[name] = _Checked(now, self._steps, now - after, trust)
+            self._checked[name] = _Checked(now, write.step, now - after, trust)
         return earlier_trust <= 0 and is_undone(before, after, now, usual_step)
 
     def _sample(self, names: Iterable[str]) -> list[tuple[str, Tensor]]:
