@@ -1,4 +1,4 @@
-"""Compares generated scripts, one for each seed, and counts how they come out. Exits with 1 if one differs."""
+"""Compares generated scripts, one for each seed, and counts how they come out. Exits with 1 if one is unexpected."""
 
 import argparse
 import random
@@ -23,7 +23,7 @@ def main() -> int:
     options = parser.parse_args()
     forked_python.PRELOADED.insert(0, "mlx_lm.tuner.trainer")
     if options.shrink is not None:
-        examples.check_seed(options.shrink, examples.assert_no_difference)
+        examples.assert_expected(options.shrink)
         return 0
     drawn = [eval(text, vars(examples)) for text in options.example]
     seeds = range(len(drawn)) or range(options.first, options.first + options.seeds)
@@ -41,9 +41,13 @@ def main() -> int:
         return outcome
 
     with ThreadPoolExecutor(options.jobs) as pool:
-        counts = Counter(pool.map(run, seeds, drawn))
+        outcomes = dict(zip(seeds, pool.map(run, seeds, drawn), strict=True))
+    counts = Counter(outcomes.values())
     print(", ".join(f"{counts[name]} {name}" for name in ("agreed", "partly judged", "refused", "differing", "failed")))
-    return int(counts["differing"] + counts["failed"] > 0)
+    unexpected = [seed for seed in seeds if not examples.is_expected(outcomes[seed], None if options.example else seed)]
+    if unexpected:
+        print(f"Unexpected outcomes: {unexpected}")
+    return int(bool(unexpected))
 
 
 if __name__ == "__main__":

@@ -27,6 +27,11 @@ SCHEDULES["lightning"] = (*SCHEDULES["hf"], "by_epoch")
 SCHEDULES["accelerate"] = (*SCHEDULES["mlx"], "cycle")
 PINNED_SEEDS = 40
 """The tests run the seeds below this. Their scripts lack the shapes that are drawn last."""
+PARTLY_JUDGED = frozenset({2, 9, 15, 20, 25, 26, 39})
+"""The pinned seeds whose samples can't always be compared. All others must agree in each row.
+
+Early stopping ends 26. In the rest, the samples that ``drop_last`` leaves out depend on the node that draws the order.
+"""
 CRASH = """
 import itertools, os, torch
 steps = itertools.count()
@@ -172,6 +177,21 @@ def _run_once(example):
     return example.run()
 
 
-def assert_no_difference(example):
-    outcome, rows = _run_once(example)
-    assert outcome != "differing", f'python -m tests.generated --example "{example}"\n{rows}'
+def is_expected(outcome: str, seed: int | None) -> bool:
+    """All scripts that are drawn are supported, so a refusal is a fault. A pinned seed must stay as well judged."""
+    if outcome == "partly judged":
+        return seed not in range(PINNED_SEEDS) or seed in PARTLY_JUDGED
+    return outcome == "agreed"
+
+
+def assert_expected(seed: int) -> None:
+    """Run the example of a seed. If its outcome is unexpected, fail with the simplest example that has the same."""
+    outcomes = []
+
+    def check(example: Example) -> None:
+        outcome, rows = _run_once(example)
+        outcomes.append(outcome)
+        if outcome == outcomes[0]:
+            assert is_expected(outcome, seed), f'{outcome}: python -m tests.generated --example "{example}"\n{rows}'
+
+    check_seed(seed, check)

@@ -2,7 +2,9 @@
 
 import pytest
 
-from tests.generated.examples import PINNED_SEEDS, Example, Fleet, Script, assert_no_difference, check_seed
+from tests import forked_python
+from tests.generated.__main__ import main
+from tests.generated.examples import PINNED_SEEDS, Example, Fleet, Script, assert_expected, check_seed
 
 
 @pytest.mark.parametrize(
@@ -109,8 +111,19 @@ def test_fault_that_the_generator_found_stays_mended(name, tmp_path):
 @pytest.mark.soak
 @pytest.mark.timeout(900)  # Hypothesis shrinks for up to five minutes
 @pytest.mark.parametrize("seed", range(PINNED_SEEDS))
-def test_generated_script_shows_no_difference(seed):
-    check_seed(seed, assert_no_difference)
+def test_generated_script_keeps_its_outcome(seed):
+    assert_expected(seed)
+
+
+@pytest.mark.parametrize(
+    ("seed", "outcome", "code"),
+    [(0, "agreed", 0), (0, "refused", 1), (0, "partly judged", 1), (2, "partly judged", 0), (99, "refused", 1)],
+)
+def test_generator_fails_for_an_unexpected_outcome(seed, outcome, code, monkeypatch):
+    monkeypatch.setattr(Example, "run", lambda _: (outcome, []))
+    monkeypatch.setattr(forked_python, "PRELOADED", [])
+    monkeypatch.setattr("sys.argv", ["generated", "--seeds=1", f"--first={seed}"])
+    assert main() == code
 
 
 @pytest.mark.soak
