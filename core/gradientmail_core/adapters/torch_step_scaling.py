@@ -23,6 +23,7 @@ from gradientmail_core.adapters.optimizer_step_hooks import reports_steps
 from gradientmail_core.adapters.prodigy_scaling import ProdigyScaling, is_prodigy
 from gradientmail_core.adapters.torch_optimizers import ModelOptimizers, is_wrapper, list_layers
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+from gradientmail_core.events import logger
 from gradientmail_core.protocol.update_checks import Rate
 
 _ADAM: Final = re.compile(r"_?(Fused|Paged|DeepSpeedCPU)?AdamW?(\d+bit|Fp8)?")
@@ -41,6 +42,7 @@ class ScaledOptimizers:
         # By the id of a group, because DeepSpeed steps one at a time. A change has our value and the script's.
         self._changes: dict[int, list[tuple[dict[str, Any], str, object, object]]] = {}
         self._rates: dict[int, Rate | None] = {}
+        self._has_warned = False
         self._learning_rates: dict[int, float] = {}
         self._prodigies: WeakKeyDictionary[Optimizer, ProdigyScaling] = WeakKeyDictionary()
 
@@ -63,6 +65,7 @@ class ScaledOptimizers:
 
     def find_rate(self) -> Rate | None:
         """Return the highest rate of this step, with its scaling. None if some optimizer doesn't show its rate."""
+        self._warn_if_unscaled()
         known = [rate for rate in self._rates.values() if rate is not None]
         if not known or len(known) < len(self._rates):
             return None
@@ -71,6 +74,17 @@ class ScaledOptimizers:
     def find_learning_rate(self) -> float | None:
         """Return the highest ``lr`` of this step. Unlike :meth:`find_rate`, it has no allowance for RMSprop."""
         return max((self._learning_rates[key] for key, rate in self._rates.items() if rate is not None), default=None)
+
+    def _warn_if_unscaled(self) -> None:
+        if self._rates or self._has_warned or not self._scaling.is_active:
+            return
+        if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+            self._has_warned = True
+            logger.warning(
+                "GradientMail: a step was made without the optimizer's hooks, as in a CUDA graph. So its learning rate "
+                "doesn't follow the number of machines, and the model may end worse. Call optimizer.step() outside "
+                "the graph."
+            )
 
     def _hook_if_own(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer not in self._hooks:
