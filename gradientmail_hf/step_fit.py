@@ -7,13 +7,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from accelerate.utils import broadcast_object_list
 from transformers import Trainer, TrainingArguments
 from transformers.trainer_utils import has_length
 
 from gradientmail_core import RunMismatch
 from gradientmail_core.plugin import StepFit, StepShape, TrainerOptions, refuse_step, replacing
-from gradientmail_core.plugin.torch import PACKING_SPREAD, WHOLE_DATASET, count_dataset, describe_loader
+from gradientmail_core.plugin.torch import PACKING_SPREAD, WHOLE_DATASET, ask_leader, count_dataset, describe_loader
 from gradientmail_hf.completions import count_served_batches
 from gradientmail_hf.internals import BATCH_SIZE, COMPLETIONS, TRAINING_LOOP, Method, wrap_method
 
@@ -30,7 +29,7 @@ def fit_steps(trainer: Trainer, options: TrainerOptions) -> None:
         def train(*args: object, **kwargs: object) -> object:
             if not (options.split_work and any(one is options for one in trainer.callback_handler.callbacks)):
                 return stock(*args, **kwargs)
-            fit = StepFit(options, partial(_ask_first, trainer))
+            fit = StepFit(options, partial(ask_leader, trainer.args.world_size))
             with ExitStack() as undo, fit.joining():
                 make_loader = partial(_make_loader, trainer, trainer.get_train_dataloader, fit, undo)
                 undo.enter_context(replacing(trainer, get_train_dataloader=make_loader))
@@ -53,10 +52,6 @@ def find_shapes(trainer: Trainer, loader: object) -> tuple[StepShape, StepShape]
             "Use another mailbox, and start the machine that wrote the checkpoint before the others.",
         )
     return fit.own, fit.job
-
-
-def _ask_first(trainer: Trainer, work: Callable[[], object]) -> object:
-    return broadcast_object_list([None if trainer.args.process_index else work()])[0]
 
 
 def _describe(trainer: Trainer, loader: Any) -> StepShape:

@@ -17,6 +17,7 @@ from gradientmail_core.events import RemoteCheckpointSkipped
 from gradientmail_core.plugin import Array, Callback, combine_callbacks, download_remote_checkpoint
 from gradientmail_core.plugin.torch import (
     OptimizerState,
+    ask_leader,
     check_state_names,
     decode_value,
     encode_value,
@@ -88,7 +89,7 @@ class TrainerCheckpoint:
         """
         if self._trainer is not None:
             return
-        found = trainer.strategy.broadcast(self._download(node) if trainer.is_global_zero else None)
+        found = ask_leader(trainer.world_size, lambda: self._download(node))
         if found is not None:
             internals.offer_checkpoint(trainer, self._decode(found, node))
 

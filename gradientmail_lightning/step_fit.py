@@ -9,7 +9,7 @@ from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from gradientmail_core.plugin import StepFit, TrainerOptions, replacing
-from gradientmail_core.plugin.torch import count_dataset, describe_loader, is_a
+from gradientmail_core.plugin.torch import ask_leader, count_dataset, describe_loader, is_a
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -19,14 +19,14 @@ class TrainerFit(StepFit):
     """The step of a ``trainer`` in which ``replicas`` processes read different data."""
 
     def __init__(self, trainer: "Trainer", options: TrainerOptions, replicas: int) -> None:
-        super().__init__(options, self._broadcast)
+        super().__init__(options, self._ask_leader)
         self._trainer, self._replicas, self.undo = trainer, replicas, ExitStack()
         self.until_loaded = ExitStack()
         """Restores the settings that Lightning reads only when it creates the loader."""
         self._interval = getattr(trainer, "val_check_interval", None)  # Lightning sets none for a duration
 
-    def _broadcast(self, work: Callable[[], object]) -> object:
-        return self._trainer.strategy.broadcast(work() if self._trainer.is_global_zero else None)
+    def _ask_leader(self, work: Callable[[], object]) -> object:
+        return ask_leader(self._trainer.world_size, work)
 
     def load_early(self) -> None:
         """If the step may change, do that before ``configure_optimizers`` reads the accumulation."""

@@ -49,6 +49,34 @@ def find_node_group() -> dist.ProcessGroup:
     return _open_groups[-1]
 
 
+def ask_leader(processes: int, work: Callable[[], T]) -> T:
+    """Collective, for a node of so many ``processes`` that isn't open. Return the result of ``work`` on the leader.
+
+    The work may wait for the store, however long that is down. The script's own group would time out.
+    """
+    if processes == 1:
+        return work()
+    answer: list[object] = [None, ""]
+    group = dist.new_group(backend="gloo", timeout=_COMMAND_TIMEOUT)
+    try:
+        if dist.get_rank() == _LEADER:
+            answer = [work(), ""]
+    except BaseException as error:
+        answer = [None, str(error) or type(error).__name__]
+        raise
+    finally:
+        dist.broadcast_object_list(answer, _LEADER, group)
+        dist.destroy_process_group(group)
+    result, failure = answer
+    if failure:
+        raise _make_leader_error(str(failure))
+    return cast(T, result)
+
+
+def _make_leader_error(text: str) -> SessionFailed:
+    return SessionFailed(f"The node's leading process failed: {text}", "See its output for the cause.")
+
+
 class _Command(enum.IntEnum):
     """What the leader asks of the other ranks. A number goes with some commands, and a text with others."""
 
@@ -162,7 +190,7 @@ class TorchProcesses:
                 case _Command.RETURN:
                     return text
                 case _Command.RAISE:
-                    raise SessionFailed(f"The node's leading process failed: {text}", "See its output for the cause.")
+                    raise _make_leader_error(text)
 
 
 class _MirroredModel:

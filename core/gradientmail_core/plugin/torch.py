@@ -67,7 +67,7 @@ from gradientmail_core.adapters.torch_checkpoint import (
     trainable_state_names,
 )
 from gradientmail_core.adapters.torch_deepspeed import Untyped
-from gradientmail_core.adapters.torch_distributed import TorchProcesses
+from gradientmail_core.adapters.torch_distributed import TorchProcesses, ask_leader
 from gradientmail_core.adapters.torch_final_weights import FinalWeights
 from gradientmail_core.adapters.torch_lr_schedules import (
     ScriptSchedules,
