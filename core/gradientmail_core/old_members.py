@@ -34,6 +34,7 @@ MEMBERS: Final[Mapping[str, Mapping[str, str | Gone]]] = {
     "Credentials": {"holds": "is_valid"},
     "S3Mailbox": {"at": "from_location", "abandoned": "find_unfinished_writes", "surroundings": "read_store_info"},
     "MlxModel": {"keep": "backup", "put": "set_arrays", "unmerged_buffers": Gone("it is always empty", ())},
+    "TorchModel": {"keep": "backup", "newly_trainable": "find_newly_trainable", "sharded": "is_sharded"},
     "GradientMailMixin": {
         "set_up_fit": "set_up_training",
         "enter_run": "begin_training",
@@ -55,6 +56,8 @@ KEYWORDS: Final[Mapping[str, Mapping[str, Mapping[str, str]]]] = {
     "Nesterov": _STEP,
     "SGD": _STEP,
     "MlxModel": {"restore": {"kept": "saved"}},
+    "TorchModel": {"restore": {"kept": "saved"}},
+    "TorchCheckpoint": {"load": {"belongings": "state"}},
     "MlxCheckpoint": {"load": {"belongings": "state"}},
 }
 """Keyword arguments, by class and method."""

@@ -45,6 +45,7 @@ from gradientmail_core.adapters.torch_shards import gather, is_divided, shape_of
 from gradientmail_core.adapters.torch_staging import STAGING_ELEMENTS
 from gradientmail_core.adapters.torch_undone_merges import WriteWatch
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
@@ -73,6 +74,7 @@ _FORMATS: Final[Mapping[torch.dtype, ModelFormat]] = {
 }
 
 
+@keep_old_members
 class TorchModel:
     """A PyTorch module as a :class:`~gradientmail_core.tensors.model.Model`.
 

@@ -17,6 +17,7 @@ from gradientmail_core.adapters.description.torch_fingerprint import wraps_tenso
 from gradientmail_core.adapters.torch_deepspeed import is_managed
 from gradientmail_core.adapters.torch_device_copies import copy_to_host, overwrite
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.protocol.saved_state import Array, SavedState
 
 _DTYPES = {
@@ -40,6 +41,7 @@ class Stateful(Protocol):
         ...
 
 
+@keep_old_members
 class TorchCheckpoint:
     """The state of a PyTorch trainer, for ``Session(remote_checkpoint=...)``.
 
