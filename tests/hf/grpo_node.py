@@ -33,11 +33,6 @@ def train(folder, name, nodes=1, until=0, **settings):
         return [float(one == "a") for one in completions]
 
     class Trainer(GRPOTrainer):
-        def _prepare_inputs(self, batch):
-            if self.model.training and self._buffered_inputs is None and not self.args.ignore_data_skip:
-                self._step = self.state.global_step * self.args.gradient_accumulation_steps  # as TRL 1.21 does
-            return super()._prepare_inputs(batch)
-
         def compute_loss(self, model, inputs, **options):
             if model.training:
                 seen["trained"] += inputs["prompt_ids"][:, 0].tolist()

@@ -1,6 +1,7 @@
 """``selftest`` and ``compare`` on a machine with CUDA."""
 
 import json
+import subprocess
 import sys
 
 import pytest
@@ -35,3 +36,19 @@ def test_compare_agrees_on_an_accelerate_loop(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
     assert run_command(["compare", "--", sys.executable, "-c", program]) == 0
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(len(GPUS) < 2, reason="needs two GPUs")
+def test_each_gpu_is_a_node(tmp_path, monkeypatch):
+    script = Script("hf", optimizer="AdamW", schedule="linear")
+    program = f"import torch; from tests.generated.script import Script; {script!r}.run(); "
+    program += "assert torch.cuda.device_count() == 1 and torch.cuda.max_memory_allocated()"
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(GPUS[:2]))
+    words = ["-m", "gradientmail_core.cli.main", "run", "--each-gpu", "--min-nodes=2", "--prefer=speed", "--"]
+    done = subprocess.run(
+        [sys.executable, *words, sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True
+    )
+    assert "2 nodes took part" in done.stderr and f"GPU {GPUS[1]}: finished" in done.stderr, done.stderr
+    assert done.returncode == 0 and "Traceback" not in done.stderr
