@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-gpu pytest check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest front-ends official-scripts public-scripts docs venv-demo venv-dev pins clean
+.PHONY: help demo test test-gpu pytest check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest newest front-ends official-scripts public-scripts docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
 ROUNDS ?= 10
