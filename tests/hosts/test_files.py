@@ -3,6 +3,8 @@
 import json
 import os
 import socket
+import threading
+from concurrent.futures import Future
 from pathlib import Path
 
 import pytest
@@ -135,6 +137,19 @@ def test_host_reaches_only_the_mailbox(project, connect):
         with pytest.raises(GradientMailError):
             link.ask(do, key=key, limit=None)
     assert Path("private").read_bytes() == b"1"
+
+
+def test_request_that_is_given_up_is_not_relayed_any_further(connect):
+    is_waiting, is_cancelled = threading.Event(), threading.Event()
+
+    class Relayed(Future):
+        def result(self):
+            self.add_done_callback(lambda _: is_cancelled.set())
+            is_waiting.set()
+            return super().result()
+
+    request = connect(lambda _: Relayed()).call(Message({}))
+    assert is_waiting.wait(30) and request.cancel() and is_cancelled.wait(30)
 
 
 def test_only_the_stores_credentials_are_sent():

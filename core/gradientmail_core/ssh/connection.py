@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final
 
@@ -74,7 +75,9 @@ class Connection:
         self._listener.start()
 
     def open(
-        self, answer: Callable[[Message], Message] = refuse, allocate: Callable[[int], memoryview] = allocate_bytes
+        self,
+        answer: Callable[[Message], Message | Future[Message]] = refuse,
+        allocate: Callable[[int], memoryview] = allocate_bytes,
     ) -> Link:
         """Wait until the program runs, and return the link to it. Raises the errors of :func:`explain_failure`."""
         deadline = threading.Timer(LOGIN_SECONDS, self.close)

@@ -56,6 +56,8 @@ def refuse(call: Message) -> Message:
 class Link:
     """One end. ``answer`` gets each call of the other end on a thread of its own, and returns the reply.
 
+    It may return a call on another link instead. That is cancelled with this one, or repeated attempts would pile up.
+
     ``hang_up`` is called once, at the end. It should make ``reader`` and ``writer`` return.
     """
 
@@ -63,7 +65,7 @@ class Link:
         self,
         reader: io.RawIOBase,
         writer: io.RawIOBase,
-        answer: Callable[[Message], Message] = refuse,
+        answer: Callable[[Message], Message | Future[Message]] = refuse,
         hang_up: Callable[[], object] = lambda: None,
         allocate: Callable[[int], memoryview] = allocate_bytes,
     ) -> None:
@@ -76,6 +78,7 @@ class Link:
         self._numbers = itertools.count(1)  # a reply has the negative number of its call
         self._changed = threading.Condition()
         self._calls: dict[int, Future[Message]] = {}
+        self._passed_on: dict[int, Future[Message]] = {}
         self._urgent: deque[bytes] = deque()
         self._unsent: dict[int, memoryview] = {}
         self._arriving: dict[int, tuple[Message, memoryview]] = {}
@@ -111,6 +114,8 @@ class Link:
             self._changed.notify()
         with suppress(OSError):
             self._hang_up()
+        for future in list(self._passed_on.values()):
+            future.cancel()
         for future in calls:
             with suppress(InvalidStateError):
                 future.set_exception(LinkLost("The connection is lost."))
@@ -211,6 +216,8 @@ class Link:
 
     def _drop(self, number: int) -> None:
         self._arriving.pop(number, None)
+        with suppress(KeyError):
+            self._passed_on[number].cancel()
         with self._changed:
             if number > 0 and self._unsent.pop(-number, None) is not None:
                 self._queue(_FRAME.pack(_CANCEL, -number, 0, 0, 0))
@@ -233,11 +240,15 @@ class Link:
     def _reply(self, number: int, call: Message) -> None:
         try:
             reply = self._answer(call)
+            if isinstance(reply, Future):
+                self._passed_on[number] = reply
+                reply = reply.result()
         except errors.GradientMailError as error:
             kind = next(one.__name__ for one in type(error).__mro__ if one.__module__ == errors.__name__)
             reply = Message({"error": kind, "cause": error.cause, "remedy": error.remedy})
         except Exception as error:  # the caller must not wait forever
             reply = Message({"error": "MailboxError", "cause": f"{type(error).__name__}: {error}."})
+        self._passed_on.pop(number, None)
         self._send(-number, reply)
 
 

@@ -6,6 +6,7 @@ import io
 import socket
 import sys
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 
 from gradientmail_core.ssh.link import Link, Message, allocate_bytes, refuse
@@ -27,7 +28,7 @@ def open_pipe(descriptor: int, mode: str) -> io.FileIO:
 
 def link_socket(
     connected: socket.socket,
-    answer: Callable[[Message], Message] = refuse,
+    answer: Callable[[Message], Message | Future[Message]] = refuse,
     allocate: Callable[[int], memoryview] = allocate_bytes,
 ) -> Link:
     """Return a link that owns the socket."""

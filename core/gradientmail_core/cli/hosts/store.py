@@ -2,6 +2,7 @@
 
 import asyncio
 import shlex
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -49,10 +50,10 @@ class Store:
     def is_on_this_disk(self) -> bool:
         return self._directory is not None and is_on_local_file_system(Path(self._directory))
 
-    def answer(self, call: Message) -> Message:
+    def answer(self, call: Message) -> Message | Future[Message]:
         """Reply to a host. This is all that it can ask of this computer."""
         if self._route is not None:
-            return self._route.connect().call(call).result()
+            return self._route.connect().call(call)
         return self._server.answer(call) if self._server else refuse(call)
 
     def find_access(self, host: Link) -> Access:
@@ -68,13 +69,18 @@ class Store:
         key = make_probe_key()
         path = self._route.path if self._route else str(self._directory)
         look = f"cd; test -f {shlex.quote(path.removeprefix('~/'))}/{key}"
-        self.answer(Message({"do": "put", "key": key}))
+        self._request("put", key)
         try:
             if works("sh", "-c", look):
                 return Access(path, holds=self._route is not None)
             return Access(self.url if self._route and works(*self._route.address.command, look) else None)
         finally:
-            self.answer(Message({"do": "delete", "key": key}))
+            self._request("delete", key)
+
+    def _request(self, do: str, key: str) -> None:
+        reply = self.answer(Message({"do": do, "key": key}))
+        if isinstance(reply, Future):
+            reply.result()
 
     def has_live_nodes(self, lease_timeout: float) -> bool:
         """Return whether some machine is still in the run. If that can't be found out, one may be."""

@@ -9,6 +9,7 @@ import select
 import signal
 import socket
 import time
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -116,7 +117,7 @@ class Daemon:
         self._dismiss()
         return Message({})
 
-    def _forward(self, call: Message) -> Message:
+    def _forward(self, call: Message) -> Future[Message]:
         if self._link is None:
             raise LinkLost("The connection is lost.")
-        return self._link.call(call).result()
+        return self._link.call(call)
