@@ -106,9 +106,8 @@ def _load_classifier(task: Task, folder: Path | None) -> Job:
     train, test = _read_intents(folder, HELD_OUT_CLASSES)
     intents, tokenizer = sorted({intent for _, intent in train}), AutoTokenizer.from_pretrained(task.model)
     texts = tokenizer([text for text, _ in train + test], truncation=True, max_length=QUESTION_TOKENS)["input_ids"]
-    model = AutoModelForSequenceClassification.from_pretrained(
-        task.model, num_labels=len(intents), **({} if task.is_whole else {"num_hidden_layers": task.layers})
-    )
+    layers: dict[str, Any] = {} if task.is_whole else {"num_hidden_layers": task.layers}
+    model = AutoModelForSequenceClassification.from_pretrained(task.model, num_labels=len(intents), **layers)
     renumber = _cut_vocabulary(task, model, texts)
     samples = [
         {"input_ids": renumber(text), "labels": intents.index(intent)}
