@@ -259,6 +259,11 @@ def _wait_for_bucket(endpoint_url: str, process: "subprocess.Popen[bytes]", log:
             with contextlib.suppress(s3.exceptions.BucketAlreadyExists, s3.exceptions.BucketAlreadyOwnedByYou):
                 s3.create_bucket(Bucket=BUCKET)
             s3.put_object(Bucket=BUCKET, Key="started", Body=b"x" * 1000)  # an empty body needs no volume
+            # Version 4.18 takes the first object, and then holds uploads back for 15 s, while it adds volumes.
+            upload = {"Bucket": BUCKET, "Key": "started-in-parts"}
+            upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+            s3.upload_part(**upload, PartNumber=1, Body=b"x" * 1000)
+            s3.abort_multipart_upload(**upload)
             return
         except (BotoCoreError, ClientError):
             if process.poll() is not None or time.monotonic() > deadline:

@@ -45,10 +45,14 @@ async def find_unfinished_uploads(
     begun_before = now - timedelta(seconds=older_than)
     size = count = 0
     for upload in listing.get("Uploads", ()):
-        if not upload["Key"].startswith(prefix) or upload["Initiated"] > begun_before:
+        if not upload["Key"].startswith(prefix) or upload.get("Initiated", begun_before) > begun_before:
             continue
         target = {"Bucket": bucket, "Key": upload["Key"], "UploadId": upload["UploadId"]}
         parts = await _send(send, "list_parts", **target)
+        # Older versions of SeaweedFS list no start, so the first part stands for it.
+        first_part_at = min((part.get("LastModified", now) for part in parts.get("Parts", ())), default=now)
+        if upload.get("Initiated", first_part_at) > begun_before:
+            continue
         size += sum(part["Size"] for part in parts.get("Parts", ()))
         count += 1
         if remove:
