@@ -26,7 +26,7 @@ def train(folder, name, nodes=1, until=0, **settings):
     def generate(prompts, **_):
         seen["is_fresh"].append(known["loaded"] == read())
         known.pop("stepped", None)
-        return prompts, [[2 + row % 2] for row in range(len(prompts))], [[[-1.0]]] * len(prompts), None
+        return prompts, [[2 + row % 2] for row in range(len(prompts))], [[[-1.0]]] * len(prompts), None, None
 
     def reward(prompts, completions, **_):
         seen["generated"] += prompts * model.training
