@@ -14,6 +14,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import RunMismatch
+from gradientmail_core.events import logger
 from gradientmail_core.mailbox.base import Body, CreateOutcome, Mailbox, MailboxWrapper
 from gradientmail_core.mailbox.retries_and_timeouts import RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -60,7 +61,12 @@ class WatchedStore(MailboxWrapper):
 
 def reuse_mailbox(seed: int, algorithm: str) -> list[str]:
     """Simulate the fault for ``diloco``, ``gossip`` or ``split_work``, and return the violations."""
-    return run_virtually(lambda loop: ReusedMailbox(loop, seed, algorithm).run())
+    was_disabled = logger.disabled
+    logger.disabled = True  # the old nodes' cleanups fail, as they should
+    try:
+        return run_virtually(lambda loop: ReusedMailbox(loop, seed, algorithm).run())
+    finally:
+        logger.disabled = was_disabled
 
 
 class ReusedMailbox:
