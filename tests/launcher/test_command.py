@@ -121,6 +121,7 @@ def test_script_that_replaces_pythonpath_is_reached(tmp_path, packages):
         ("--on , -- sh", "names no host"),
         ("--on=-v -- sh", "isn't the name of a host"),
         ("--on a --include nothing -- sh", "doesn't exist"),
+        ("--on a --exclude /train.py -- sh", r"--exclude \./train"),
         ("--on a --env NOT_SET -- sh", "NOT_SET"),
         ("./run --no-local -- sh", "Add --on"),
     ],

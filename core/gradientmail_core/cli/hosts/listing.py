@@ -29,7 +29,7 @@ SOURCE_COUNT: Final = 2000
 
 @dataclass(frozen=True, slots=True)
 class File:
-    """A file at ``path`` as it was at the start. If its ``content`` is None, it is read when it is sent."""
+    """A file as it was listed at the start. Without ``content``, the transfer reads it from ``path``."""
 
     path: str
     size: int

@@ -3,6 +3,7 @@
 A host has each file below ``files/`` and its whole path, so that relative paths such as ``../data`` keep working.
 """
 
+import glob
 import os
 from collections import Counter
 from dataclasses import dataclass
@@ -93,6 +94,13 @@ def check_project(settings: Settings) -> None:
     for path in settings.include:
         if not os.path.exists(os.path.expanduser(path)):
             raise ConfigurationError(f"--include names {path!r}, which doesn't exist.", "Check the path.")
+    for pattern in settings.exclude:
+        # In git and rsync, this form names a file of the project. Here it would be sent after all.
+        is_anchored = pattern.startswith("/") and glob.glob(f".{pattern}")
+        if is_anchored and not any(Path(pattern).is_relative_to(os.path.abspath(one)) for one in settings.include):
+            raise ConfigurationError(
+                f"--exclude {pattern} is an absolute path, outside of this folder.", f"Write --exclude .{pattern}"
+            )
 
 
 def read_project(settings: Settings) -> Project:

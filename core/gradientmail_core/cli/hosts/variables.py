@@ -21,7 +21,7 @@ _NOT_OF_TRAINING: Final = re.compile(
     r"(_|CUDA_|NCCL_|OMP_|MKL_|OPENBLAS_|(PY)?TORCH_|HF_|TRANSFORMERS_|TOKENIZERS_|WANDB_|GRADIENTMAIL_|AWS_|PYTHON)"
     r"|(CONDA_|VIRTUAL_ENV|SLURM_|SSH_|XDG_|LD_|LC_)|(TERM|TMPDIR|DISPLAY|LANG|HOSTNAME)$|.*(TOKEN|KEY|SECRET|PASSWORD)$"
 )
-"""These describe a machine or open a door. Without them, a script trains the same, or fails by itself."""
+"""These describe a machine or hold a key. Without them, a script trains the same, or fails by itself."""
 _S3: Final = re.compile(r"AWS_(ENDPOINT_URL(_S3)?|(DEFAULT_)?REGION|EC2_METADATA_DISABLED)$")
 _AZURE: Final = re.compile(r"AZURE_(STORAGE_\w+|CLIENT_ID|CLIENT_SECRET|TENANT_ID)$")
 _GOOGLE: Final = re.compile(r"GOOGLE_(SERVICE_ACCOUNT_KEY|CLOUD_PROJECT)$|STORAGE_EMULATOR_HOST$")

@@ -1,4 +1,4 @@
-"""What ssh starts on a host. It hands its streams to the daemon of its folder, and starts one if there is none."""
+"""The entry point on a host. It passes the ssh connection to the folder's daemon, and starts that if needed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from gradientmail_core.ssh.streams import open_pipe
 
 
 def main(folder: str, slot: str, python: str | None, patience: float, caller: dict[str, str], home: str) -> None:
-    """Serve the ``caller``, who has this ``home``, in ``folder/slot``, until the connection ends."""
+    """Work in ``folder/slot`` until the connection ends. ``home`` is the home folder on the user's computer."""
     folder = _restore_tilde(folder, home)
     python = python and _restore_tilde(python, home)
     shared = Path.home() / os.path.expanduser(folder)
@@ -47,7 +47,7 @@ def _restore_tilde(path: str, home: str) -> str:
 
 
 def _hand_over(root: Path, shared: Path, python: str | None, patience: float, caller: Caller) -> bool:
-    """Return True when a daemon has served the connection to its end; False if there is none for it yet."""
+    """Pass the connection to a daemon, and wait for its end. Return False if no daemon can take it yet."""
     # Not in the home: that may be shared, hold no sockets, or make their paths too long.
     private = Path(f"/tmp/gradientmail-{os.getuid()}-{hashlib.sha256(os.fsencode(root)).hexdigest()[:12]}")
     with socket.socket(socket.AF_UNIX) as daemon, suppress(FileNotFoundError, ConnectionError):

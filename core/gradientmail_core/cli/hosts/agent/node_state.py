@@ -1,4 +1,4 @@
-"""What is known of a node from outside: the exit code of its command, and what its sessions have reported."""
+"""A node's state as the launcher sees it: its exit code, and the reports of its sessions."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ KILLED = 128 + 9
 
 @dataclass(frozen=True)
 class NodeState:
-    """``code`` is None until the command has ended, and then as a shell shows it. It crosses a link as JSON."""
+    """A node's progress, sent as JSON. ``code`` is its exit code in a shell's form, or None while it runs."""
 
     label: str = ""
     code: int | None = None
