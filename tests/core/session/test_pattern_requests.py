@@ -19,8 +19,9 @@ def test_nodes_share_units_and_a_barrier() -> None:
     mailbox = gm.MemoryMailbox()
     trained: dict[str, list[int]] = {"a": [], "b": []}
     has_started = threading.Event()
+    is_ahead = threading.Event()
 
-    def run_node(node: str, pause: float) -> None:
+    def run_node(node: str) -> None:
         with gm.Session(ToyModel(), mailbox=mailbox, algorithm=SETTINGS, node=node, callbacks=[]) as session:
             session.barrier("start", 2, timeout=60)
             if node == "a":
@@ -28,10 +29,13 @@ def test_nodes_share_units_and_a_barrier() -> None:
             for unit in session.shared_queue(units=24, block=2):
                 trained[node].append(unit)
                 has_started.set()
-                time.sleep(pause)
+                if len(trained["a"]) > 12:
+                    is_ahead.set()
+                if node == "b":  # the slow node
+                    is_ahead.wait(30)
                 session.step()
 
-    threads = [threading.Thread(target=run_node, args=pair) for pair in (("a", 0.002), ("b", 0.05))]
+    threads = [threading.Thread(target=run_node, args=[node]) for node in trained]
     for thread in threads:
         thread.start()
     for thread in threads:
