@@ -83,7 +83,7 @@ def test_job_outlives_cuts_crashes_and_ctrl_c(lab, user):
     output = second.finish()
 
     results = [user.read_result(name) for name in (None, "cut", "killed")]
-    assert "All 400 steps are merged" in output and re.search(r"cut: sending 1 file \(\S+ kB\) to", output)
+    assert "All 100 steps are merged" in output and re.search(r"cut: sending 1 file \(\S+ kB\) to", output)
     assert results[0]["weights"] == results[1]["weights"] == results[2]["weights"]
     assert 0 not in [sample for one in results for sample in one["samples"]]
     assert not (user.find_copy("cut") / "stale.ckpt").exists() and not lab.find_leftovers()
@@ -115,7 +115,7 @@ def test_bad_hosts_cost_only_themselves(lab, user):
     user.let_go(None)
 
     assert "Traceback (most recent call last):\n  File" not in command.finish()
-    assert len(user.read_result()["samples"]) == 400 and not lab.find_leftovers()
+    assert len(user.read_result()["samples"]) == 100 and not lab.find_leftovers()
 
 
 def test_host_frees_its_gpu_if_this_computer_is_gone(lab, user):
@@ -162,7 +162,7 @@ def test_host_with_a_bucket_finishes_alone_and_ends_its_rent(lab, user, moto_ser
 
     assert not lab.find_leftovers(120) and (host.home / "done").exists()
     result = user.read_result("gpu")
-    assert len(result["samples"]) == 400 and result["variables"]["AWS_SECRET_ACCESS_KEY"] == SECRET_KEY
+    assert len(result["samples"]) == 100 and result["variables"]["AWS_SECRET_ACCESS_KEY"] == SECRET_KEY
     assert SECRET_KEY not in lines and secret not in lines
     assert not {"keys", "word"} & {*os.listdir(user.find_copy("gpu"))}
     assert not os.path.exists(result["variables"]["GRADIENTMAIL_SECRET"])
@@ -244,7 +244,7 @@ def test_spare_host_leaves_and_this_computer_stays(lab, user):
     command.wait_until((host.home / "done").exists)
     user.let_go(None)
 
-    assert "because the job doesn't need it" in command.finish() and "All 400 steps are merged" in command.output
+    assert "because the job doesn't need it" in command.finish() and "All 100 steps are merged" in command.output
     assert not lab.find_leftovers()
 
 

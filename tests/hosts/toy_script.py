@@ -17,7 +17,7 @@ if os.environ.get("FAILS"):
 model, samples = ToyModel(), []
 with gm.Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"]) as session:
     for sample in session.split(range(data.count())):
-        time.sleep(0.5 if os.path.exists("slow") else 0.01)
+        time.sleep(2 if os.path.exists("slow") else 0.01)
         for values in model.values.values():
             values += np.random.default_rng(sample).normal(0, 1e-3, values.shape)
         samples.append(sample)

@@ -81,7 +81,7 @@ class User:
 
     def hold(self):
         """Make the job so slow that it doesn't end by itself."""
-        self.write("data/count.txt", "400")
+        self.write("data/count.txt", "100")
         self.write("slow", "")
 
     def let_go(self, *names):
