@@ -25,7 +25,11 @@ PYTHON = ENVIRONMENT / "bin" / "python"
 INCOMPLETE = ENVIRONMENT / ".incomplete"
 MIN_PYTHON = (3, 11)
 UV = "uv==0.13.15"
-RARELY_IMPORTED = "site-packages/(.*/tests?|transformers/models)/"  # 30 % of all source; compiled at the first import
+RARELY_IMPORTED = (
+    "site-packages/(.*/tests?|transformers/models|torch/testing/_internal|sympy/physics|pygments/lexers"
+    "|moto|debugpy|fontTools|mypyc?|graphql|backrefs|pymdownx|jedi)/"
+)
+"""Over 40 % of all source. Python compiles it at the first import."""
 AZURITE = "azurite@3.37.0"
 AZURITE_FOLDER = ENVIRONMENT / "azurite"
 

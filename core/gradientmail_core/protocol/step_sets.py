@@ -45,7 +45,9 @@ class StepSet:
         return StepSet(tuple(joined))
 
     def __sub__(self, other: "StepSet") -> "StepSet":
-        rest, holes, index = list[tuple[int, int]](), other.ranges, 0
+        rest: list[tuple[int, int]] = []
+        holes = other.ranges
+        index = 0
         for start, stop in self.ranges:
             while index < len(holes) and holes[index][0] < stop:
                 if start < holes[index][0]:

@@ -164,6 +164,7 @@ def seaweedfs(parent: str | None = None) -> Iterator[S3Server]:
 @contextlib.contextmanager
 def moto() -> Iterator[S3Server]:
     """Run moto's server on a thread."""
+    from moto.moto_server.werkzeug_app import DomainDispatcherApplication as Dispatcher
     from moto.s3.responses import S3Response
     from moto.server import ThreadedMotoServer
 
@@ -176,7 +177,11 @@ def moto() -> Iterator[S3Server]:
             return put_object(response)
 
     server = ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)
-    with mock.patch.object(S3Response, "put_object", put_atomically):
+    with (
+        mock.patch.object(S3Response, "put_object", put_atomically),
+        # Otherwise it lists its own folders for each request, which is a fifth of its work.
+        mock.patch.object(Dispatcher, "get_backend_for_host", functools.cache(Dispatcher.get_backend_for_host)),
+    ):
         server.start()
         try:
             host, port = server.get_host_and_port()
