@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-gpu pytest check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest newest front-ends official-scripts public-scripts docs venv-demo venv-dev pins clean
+.PHONY: help demo test test-long durations test-gpu pytest check lint format bench bench-kernels bench-step bench-hf bench-lightning bench-finetune simulate soak soak-zero lowest newest front-ends official-scripts public-scripts docs venv-demo venv-dev pins clean
 
 PYTHON ?= python3
 ROUNDS ?= 10
@@ -10,6 +10,7 @@ RUN := .venv/bin/python
 # Many tests wait for servers, leases and other processes, so three workers keep two cores busy.
 # A worker that dies ends the run: its replacement could wait forever for the rest of its files.
 WORKERS := -n 3 --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+PYTEST := $(RUN) -m pytest -rfEs --durations=15 $(WORKERS)
 json = $(if $(JSON),--json '$(JSON)')
 
 help:  ## List the targets.
@@ -18,16 +19,22 @@ help:  ## List the targets.
 demo: venv-demo  ## Fine-tune a pretrained model alone and on two nodes; takes ten to fifteen minutes. Options: JSON=FILE SEEDS=0,1,2 ARGS='--help'.
 	$(RUN) -m demo $(json) $(if $(SEEDS),--seeds '$(SEEDS)') $(ARGS)
 
-test: venv-dev  ## Run linters, type checks and all tests except the slowest. Options: ARGS='-k name'.
+test: venv-dev  ## Run linters, type checks and the quicker tests. Options: ARGS='-k name'.
 	@# mypy uses one core, so the tests begin meanwhile.
 	@$(MAKE) --no-print-directory -j2 lint pytest
+
+test-long: venv-dev  ## Run the tests that `make test` leaves to CI. Options: ARGS='-k name'.
+	$(PYTEST) -m 'long and not soak' $(ARGS)
+
+durations: venv-dev  ## Run the tests of both targets, and record how long each takes. Use two idle cores.
+	$(PYTEST) --record-durations=tests/durations.json
 
 test-gpu: venv-dev  ## Run the tests for CUDA on this machine's GPUs, instead of the emulation. Options: ARGS='-x'.
 	$(RUN) -m tests.cuda --gpu $(ARGS)
 	$(RUN) -m tests.cuda --gpu tests/cuda/on_device -m soak
 
 pytest: venv-dev
-	$(RUN) -m pytest -rfEs $(WORKERS) $(ARGS)
+	$(PYTEST) -m 'not long and not soak' $(ARGS)
 
 check: lint  ## Run linters, type checks and the tests of the repository itself; takes a minute.
 	$(RUN) -m pytest -q tests/test_layers.py tests/test_tidy.py tests/test_packaging.py tests/test_readme.py

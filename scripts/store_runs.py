@@ -1,4 +1,4 @@
-"""Lets a released commit write the runs with which ``make test`` checks that later versions continue them.
+"""Lets a released commit write the runs with which CI checks that later versions continue them.
 
     python scripts/store_runs.py COMMIT
 

@@ -24,6 +24,9 @@ from tests.core.gossip import parts as gossip_parts
 from tests.core.mailbox.servers import MEMORY, WEED, AzureServer, S3Server, azurite, azurite_program, moto, seaweedfs
 from tests.hosts.lab import SSHD, Lab, open_lab
 from tests.sweeps import mark_other_cases
+from tests.unfused_mlx import stop_fusing
+
+pytest_plugins = ["tests.durations", "tests.forked_workers"]
 
 ROOM_BYTES = 8 << 30  # the folders of all tests need a small part of this
 SOAK_SECONDS = 1800  # only ends a hang: the longest soak test takes about 500 s on two slow, busy cores
@@ -66,13 +69,11 @@ def pytest_sessionstart() -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Give soak tests more time. Run the files with slow tests first, so that parallel workers finish together."""
+    """Give soak tests more time."""
     mark_other_cases(items)
     for item in items:
         if item.get_closest_marker("soak") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SOAK_SECONDS))
-    slow = {item.path for item in items if item.get_closest_marker("slow") or hasattr(item.module, "ForkedPython")}
-    items.sort(key=lambda item: item.path not in slow)
 
 
 def pytest_collection_finish() -> None:
@@ -140,6 +141,11 @@ def place(loop: VirtualLoop) -> parts.Place:
 def gossip(loop: VirtualLoop) -> gossip_parts.Place:
     """A simulated mailbox for gossip nodes."""
     return gossip_parts.Place(loop)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _unfused_mlx() -> None:
+    stop_fusing()
 
 
 @pytest.fixture(scope="session")

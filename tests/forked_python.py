@@ -25,11 +25,13 @@ from uuid import uuid4
 
 from gradientmail_core.adapters import instances
 from tests.device import GPUS, IS_CPU, IS_EMULATED
+from tests.unfused_mlx import stop_fusing
 
 # Other systems have no safe way to fork a process with these libraries, so there each program imports them itself.
 # The same holds for a real CUDA driver, which an import may start.
 START_METHOD = "forkserver" if sys.platform == "linux" and (IS_CPU or IS_EMULATED) else "spawn"
 PRELOADED = ["tests.preloaded"]
+_SERVER: Any = forkserver._forkserver
 _POLLING = threading.RLock()
 """Starting a process polls all others. If two threads read one exit code, the second gets 255."""
 
@@ -65,8 +67,9 @@ class ForkedPython:
         if START_METHOD == "forkserver":
             context.set_forkserver_preload(PRELOADED)
             with contextlib.chdir(Path(__file__).parents[1]):  # the server imports from its own folder
-                forkserver.ensure_running()
-        self._process = context.Process(target=_run, args=(list(command), ranks, str(cwd or "."), environment, streams))
+                _SERVER.ensure_running()
+        arguments = (list(command), ranks, str(cwd or "."), environment, streams, _SERVER._forkserver_address)
+        self._process = context.Process(target=_run, args=arguments)
         with _POLLING:
             self._process.start()
         atexit.register(self.kill)  # otherwise multiprocessing waits for the program at exit
@@ -134,10 +137,19 @@ def _connect(stream: int | IO[Any] | None, inherited: int) -> tuple[int, IO[str]
 
 
 def _run(
-    command: list[str], ranks: int | None, folder: str, environment: dict[str, str], streams: list[Connection]
+    command: list[str],
+    ranks: int | None,
+    folder: str,
+    environment: dict[str, str],
+    streams: list[Connection],
+    server: str | None,
 ) -> None:
     """Run a program in this new process."""
     instances.has_program_frozen = lambda: False  # what was preloaded has no optimizers
+    multiprocessing.set_start_method(None, force=True)  # the system's default, instead of the one that started it
+    if server is not None:  # its own programs come from the same server
+        _SERVER._forkserver_address = server
+        _SERVER.ensure_running = lambda: None
     for number, stream in enumerate(streams):
         os.dup2(stream.fileno(), number)
         stream.close()
@@ -148,6 +160,7 @@ def _run(
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
+    stop_fusing()
     if ranks is None:
         _run_as_main(command)
     else:

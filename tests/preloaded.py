@@ -7,7 +7,8 @@ import inspect
 
 MODULES = ["torch.distributed.run", "torch.distributed.fsdp", "gradientmail_lightning", "gradientmail_hf"]
 MODULES += ["adlfs", "s3fs"]  # a Lightning trainer imports them, which takes longer than its training
-MODULES += ["tests.forked_python"]
+MODULES += [f"transformers.models.{name}.modeling_{name}" for name in ("gpt2", "llama")]
+MODULES += ["pytorch_lightning", "torch.profiler", "gradientmail_core.sim.node", "pytest", "tests.forked_python"]
 
 gc.disable()  # imports leave hardly any garbage
 for name in MODULES:

@@ -1,4 +1,4 @@
-"""Chooses which cases of a costly parametrized test ``make test`` runs. ``make soak`` runs the others.
+"""Chooses which cases of a costly parametrized test CI runs. ``make soak`` runs the others.
 
 With ``@pytest.mark.sweep``, each value of each parameter occurs in a chosen case, but not each combination.
 ``@pytest.mark.sweep(first=3)`` chooses the first three cases, as of a list of seeds.

@@ -1,4 +1,4 @@
-"""The cases of a sweep that ``make test`` runs."""
+"""The cases of a sweep that CI runs."""
 
 import itertools
 from collections import Counter

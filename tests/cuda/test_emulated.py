@@ -14,4 +14,5 @@ PARTS = {"quick": QUICK, "whole": WHOLE, "commands": ["tests/cuda/on_device", "-
 @pytest.mark.sweep(first=1)
 @pytest.mark.parametrize("part", PARTS)
 def test_on_emulated_cuda(part, tmp_path):
-    assert run_tests([*PARTS[part], f"--basetemp={tmp_path}"]) == 0
+    # A worker is a fork, so the frameworks are imported only once.
+    assert run_tests([*PARTS[part], "-n1", f"--basetemp={tmp_path}"]) == 0
