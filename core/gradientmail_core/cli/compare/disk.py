@@ -1,16 +1,14 @@
 """A machine's copy of the working directory, and the files that it saves there."""
 
 import itertools
-import json
 import os
 import shutil
-import zipfile
-import zlib
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from gradientmail_core.cli.compare.record import SavedFile
+from gradientmail_core.cli.compare.saved_tensors import digest_tensors
 
 COPIED_BYTES: Final = 1 << 20
 """Code and settings are smaller. Larger files are linked, and the guard copies one before it is changed."""
@@ -33,7 +31,7 @@ class Disk:
     def read_saved(self) -> dict[str, SavedFile]:
         """Return the files that were written since the copy was made, by their paths from ``cwd``."""
         return {
-            os.path.relpath(path, self.cwd): SavedFile(time, _digest_tensors(path))
+            os.path.relpath(path, self.cwd): SavedFile(time, digest_tensors(path))
             for path, time in sorted(self._list().items() - self._copied.items())
             if path.suffix not in (".pyc", ".lock")
         }
@@ -52,14 +50,3 @@ class Disk:
                 shutil.copy2(path, target)
             else:
                 (target / path.name).symlink_to(path)
-
-
-def _digest_tensors(path: Path) -> frozenset[int]:
-    """Return the CRC-32 of each tensor in a file of PyTorch or safetensors; nothing for other or damaged files."""
-    with suppress(OSError, ValueError, zipfile.BadZipFile), path.open("rb") as file:
-        if path.suffix != ".safetensors":
-            return frozenset(one.CRC for one in zipfile.ZipFile(file).infolist() if "/data/" in one.filename)
-        header = json.loads(file.read(min(int.from_bytes(file.read(8), "little"), path.stat().st_size)))
-        spans = sorted(one["data_offsets"] for name, one in header.items() if name != "__metadata__")
-        return frozenset(zlib.crc32(file.read(end - start)) for start, end in spans)
-    return frozenset()

@@ -11,7 +11,7 @@ IGNORED_LABEL = -100
 
 
 def digest_weights(model: Any) -> list[int]:
-    """Return the CRC-32 of each trainable tensor. PyTorch's files list the same checksums."""
+    """Return the CRC-32 of each trainable tensor. The values are in their logical order."""
     if isinstance(model, dict) and hasattr(model, "trainable_parameters"):
         tensors = _flatten(model.trainable_parameters())
     else:
