@@ -148,3 +148,28 @@ def test_higher_start_explains_only_a_loss_that_falls(slope, verdict):
         event.loss = 10 + slope * (event.loss - 5)
     rows = judge(make_record("stock", range(1, 9)), shared)
     assert {row.name: row.verdict for row in rows}["training loss, last quarter"] == verdict
+
+
+def make_fp16_record(name, steps):
+    """Its first step overflows, and holds the schedule."""
+    record = make_record(name, steps)
+    for one in record.find("update"):
+        one.rates = [100 - max(one.step - 1, steps[0])]
+    record.find("update")[0].kind = "overflow"
+    return record
+
+
+@pytest.mark.parametrize(
+    ("steps", "rate", "faults"),
+    [
+        ([5, 5, 6, 7, 8], 94, []),
+        ([5, 6, 7, 8], 95, []),
+        ([5, 6, 7, 8], 98, ["learning rate"]),
+        ([5, 5, 6, 6, 7, 8], 95, ["samples"]),
+    ],
+)
+def test_only_steps_that_fp16_has_skipped_may_be_repeated_or_shift_the_schedule(steps, rate, faults):
+    shared = [make_fp16_record("partner", [1, 2, 3, 4]), make_fp16_record("late", steps)]
+    next(one for one in shared[1].find("update") if one.step == 6).rates = [rate]
+    rows = judge(make_fp16_record("stock", range(1, 9)), shared)
+    assert [row.name for row in rows if row.reason] == faults

@@ -154,3 +154,13 @@ own = lateness.Holder("a", "0", lateness.NO_STEPS, 1, 0.1)
 print("patience", lateness.choose_patience(own, [], 10, 0, lateness.Timeouts()) > 120)
 """
     assert "patience True" in run_stock(fork_command(LOOP + check, project), tmp_path / "stock", 300).output
+
+
+@pytest.mark.parametrize("is_fused", [False, True])
+def test_step_that_overflows_is_no_update(project, tmp_path, is_fused):
+    program = LOOP.replace("0.01)", f"0.01, fused={is_fused}); scaler = torch.GradScaler('cpu', 2.0**17)")
+    program = program.replace("model(batch).square().mean()", "scaler.scale(model(batch).half().float().sum())")
+    program = program.replace("optimizer.step()", "scaler.step(optimizer), scaler.update()")
+    record = run_stock(fork_command(program, project), tmp_path / "stock", 200)
+    assert [one.step for one in record.find("overflow")] == [1, 2]
+    assert [one.step for one in record.find("update")] == list(range(3, 41))

@@ -82,7 +82,8 @@ def _check_sharing(shared: Sequence[Record]) -> Row:
 
 
 def _check_steps(stock: Record, shared: Sequence[Record]) -> Row:
-    expected, made = len(stock.find("update")), [len(one.find("update")) for one in shared]
+    # A step that fp16 has skipped is like one of a killed machine: it may be trained again, or not.
+    expected, *made = (len(one.find("update")) + len(one.find("overflow")) for one in (stock, *shared))
     row = Row("optimizer steps", str(expected), _join(made, " + "))
     last, ends = stock.find("end")[0].step, [one.step for one in find_all(_find_survivors(shared), "end")]
     if not expected:
@@ -99,8 +100,19 @@ def _check_steps(stock: Record, shared: Sequence[Record]) -> Row:
     return row
 
 
+def _check_overflows(stock: Record, shared: Sequence[Record]) -> Row | None:
+    expected, *skipped = (len(one.find("overflow")) for one in (stock, *shared))
+    if not expected and not any(skipped):
+        return None
+    row = Row("of those, skipped by fp16", str(expected), _join(skipped, " + "), "shown")
+    if any(one.find("overflow") and not one.find("update") for one in (stock, *shared)):
+        return row.doubt("A machine has skipped all its steps.", "Compare more steps, or without fp16.")
+    return row
+
+
 def _check_samples(stock: Record, shared: Sequence[Record]) -> Row:
-    expected, seen, kept = map(_count_samples, ([stock], shared, _find_survivors(shared)))
+    learned = [_drop_skipped_batches(one) for one in _find_survivors(shared)]
+    expected, seen, kept = map(_count_samples, ([stock], shared, learned))
     row = Row("samples", str(expected.total()), _join((_count_samples([one]).total() for one in shared), " + "))
     batches, largest = find_all(shared, "batch"), max((len(one.samples) for one in stock.find("batch")), default=0)
     if not largest:
@@ -151,9 +163,16 @@ def _check_rates(stock: Record, shared: Sequence[Record]) -> Row | None:
     row = Row("learning rate", f"mean {total / len(stock.find('update')):.3g}", f"mean {seen / len(updates):.3g}")
     # A schedule doesn't go back for the steps that are taken over from a lost machine at the very end.
     ended = min((one.time for one in updates if one.step == max(expected)), default=math.inf)
+    # A trainer may hold its schedule in the steps that fp16 skips, and each machine skips others.
+    ahead = len(stock.find("overflow"))
+    behind = max(len(one.find("overflow")) for one in shared)
+    for one in stock.find("overflow"):
+        expected[one.step].append(one.rates)
     for one in updates:
-        allowed = expected.get(one.step, []) + expected[max(expected)] * (one.time > ended)
-        if one.step in expected and not any(_are_close(one.rates, rates) for rates in allowed):
+        allowed = [rates for step in range(one.step - behind, one.step + ahead + 1) for rates in expected.get(step, [])]
+        allowed += expected[max(expected)] * (one.time > ended)
+        is_known = one.step in expected and one.step + ahead <= max(expected)
+        if is_known and not any(_are_close(one.rates, rates) for rates in allowed):
             if any(cut.step <= one.step + 1 for cut in find_all([stock, *shared], "plateau")):
                 return row.doubt("ReduceLROnPlateau goes by the scores.", "Turn it off for the comparison.", one.step)
             found, right = (_join(f"{rate:.6g}" for rate in rates) for rates in (one.rates, expected[one.step][0]))
@@ -163,6 +182,8 @@ def _check_rates(stock: Record, shared: Sequence[Record]) -> Row | None:
         highest = max(max(one.rates) for one in stock.find("update"))
         if any(one.is_replaced for one in shared) and 0 < total - seen <= COUNTED_AFTER_KILL * highest:
             return row.doubt(f"{reason} The killed machine's steps can explain that.", "Compare a longer schedule.")
+        if abs(total - seen) <= len(find_all([stock, *shared], "overflow")) * highest:
+            return row.doubt(f"{reason} The steps that fp16 has skipped can explain that.", "Compare more steps.")
         return row.reject(reason, REPORT)
     return row
 
@@ -244,7 +265,7 @@ def _show_score(stock: Record, shared: Sequence[Record]) -> Row | None:
 
 
 _OF_EACH_TRAINING: Final = (
-    *(_check_steps, _check_samples, _check_rates, _check_evaluations),
+    *(_check_steps, _check_overflows, _check_samples, _check_rates, _check_evaluations),
     *(_check_average, _check_weights, _check_loss, _show_score),
 )
 
@@ -366,6 +387,17 @@ def _select_training(record: Record, number: int) -> Record:
 
 def _find_survivors(shared: Sequence[Record]) -> list[Record]:
     return [one for one in shared if not one.is_replaced]
+
+
+def _drop_skipped_batches(record: Record) -> Record:
+    is_skipped: dict[int, bool] = {}
+    events = []
+    for one in reversed(record.events):
+        if one.kind in ("update", "overflow"):
+            is_skipped[one.rank] = one.kind == "overflow"
+        if one.kind != "batch" or not is_skipped.get(one.rank):
+            events.append(one)
+    return replace(record, events=events[::-1])
 
 
 def _is_stopped(stock: Record, shared: Sequence[Record]) -> bool:

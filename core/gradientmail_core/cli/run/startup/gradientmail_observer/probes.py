@@ -25,6 +25,7 @@ class Probes:
             "lightning.pytorch": self._watch_lightning,
             "pytorch_lightning": self._watch_lightning,
             "torch": self._watch_torch,
+            "torch.amp.grad_scaler": self._watch_loss_scale,
             "mlx.nn": self._watch_mlx_gradients,
             "mlx.optimizers.optimizers": self._watch_mlx_optimizers,
             "mlx_lm.tuner.trainer": self._watch_mlx_lm,
@@ -197,7 +198,8 @@ class Probes:
         def note(optimizer: Any) -> None:
             nonlocal has_own
             stepped = {id(one) for group in optimizer.param_groups for one in group["params"] if one.grad is not None}
-            if recorder.model is not None and stepped:
+            # A fused optimizer is called despite an overflow, and skips the step by itself.
+            if recorder.model is not None and stepped and not getattr(optimizer, "found_inf", None):
                 is_own = not stepped.isdisjoint(map(id, getattr(recorder.model, "parameters", tuple)()))
                 has_own |= is_own  # otherwise it may step master weights
                 rates = used if has_own and not is_own else _read_rates(optimizer)
@@ -206,6 +208,19 @@ class Probes:
         kind.profile_hook_step = staticmethod(
             lambda step: wrapped(add_hooks(wrapped(step, within_hooks)), around_hooks)
         )
+
+    def _watch_loss_scale(self, module: Any) -> None:
+        recorder = self._recorder
+
+        @around(module.GradScaler, "step")
+        def step(stock: Any, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            if recorder.model is None or not scaler.is_enabled():
+                return stock(scaler, optimizer, *args, **kwargs)
+            number = recorder.find_step()
+            result = stock(scaler, optimizer, *args, **kwargs)
+            if any(scaler._found_inf_per_device(optimizer).values()):
+                recorder.note("overflow", step=number, rates=_read_rates(optimizer))
+            return result
 
     def _count_calls(self, owner: object, name: str, kind: str) -> None:
         @around(owner, name)
