@@ -18,6 +18,7 @@ from rich.table import Table
 from gradientmail_core.cli.compare.checks import judge
 from gradientmail_core.cli.compare.fleet import TURNS, Fleet, Show, run_shared, run_stock
 from gradientmail_core.cli.compare.machine import Command
+from gradientmail_core.cli.compare.room import find_reason_for_turns
 from gradientmail_core.cli.compare.row import Row
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.run.process import find_program
@@ -39,8 +40,6 @@ RESULTS: Final = {
     "agrees": (0, "green", "The shared run agrees with the stock run."),
 }
 """Exit code, color and last line, from the worst verdict to the best."""
-MOST_MEMORY: Final = 0.4
-"""The share that the stock run may use if two machines are to fit, with their copies for merging."""
 LOG_SECONDS: Final = 15.0
 """Between two lines of progress, without a terminal."""
 
@@ -61,7 +60,7 @@ def compare_command(
     Example: `gradientmail compare -- python train.py --max_steps 60`
 
     Args:
-        take_turns: Run one node at a time. By default only if two don't fit into memory.
+        take_turns: Run one node at a time. By default only if two don't fit into memory, or would share a vLLM server.
         timeout: The longest time for the stock run. Its first step must come within half of that.
         keep: Keep the temporary folder, with each machine's output and files.
     """
@@ -84,7 +83,9 @@ def compare_command(
             stock = run_stock(given, folder / "stock", timeout, show)
         if is_lone_node := bool(stock.find("join")):
             console.print("The script joins a run by itself, so a node that is alone stands for the stock run.")
-        take_turns = take_turns or any(one.memory > MOST_MEMORY for one in stock.find("end"))
+        if reason := find_reason_for_turns(stock):
+            console.print(reason)
+            take_turns = True
         how = "They take turns, so merges aren't tried." if take_turns else "One is killed and replaced."
         with _showing(f"2/2 Sharing it between two nodes. {how}") as show:
             rows = judge(stock, run_shared(given, folder / "shared", TURNS if take_turns else Fleet(), stock, show))

@@ -32,6 +32,8 @@ class Probes:
             "gradientmail_mlx.training": self._watch_mlx_train,
             "gradientmail_hf.accelerate": self._watch_accelerate,
             "gradientmail_observer.stock_loop": self._watch_accelerate,
+            "trl.generation.vllm_client": self._watch_vllm,
+            "trl.extras.vllm_client": self._watch_vllm,
             "diffusers.training_utils": lambda module: self._count_calls(module.EMAModel, "step", "average"),
             # Machines are held while the late one starts. If that looked like a hang, it would repeat their steps.
             "gradientmail_core.job.lateness": lambda module: setattr(module, "LEAST_PATIENCE", float("inf")),
@@ -74,6 +76,12 @@ class Probes:
             scores = dict.fromkeys(best if state.best_model_checkpoint else (), state.best_metric)
             recorder.end(state.global_step, is_early=state.global_step < state.max_steps, best=scores)
             return result
+
+    def _watch_vllm(self, module: Any) -> None:
+        @around(module.VLLMClient, "__init__")
+        def connect(stock: Any, *args: Any, **kwargs: Any) -> None:
+            self._recorder.note("server")
+            stock(*args, **kwargs)
 
     def _watch_lightning(self, module: Any) -> None:
         recorder = self._recorder
@@ -152,6 +160,7 @@ class Probes:
     def _watch_torch(self, torch: Any) -> None:
         recorder, is_inside = self._recorder, False
         undecided: list[object] = []  # in eval mode, only a backward pass shows that a batch is trained
+        recorder.memory.watch_resets(torch)
         self._watch_optimizers(torch.optim.Optimizer)
         self._count_calls(torch.optim.lr_scheduler.ReduceLROnPlateau, "_reduce_lr", "plateau")
         self._count_calls(torch.optim.swa_utils.AveragedModel, "update_parameters", "average")

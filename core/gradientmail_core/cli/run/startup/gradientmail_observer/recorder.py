@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import sys
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from .digests import digest_samples, digest_weights, split_batch
+from .peak_memory import PeakMemory
 
 EVENTS = "events.jsonl"
 CALLED, JOINED, STEPPED = "called", "joined", "stepped"
@@ -50,6 +50,7 @@ class Recorder:
     def __init__(self, orders: Orders, on_begin: Callable[[], None]) -> None:
         self.orders, self.fleet, self._on_begin = orders, Path(orders.folder).parent, on_begin
         self.model: Any = None
+        self.memory = PeakMemory()
         self.find_step: Callable[[], int] = int
         self._paused_at = self._ended = 0
         self._file = os.open(Path(orders.folder, EVENTS), os.O_WRONLY | os.O_APPEND)
@@ -80,6 +81,7 @@ class Recorder:
         self.note("batch", step=step, samples=samples, planned=planned)
         if step != self._paused_at:
             self._paused_at = step
+            self.memory.measure()
             is_ahead = (self.fleet / JOINED).exists() and not (self.fleet / STEPPED).exists()
             time.sleep(SLOW_SECONDS if is_ahead else self.orders.pause)
 
@@ -97,7 +99,7 @@ class Recorder:
         scores = {path and os.path.relpath(path, cwd): score for path, score in scores.items()}
         weights, self.model = digest_weights(self.model), None
         self._ended += 1
-        self.note("end", step=step, is_early=is_early, best=scores, weights=weights, memory=_measure_memory())
+        self.note("end", step=step, is_early=is_early, best=scores, weights=weights, **self.memory.measure())
 
     def _wait_for_late_machine(self, step: int) -> None:
         if self.orders.is_late:
@@ -121,17 +123,3 @@ def _find_numbers(values: Mapping[str, Any]) -> dict[str, float]:
         with contextlib.suppress(TypeError, ValueError, RuntimeError):
             numbers[name] = float(value.item() if hasattr(value, "item") else value)
     return numbers
-
-
-def _measure_memory() -> float:
-    """Return the largest share that this process has used of the computer's memory, or of its GPU's."""
-    import resource
-
-    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    shares = [resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024) / total]
-    torch, mlx = sys.modules.get("torch"), sys.modules.get("mlx.core")
-    if torch and torch.cuda.is_initialized():
-        shares.append(torch.cuda.max_memory_reserved() / torch.cuda.mem_get_info()[1])
-    if mlx:
-        shares.append(mlx.get_peak_memory() / total)
-    return max(shares)
