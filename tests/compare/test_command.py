@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail_core.cli.compare.disk import COPIED_BYTES
+from gradientmail_core.cli.compare import project_copy
 from gradientmail_core.cli.compare.fleet import run_stock
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.errors import GradientMailError
 from tests.generated.examples import fork_command
 from tests.launcher.commands import PIPES, finish, make_environment
 
+COPIED_BYTES = 1 << 20
 LARGE = "x" * (COPIED_BYTES + 1)
 LOOP = """
 import torch, gradientmail_core
@@ -34,6 +35,7 @@ def project(tmp_path, monkeypatch):
     """The user's folder. Nothing in it or beside it may change."""
     (folder := tmp_path / "home" / "project").mkdir(parents=True)
     monkeypatch.chdir(folder)
+    monkeypatch.setattr(project_copy, "COPIED_BYTES", COPIED_BYTES)
     files = {folder / "small": "x", folder / "large": LARGE, folder / "weights": LARGE, folder.parent / "data": "x"}
     for path, text in files.items():
         path.write_text(text)
@@ -77,6 +79,8 @@ def test_libraries_write_only_to_the_copy_and_upload_nothing(project, tmp_path):
     program = f"""{LOOP}
 import huggingface_hub, safetensors.torch, transformers
 huggingface_hub.constants.HF_HUB_OFFLINE = True
+for name in ("large", "weights"):  # as in a guarded copy
+    os.remove(name), os.symlink("{project}/" + name, name)
 torch.save(model.state_dict(), "large")
 safetensors.torch.save_file(model.state_dict(), "weights")
 trainer = transformers.Trainer(model, transformers.TrainingArguments("{project}/out", push_to_hub=True))

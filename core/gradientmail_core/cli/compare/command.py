@@ -16,21 +16,18 @@ from cyclopts import Parameter
 from rich.table import Table
 
 from gradientmail_core.cli.compare.checks import judge
-from gradientmail_core.cli.compare.fleet import TURNS, Fleet, Show, run_shared, run_stock
+from gradientmail_core.cli.compare.fleet import SAVE_LESS, TURNS, Fleet, Show, run_shared, run_stock
 from gradientmail_core.cli.compare.machine import Command
-from gradientmail_core.cli.compare.room import find_reason_for_turns
+from gradientmail_core.cli.compare.protection import WRITE_ELSEWHERE, describe_denials, describe_protection
+from gradientmail_core.cli.compare.room import estimate_disk, find_reason_for_turns, require_disk
 from gradientmail_core.cli.compare.row import Row
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.run.process import find_program
 from gradientmail_core.cli.shared_options import Duration, JsonFile
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.large_arrays import find_disk_directory
 
 EXAMPLE: Final = "gradientmail compare -- python train.py --max_steps 60"
-BEFOREHAND: Final = """\
-Each run gets a temporary copy of this folder, and is stopped before Python writes elsewhere, except to caches.
-Uploads to the Hub and to the usual loggers are off. Not redirected: your script's own uploads, and what shell
-commands and native libraries write outside this folder, or into its large files and folders.
-"""
 LEGEND: Final = """\
 "stock" is your command alone. "shared" has a number for each machine, and may save more files. A loss that is only
 "shown" isn't judged: a run this short doesn't predict the quality of the whole job. See docs/compare.md."""
@@ -49,6 +46,7 @@ def compare_command(
     take_turns: bool = False,
     timeout: Duration = 600.0,
     keep: bool = False,
+    cache: Annotated[list[Path] | None, Parameter(negative=())] = None,
     json: JsonFile = None,
     command: Annotated[str, Parameter(show=False)] = "",
 ) -> int:
@@ -60,43 +58,59 @@ def compare_command(
     Example: `gradientmail compare -- python train.py --max_steps 60`
 
     Args:
-        take_turns: Run one node at a time. By default only if two don't fit into memory, or would share a vLLM server.
+        take_turns: Run one node at a time. By default only if two don't fit, or would share a vLLM server.
         timeout: The longest time for the stock run. Its first step must come within half of that.
         keep: Keep the temporary folder, with each machine's output and files.
+        cache: A folder that the command may really write to, besides the usual caches. Can be repeated.
     """
     if not (words := shlex.split(command)):
         raise ConfigurationError("There is no command to compare.", f"Write it after two dashes: {EXAMPLE}")
     if os.name == "nt":
         raise ConfigurationError("This command needs Linux or macOS.", "On Windows, run it in WSL.")
     find_program(words[0])
-    console.print(BEFOREHAND)
+    caches = [_check_cache(one) for one in cache or ()]
+    console.print(f"{describe_protection()} Uploads to the Hub and to the usual loggers are off.\n")
     with ExitStack() as stack:
         for number in (signal.SIGTERM, signal.SIGHUP):  # clean up as after Ctrl-C
             stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
-        folder = Path(tempfile.mkdtemp(prefix="gm-compare-")).resolve()
+        place = None if os.environ.get("TMPDIR") else find_disk_directory()  # /tmp may be in memory
+        folder = Path(tempfile.mkdtemp(prefix="gm-compare-", dir=place)).resolve()
         if keep:
             console.print(f"The machines' output and files stay in {folder}.")
         else:
             stack.callback(shutil.rmtree, folder, ignore_errors=True)
-        given = Command(words, Path.cwd(), os.environ)
+        given = Command(words, Path.cwd(), os.environ, caches=caches, keeps_files=keep)
         with _showing("1/2 Running the command as it is.") as show:
-            stock = run_stock(given, folder / "stock", timeout, show)
+            stock = run_stock(given, folder / "stock", timeout, show, console.print)
+        require_disk(folder, estimate_disk(stock, 1, keep), "The shared run", SAVE_LESS)
         if is_lone_node := bool(stock.find("join")):
             console.print("The script joins a run by itself, so a node that is alone stands for the stock run.")
-        if reason := find_reason_for_turns(stock):
+        if reason := find_reason_for_turns(stock, folder, keep):
             console.print(reason)
             take_turns = True
         how = "They take turns, so merges aren't tried." if take_turns else "One is killed and replaced."
         with _showing(f"2/2 Sharing it between two nodes. {how}") as show:
-            rows = judge(stock, run_shared(given, folder / "shared", TURNS if take_turns else Fleet(), stock, show))
+            shared = run_shared(given, folder / "shared", TURNS if take_turns else Fleet(), stock, show)
+    rows = judge(stock, shared)
     verdict = next(one for one in RESULTS if any(row.verdict == one for row in rows))
     code, color, sentence = RESULTS[verdict]
     _print_rows(rows)
+    if denials := next(filter(None, map(describe_denials, [*shared, stock])), ""):
+        console.print(f"\n{denials} So that wasn't compared. {WRITE_ELSEWHERE}", style="yellow")
     console.print(f"\n{sentence}", style=color)
     if json is not None:
         result = {"verdict": verdict, "took_turns": take_turns, "stock_is_lone_node": is_lone_node}
         write_json(json, result | {"rows": [asdict(row) for row in rows]})
     return code
+
+
+def _check_cache(given: Path) -> Path:
+    folder = given.expanduser().resolve()
+    if not folder.is_dir():
+        raise ConfigurationError(f"--cache {given} is not a folder.", "Create it first.")
+    if Path.cwd().is_relative_to(folder):
+        raise ConfigurationError(f"--cache {given} would leave your project unprotected.", "Name only the cache.")
+    return folder
 
 
 @contextmanager

@@ -1,52 +1,55 @@
 """A machine's copy of the working directory, and the files that it saves there."""
 
-import itertools
 import os
-import shutil
-from contextlib import suppress
+from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Final
 
+from gradientmail_core.cli.compare.project_copy import ProjectCopy
+from gradientmail_core.cli.compare.protection import Protection
 from gradientmail_core.cli.compare.record import SavedFile
 from gradientmail_core.cli.compare.saved_tensors import digest_tensors
-
-COPIED_BYTES: Final = 1 << 20
-"""Code and settings are smaller. Larger files are linked, and the guard copies one before it is changed."""
-COPIED_FILES: Final = 2000
-"""A folder with more files is a dataset or an environment. It is linked as a whole, and can only be read."""
 
 
 class Disk:
     """A ``root`` that holds a copy of the directory ``original`` under the same path, as ``cwd``."""
 
-    def __init__(self, root: Path, original: Path) -> None:
-        self.root, self.original, self.cwd = root, original, root.joinpath(*original.parts[1:])
-        self._copy(original, self.cwd)
-        for parent, copy in zip(original.parents, self.cwd.parents, strict=False):  # for paths such as ../data
-            with suppress(PermissionError):
-                for name in {*os.listdir(parent)} - {*os.listdir(copy)}:
-                    (copy / name).symlink_to(parent / name)
-        self._copied = self._list()
+    def __init__(
+        self, root: Path, original: Path, protection: Protection, command: str, needed: Collection[Path]
+    ) -> None:
+        copy = ProjectCopy(root, original, protection)
+        copy.make(command, needed)
+        self.root = root
+        self.original = original
+        self.protection = protection
+        self.cwd = copy.locate(original)
+        self.copied_bytes = copy.copied_bytes
+        self._links = copy.links
+        self._copied = set(_list_files(root))
+        self._saved: dict[tuple[Path, float], SavedFile] = {}
+        for link in self._links:
+            os.utime(link, (0, 0), follow_symlinks=False)
 
     def read_saved(self) -> dict[str, SavedFile]:
         """Return the files that were written since the copy was made, by their paths from ``cwd``."""
-        return {
-            os.path.relpath(path, self.cwd): SavedFile(time, digest_tensors(path))
-            for path, time in sorted(self._list().items() - self._copied.items())
-            if path.suffix not in (".pyc", ".lock")
-        }
+        files = {}
+        for path, time in sorted(set(_list_files(self.root)) - self._copied):
+            if path.suffix not in (".pyc", ".lock"):
+                if (path, time) not in self._saved:
+                    self._saved[path, time] = SavedFile(time, digest_tensors(path), path.stat().st_size)
+                files[os.path.relpath(path, self.cwd)] = self._saved[path, time]
+        return files
 
-    def _list(self) -> dict[Path, float]:
-        paths = (Path(folder, name) for folder, _, names in os.walk(self.root) for name in names)
-        return {path: path.stat().st_mtime for path in paths if not path.is_symlink()}
+    def find_used_originals(self) -> set[Path]:
+        """Return the linked files that the command has tried to use. Following a link sets its access time."""
+        if not self._links or os.statvfs(self.root).f_flag & os.ST_NOATIME:
+            return set(self._links.values())
+        return {source for link, source in self._links.items() if link.is_symlink() and link.lstat().st_atime}
 
-    def _copy(self, source: Path, target: Path) -> None:
-        target.mkdir(parents=True)
-        for path in source.iterdir():
-            is_copied = os.access(path, os.R_OK) and not path.is_symlink() and path not in self.root.parents
-            if is_copied and path.is_dir() and not any(itertools.islice(path.rglob("*"), COPIED_FILES, None)):
-                self._copy(path, target / path.name)
-            elif is_copied and path.is_file() and path.stat().st_size <= COPIED_BYTES:
-                shutil.copy2(path, target)
-            else:
-                (target / path.name).symlink_to(path)
+
+def _list_files(folder: Path) -> Iterator[tuple[Path, float]]:
+    """Yield each file with the time of its last change. Unlike ``os.walk``, this follows no link."""
+    for entry in list(os.scandir(folder)):
+        if entry.is_dir(follow_symlinks=False):
+            yield from _list_files(Path(entry))
+        elif entry.is_file(follow_symlinks=False):
+            yield Path(entry), entry.stat().st_mtime

@@ -1,17 +1,20 @@
 """Runs a command on one machine as it is, and shared among several."""
 
+import shutil
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from signal import Signals
 from statistics import median
 from typing import Final, Literal, TypeAlias
 
+from gradientmail_core.cli.compare import room
 from gradientmail_core.cli.compare.disk import Disk
 from gradientmail_core.cli.compare.machine import Command, Machine
+from gradientmail_core.cli.compare.protection import WRITE_ELSEWHERE, describe_denials
 from gradientmail_core.cli.compare.record import Record
 from gradientmail_core.cli.number_formatting import format_duration
 from gradientmail_core.cli.run.startup.gradientmail_observer.recorder import CALLED, POLL_SECONDS
@@ -26,6 +29,7 @@ PAUSE, ALL_PAUSES = 0.1, 10.0
 """Seconds in a shared step, in which a small model can be merged, and the most in a whole training."""
 TIMED_STEPS: Final = 5
 """The first steps are slower, so the length of the stock run is estimated only after these."""
+SAVE_LESS: Final = "Or let the script keep fewer checkpoints."
 SHORTEN: Final = "Shorten the training to about 60 steps, or raise --timeout."
 
 
@@ -48,27 +52,58 @@ class Fleet:
 TURNS: Final = Fleet(has_partner=False, signal="SIGTERM")
 
 
-def run_stock(command: Command, folder: Path, timeout: float, show: Show = lambda _: None) -> Record:
+def run_stock(
+    command: Command, folder: Path, timeout: float, show: Show = lambda _: None, tell: Show = lambda _: None
+) -> Record:
     """Run the command as it is. Raises :class:`GradientMailError` if it fails, doesn't train, or takes too long."""
-    disk, started = Disk(folder / "disk", command.cwd), time.monotonic()
-    machine = Machine(command, folder / "stock", disk, is_shared=False, pause=LEAST_PAUSE)
+    needed = frozenset[Path]()
+    while True:
+        disk = command.make_disk(folder / "disk", needed)
+        record = _run_alone(command, disk, timeout, show)
+        # Native code can't save over a linked file, and its error seldom says which one it was.
+        more = room.choose_copies(folder, disk.find_used_originals()) if record.code and record.denial else set()
+        if not more:
+            break
+        tell("A write was denied, so it runs again with copies of the large files that it has used.")
+        needed |= more
+        shutil.rmtree(folder)
+    if not command.keeps_files:
+        shutil.rmtree(folder, ignore_errors=True)
+    _require_training(record)
+    return replace(record, needed_copies=needed)
+
+
+def _run_alone(command: Command, disk: Disk, timeout: float, show: Show) -> Record:
+    started = time.monotonic()
+    machine = Machine(command, disk.root.with_name("stock"), disk, is_shared=False, pause=LEAST_PAUSE)
+    is_checked = False
     try:
         while machine.poll() is None:
             _follow([machine], show)
             _check_time(machine, time.monotonic() - started, timeout)
+            if not is_checked and machine.find("batch") and not machine.find("join"):  # a node has its room already
+                is_checked = True
+                room.require_room_for_model(disk.root, machine.events)
         _follow([machine], show)
     finally:
         record = machine.end()
+    return record
+
+
+def _require_training(record: Record) -> None:
+    denials = describe_denials(record)
+    advice = f"\n\n{denials} {WRITE_ELSEWHERE}" if denials else ""
     if record.code:
-        raise GradientMailError(f"The command exits with {record.code} before anything is shared:\n\n{record.output}")
+        raise GradientMailError(
+            f"The command exits with {record.code} before anything is shared:\n\n{record.output}{advice}"
+        )
     if not record.find("batch") or not record.find("end"):
         raise GradientMailError(
             "The command has ended, and no whole training was seen.",
             "It needs a trainer of Hugging Face, Lightning or mlx-lm, an Accelerate loop, or a loop over "
             "session.split() that calls the model and closes the session. If it resumes a finished training, give it "
-            "a new output folder. --keep keeps its output.",
+            f"a new output folder. --keep keeps its output.{advice}",
         )
-    return record
 
 
 def run_shared(
@@ -80,11 +115,12 @@ def run_shared(
     ]
     nodes = (1 + fleet.has_partner, 1 + fleet.has_partner + (not fleet.signal))
     common = {"is_shared": True, "pause": min(PAUSE, ALL_PAUSES / len({*steps})), "nodes": nodes}
+    common["drops_optimizers"] = room.drops_optimizers(stock, command.keeps_files)
     patience = LEASE_TIMEOUT + 2 * (time.time() - stock.events[0].time)
     machines: list[Machine] = []
 
     def start(name: str, disk: Disk | None = None, **orders: object) -> Machine:
-        disk = disk or Disk(folder / f"disk-{name}", command.cwd)
+        disk = disk or command.make_disk(folder / f"disk-{name}", stock.needed_copies)
         machines.append(Machine(command, folder / name, disk, **common, **orders))
         stack.callback(machines[-1].end)
         return machines[-1]
@@ -123,6 +159,7 @@ def _follow(machines: Sequence[Machine], show: Show) -> None:
     for machine in machines:
         for event in machine.find("stop"):
             raise GradientMailError(event.reason)
+    room.require_disk(machines[0].disk.root, 0, "The comparison", SAVE_LESS)
     steps = {Path(one.orders.folder).name: one.find("batch")[-1:] for one in machines if not one.has_ended}
     show(", ".join(f"{name} at step {last[0].step}" if last else f"{name} is starting" for name, last in steps.items()))
     time.sleep(POLL_SECONDS)

@@ -8,13 +8,16 @@ import socket
 import subprocess
 import uuid
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from gradientmail_core.cli.compare.caches import prepare_caches
 from gradientmail_core.cli.compare.disk import Disk
+from gradientmail_core.cli.compare.limits import count_processors
+from gradientmail_core.cli.compare.protection import DENIAL, Protection, can_enforce
 from gradientmail_core.cli.compare.record import Event, Record
 from gradientmail_core.cli.run.process import STARTUP
 from gradientmail_core.cli.run.startup.gradientmail_hooks import ORDERS
@@ -41,12 +44,23 @@ OUTPUT_LINES: Final = 20
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """The user's command in its directory. ``start`` takes the arguments of :class:`subprocess.Popen`."""
+    """The user's command in its directory."""
 
     words: Sequence[str]
     cwd: Path
     environment: Mapping[str, str]
-    start: Callable[..., Any] = subprocess.Popen
+    start: Callable[..., Any] | None = None
+    """Stands for :class:`subprocess.Popen`. The system doesn't guard what this starts."""
+    caches: Sequence[Path] = ()
+    """Further folders that it may write to."""
+    keeps_files: bool = True
+    """Otherwise what it has saved is deleted as soon as the comparison can do without."""
+
+    def make_disk(self, root: Path, needed: Collection[Path]) -> Disk:
+        """Copy the directory into ``root``, which is in the folder of a fleet."""
+        caches = prepare_caches(self.environment, self.cwd, root.parent.with_name("caches"), self.caches)
+        protection = Protection(root.parent, caches, is_enforced=self.start is None and can_enforce())
+        return Disk(root, self.cwd, protection, " ".join(self.words), needed)
 
 
 class Machine:
@@ -54,7 +68,8 @@ class Machine:
 
     def __init__(self, command: Command, folder: Path, disk: Disk, **orders: Any) -> None:
         self.disk, self._folder = disk, folder
-        self.orders = Orders(str(folder), str(disk.root), str(disk.original), os.getpid(), **orders)
+        writable = [str(one) for one in disk.protection.writable]
+        self.orders = Orders(str(folder), str(disk.root), str(disk.original), os.getpid(), writable, **orders)
         self.events: list[Event] = []
         self._read_bytes, self._trainings = 0, Counter[int]()
         self._record: Record | None = None
@@ -68,8 +83,9 @@ class Machine:
         with (folder / "output.txt").open("w") as output:
             streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
             variables = self._make_environment(command.environment)
+            start = command.start or disk.protection.start
             try:
-                self._process = command.start(words, cwd=disk.cwd, env=variables, start_new_session=True, **streams)
+                self._process = start(words, cwd=disk.cwd, env=variables, start_new_session=True, **streams)
             except OSError as error:
                 self._temporary.unlink()
                 raise ConfigurationError(f"{words[0]} can't be started: {error.strerror}.") from error
@@ -117,7 +133,18 @@ class Machine:
             lines = (self._folder / "output.txt").read_text("utf-8", "replace").strip().splitlines()
             output, files = "\n".join(lines[-OUTPUT_LINES:]), self.disk.read_saved() if code is not None else {}
             is_replaced = self.orders.is_replaced and bool(self.find("call"))
-            self._record = Record(self._folder.name, self.events, code, output, files, is_replaced, self.orders.disk)
+            denials = [line.strip() for line in lines if self.disk.protection.is_enforced and DENIAL.search(line)]
+            self._record = Record(
+                self._folder.name,
+                self.events,
+                code,
+                output,
+                files,
+                is_replaced,
+                self.orders.disk,
+                denial="".join(denials[-1:]),
+                copied_bytes=self.disk.copied_bytes,
+            )
         return self._record
 
     def _make_environment(self, given: Mapping[str, str]) -> dict[str, str]:
@@ -125,9 +152,11 @@ class Machine:
             port = str(server.getsockname()[1])
         return {
             "PYTHONHASHSEED": "0",
-            "OMP_NUM_THREADS": str(max((os.cpu_count() or 1) // 2, 1)),
+            "OMP_NUM_THREADS": str(max(count_processors() // 2, 1)),
             **{name: value for name, value in given.items() if name not in DROPPED},
             **VARIABLES,
+            **self.disk.protection.caches.variables,
+            **_keep_uv_environment(self.disk, given),
             **dict.fromkeys(["MASTER_PORT", "PET_MASTER_PORT"], port),
             "PYTHONPATH": os.pathsep.join(filter(None, [str(STARTUP), given.get("PYTHONPATH")])),
             LAUNCHED: str(self._folder / "command"),
@@ -137,3 +166,12 @@ class Machine:
             ENV_PREFIX + "PREEMPTION_FILE": str(self._folder / "notice"),
             ORDERS: json.dumps(self.orders._asdict()),
         }
+
+
+def _keep_uv_environment(disk: Disk, given: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables with which ``uv run`` doesn't try to install the copy into the user's environment."""
+    name = given.get("UV_PROJECT_ENVIRONMENT") or ".venv"
+    projects = [one for one in (disk.original, *disk.original.parents) if os.path.exists(one / "uv.lock")]
+    if projects and os.path.isdir(projects[0] / name):
+        return {"UV_NO_SYNC": "1"}
+    return {}

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from types import SimpleNamespace
 from typing import TypeAlias
 
@@ -11,10 +12,11 @@ Event: TypeAlias = SimpleNamespace
 
 @dataclass(frozen=True, slots=True)
 class SavedFile:
-    """When a file was last written, and the checksums of the tensors in it."""
+    """When a file was last written, the checksums of the tensors in it, and its bytes."""
 
     time: float
     tensors: frozenset[int] = frozenset()
+    size: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +30,11 @@ class Record:
     files: Mapping[str, SavedFile] = field(default_factory=dict)
     is_replaced: bool = False
     disk: str = ""
+    denial: str = ""
+    """The last line of its output that looks like a write that the system has denied."""
+    copied_bytes: int = 0
+    needed_copies: frozenset[Path] = frozenset()
+    """The large files for which a link wasn't enough."""
 
     def find(self, kind: str) -> list[Event]:
         """Return the events of a kind: the batches of all ranks, and otherwise those of rank 0."""

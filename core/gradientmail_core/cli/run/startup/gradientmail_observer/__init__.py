@@ -3,13 +3,16 @@
 Like the hooks beside it, it imports no framework, and works in an environment without GradientMail.
 """
 
+import functools
 import gc
 import json
 
-from .guard import Guard
 from .hooks import Hooks, ImportHooks
+from .old_optimizers import drop_old_optimizers
 from .probes import Probes
 from .recorder import Orders, Recorder
+from .redirects import Redirects
+from .writes import Writes
 
 STARTUP_GC_THRESHOLD = 100_000
 """With Python's default, the garbage collector takes a sixth of the time that the frameworks need to be imported."""
@@ -27,5 +30,8 @@ def install(hooks: Hooks, orders: str) -> None:
 
     recorder = Recorder(Orders(**json.loads(orders)), begin)
     hooks.shares = recorder.orders.is_shared
-    ImportHooks(Guard(recorder).changes).install()
+    ImportHooks(Writes(recorder).changes).install()
+    ImportHooks(Redirects(recorder).changes).install()
+    if recorder.orders.drops_optimizers and not recorder.orders.is_replaced:  # a replacement resumes from them
+        ImportHooks({"transformers.trainer": functools.partial(drop_old_optimizers, recorder.orders.disk)}).install()
     ImportHooks(Probes(recorder).changes).install()

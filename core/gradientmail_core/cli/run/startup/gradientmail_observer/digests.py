@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import zlib
 from collections.abc import Mapping
@@ -12,11 +13,12 @@ IGNORED_LABEL = -100
 
 def digest_weights(model: Any) -> list[int]:
     """Return the CRC-32 of each trainable tensor. The values are in their logical order."""
-    if isinstance(model, dict) and hasattr(model, "trainable_parameters"):
-        tensors = _flatten(model.trainable_parameters())
-    else:
-        tensors = [one for one in getattr(model, "parameters", tuple)() if one.requires_grad]
-    return [zlib.crc32(_to_bytes(one)) for one in tensors if 0 not in one.shape]
+    return [zlib.crc32(_to_bytes(one)) for one in _list_trained(model) if 0 not in one.shape]
+
+
+def count_parameters(model: Any) -> int:
+    """Return the number of trainable values, without those of lazy modules."""
+    return sum(math.prod(one.shape) for one in _list_trained(model) if not hasattr(one, "materialize"))
 
 
 def digest_samples(batch: Any) -> list[int]:
@@ -48,6 +50,12 @@ def split_batch(batch: Any, loaders: Any) -> list[Any]:
     if isinstance(loaders, (list, tuple)) and isinstance(batch, (list, tuple)) and len(batch) == len(loaders):
         return [part for place, one in enumerate(batch) for part in split_batch(one, loaders[place])]
     return [] if batch is None else [batch]
+
+
+def _list_trained(model: Any) -> list[Any]:
+    if isinstance(model, dict) and hasattr(model, "trainable_parameters"):
+        return _flatten(model.trainable_parameters())
+    return [one for one in getattr(model, "parameters", tuple)() if one.requires_grad]
 
 
 def _flatten(value: Any) -> list[Any]:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
-from .digests import digest_samples, digest_weights, split_batch
+from .digests import count_parameters, digest_samples, digest_weights, split_batch
 from .peak_memory import PeakMemory
 
 EVENTS = "events.jsonl"
@@ -31,6 +31,7 @@ class Orders(NamedTuple):
     original: str
     parent: int
     """The process of the comparison."""
+    writable: list[str]
     is_shared: bool
     pause: float
     """Seconds in each step, which leave the processor to the merges."""
@@ -42,6 +43,7 @@ class Orders(NamedTuple):
     """The trainings that its process ends before that."""
     is_replaced: bool = False
     is_late: bool = False
+    drops_optimizers: bool = False
 
 
 class Recorder:
@@ -72,7 +74,7 @@ class Recorder:
         fcntl.flock(self._file, fcntl.LOCK_SH)  # shows that this process runs, even if its parent has ended
         self.model, self.find_step = model, find_step
         self._on_begin()
-        self.note("begin")
+        self.note("begin", parameters=count_parameters(model))
 
     def note_batch(self, batch: object, planned: float, loaders: object = None) -> None:
         step = self.find_step()
