@@ -7,11 +7,10 @@ from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
 from typing import Any, Final
 
-import torch.distributed as dist
 from accelerate import Accelerator
 
 from gradientmail_core import ConfigurationError, plugin
-from gradientmail_core.plugin.torch import measure_batch
+from gradientmail_core.plugin.torch import ask_leader, measure_batch
 from gradientmail_hf.accelerate.internals import accumulating
 from gradientmail_hf.accelerate.loop_access import USE_SESSION, LoopAccess
 from gradientmail_hf.callback import GradientMailCallback
@@ -187,15 +186,9 @@ class SharedLoop:
         return self.position != before
 
     def _assign_outputs(self, last_step: int | None) -> None:
-        training, is_main = self._training, self._accelerator.is_main_process
-        changes = self._outputs.choose(last_step, training.ask, training.stage_number) if is_main else None
-        shared: list[Any] = [changes]
-        if self._accelerator.num_processes > 1:
-            # PyTorch can deadlock if a script that ends frees its own Gloo group right after a broadcast in it.
-            group = dist.new_group(backend="gloo")
-            dist.broadcast_object_list(shared, 0, group)
-            dist.destroy_process_group(group)
-        self._outputs.apply(shared[0])
+        choose = partial(self._outputs.choose, last_step, self._training.ask, self._training.stage_number)
+        # PyTorch can deadlock if a script that ends frees its own Gloo group right after a broadcast in it.
+        self._outputs.apply(ask_leader(self._accelerator.num_processes, choose))
 
     def _train_step(self) -> Iterator[tuple[int, int, Any]]:
         job = self._job

@@ -14,7 +14,6 @@ import json
 import struct
 from collections.abc import Callable
 from dataclasses import asdict
-from datetime import timedelta
 from typing import Final, TypeVar, cast
 
 import numpy as np
@@ -24,6 +23,7 @@ from torch import Tensor, nn
 
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_device_copies import HOST, overwrite, to_device, to_host
+from gradientmail_core.adapters.torch_gloo_groups import open_gloo_group
 from gradientmail_core.adapters.torch_shards import is_divided
 from gradientmail_core.errors import SessionFailed
 from gradientmail_core.tensors.model import FlatArray, RestorableModel
@@ -32,7 +32,6 @@ from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 T = TypeVar("T")
 
-_COMMAND_TIMEOUT: Final = timedelta(days=30)
 _LEADER: Final = 0
 _HEADER: Final = struct.Struct("<3q")
 _MESSAGE_BYTES: Final = 512
@@ -57,7 +56,7 @@ def ask_leader(processes: int, work: Callable[[], T]) -> T:
     if processes == 1:
         return work()
     answer: list[object] = [None, ""]
-    group = dist.new_group(backend="gloo", timeout=_COMMAND_TIMEOUT)
+    group = open_gloo_group()
     try:
         if dist.get_rank() == _LEADER:
             answer = [work(), ""]
@@ -259,7 +258,7 @@ class _CommandChannel:
     """Commands from the leader to the other ranks."""
 
     def __init__(self) -> None:
-        self.group = dist.new_group(backend="gloo", timeout=_COMMAND_TIMEOUT)
+        self.group = open_gloo_group()
         self.is_abandoned = False
 
     def send(self, command: _Command, number: int = 0, text: str = "") -> None:

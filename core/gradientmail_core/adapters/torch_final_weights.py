@@ -1,7 +1,6 @@
 """Finds the tensors that a script changes after a job's last merge, and replaces them on all ranks."""
 
 from collections.abc import Callable, Collection, Mapping
-from datetime import timedelta
 from typing import Any
 
 import torch
@@ -10,6 +9,7 @@ from torch import Tensor, nn
 
 from gradientmail_core import large_arrays
 from gradientmail_core.adapters.torch_device_copies import overwrite, to_host
+from gradientmail_core.adapters.torch_gloo_groups import open_gloo_group
 from gradientmail_core.adapters.torch_moving_averages import probe
 from gradientmail_core.adapters.torch_shards import is_divided
 from gradientmail_core.tensors.model import FlatArray
@@ -29,7 +29,7 @@ class FinalWeights:
     def share(self, exchange: Callable[[Weights | None, Mapping[str, int]], Weights | None]) -> None:
         """Collective. Rank 0 passes the changed tensors and all sizes to ``exchange``, and all get its result."""
         # The default group's timeout may be shorter than the upload.
-        group = dist.new_group(backend="gloo", timeout=timedelta(days=1)) if self._has_ranks else None
+        group = open_gloo_group() if self._has_ranks else None
         tensors, parts = self._list_tensors(), dict[str, Tensor]()
         if group is None or not dist.get_rank():
             sizes = {name: one.numel() for name, one in tensors.items()}

@@ -5,7 +5,6 @@ import os
 import platform
 import shutil
 import subprocess
-import sys
 import tempfile
 import textwrap
 import threading
@@ -122,7 +121,7 @@ def _run_worker(device: str, names: list[str]) -> Iterator[Result]:
         for name, value in os.environ.items()
         if not name.lstrip("_").startswith("GRADIENTMAIL_") and name not in LAUNCHER_VARIABLES
     }
-    variables |= {"PYTHONFAULTHANDLER": "1"} | ({"GLOO_SOCKET_IFNAME": "lo"} if sys.platform == "linux" else {})
+    variables["PYTHONFAULTHANDLER"] = "1"
     command = [*selftest_checks.WORKER, device, *names]
     with (
         tempfile.TemporaryFile("w+", errors="replace") as log,
