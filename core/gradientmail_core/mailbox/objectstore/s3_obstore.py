@@ -4,10 +4,12 @@ obstore has no requests for a bucket's settings and unfinished uploads. And it r
 key on it has an empty segment, ``..`` or a control character, so that one foreign object would hide a run's objects.
 """
 
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
+from http import HTTPStatus
 from typing import TYPE_CHECKING, TypeVar
 
 from obstore.store import ObjectStore, S3Store
@@ -31,6 +33,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+ASKING_SECONDS = 10.0
+"""A store that limits requests is asked for its wait at most this often, because the question is a request too."""
+
 
 class S3ObstoreTransport(ObstoreTransport):
     """One S3 bucket."""
@@ -40,6 +45,8 @@ class S3ObstoreTransport(ObstoreTransport):
         self._location = location
         self._credentials = credentials
         self._client = S3Client(location, credentials)
+        self._asks_at = 0.0
+        self._retries_at = 0.0
 
     async def get(self, path: str, limit: int | None) -> bytes:
         return await self._send_to_region(partial(super().get, path, limit))
@@ -66,7 +73,23 @@ class S3ObstoreTransport(ObstoreTransport):
         self._client.close()
 
     def parse_error(self, error: Exception) -> ErrorResponse | None:
-        return parse_botocore_error(error) or super().parse_error(error)
+        response = parse_botocore_error(error) or super().parse_error(error)
+        if response is None or response.status != HTTPStatus.TOO_MANY_REQUESTS:
+            return response
+        return replace(response, retry_after=max(response.retry_after, self._retries_at - time.monotonic()))
+
+    async def _ask_for_wait(self) -> None:
+        """Read the store's ``Retry-After`` through botocore. obstore's errors have no headers."""
+        if time.monotonic() < max(self._asks_at, self._retries_at):
+            return
+        self._asks_at = time.monotonic() + ASKING_SECONDS
+        try:
+            await self._client.request("head_bucket", Bucket=self._location.bucket)
+        except Exception as error:
+            response = parse_botocore_error(error)
+            if response is None:
+                raise
+            self._retries_at = time.monotonic() + response.retry_after
 
     async def _send_to_region(self, request: Callable[[], Awaitable[T]]) -> T:
         """Send ``request``, and once more if the bucket is in another region. botocore does this by itself."""
@@ -75,6 +98,8 @@ class S3ObstoreTransport(ObstoreTransport):
             return await request()
         except Exception as error:
             response = self.parse_error(error)
+            if response is not None and response.status == HTTPStatus.TOO_MANY_REQUESTS:
+                await self._ask_for_wait()
             if response is None or response.code not in WRONG_REGION_CODES:
                 raise
             found = await find_region(self._client.request, self._location.bucket)
