@@ -13,7 +13,7 @@ from gradientmail_core.cli.doctor import EXIT_CODES, check_store
 from gradientmail_core.cli.launch_files import EXAMPLE_MAILBOX, STORE_VARIABLES, quote_for_shell, read_launch_file
 from gradientmail_core.cli.run.startup.gradientmail_hooks import TORCH_LOOP
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.mailbox.urls import clean_address, find_scheme
+from gradientmail_core.mailbox.urls import clean_address, find_profile_variables, find_scheme
 from gradientmail_core.user_text import clean_text, read_variable
 
 Trainer: TypeAlias = Literal["lightning", "huggingface", "mlx", "loop"]
@@ -113,6 +113,7 @@ def prepare_training(
         console.print("\nYour script needs no change. In a notebook, add these lines instead:\n")
     console.print(Syntax(CHANGES[trainer], "diff", background_color="default"))
     variables = {name: value for name in STORE_VARIABLES if (value := read_variable(name))}
+    variables |= find_profile_variables(mailbox)
     for name in LAUNCH_FILES[start].names:
         _print_heading(f"2. Save this as {name}, next to your script, which it calls train.py")
         console.print(read_launch_file(name, mailbox, variables), markup=False, highlight=False, soft_wrap=True)

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from urllib.parse import parse_qs, urlsplit
 
-from gradientmail_core.user_text import read_variable
+from gradientmail_core.mailbox.aws_profile import read_endpoint_variable
 
 BYTES_PER_GB = 1e9
 QUOTA_SECONDS = 300.0
@@ -92,9 +92,7 @@ def find_prices(url: str, environment: Mapping[str, str] = os.environ) -> Prices
     if prices is not S3:
         return prices
     endpoint = next(iter(parse_qs(parts.query).get("endpoint_url", [])), None)
-    endpoint = (
-        endpoint or read_variable("AWS_ENDPOINT_URL_S3", environment) or read_variable("AWS_ENDPOINT_URL", environment)
-    )
+    endpoint = endpoint or read_endpoint_variable(environment)
     if not endpoint:
         return S3
     host = urlsplit(endpoint).hostname or ""

@@ -32,6 +32,7 @@ from typing import Literal, TypeAlias, cast, get_args
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mailbox.aws_profile import read_endpoint_variable, read_profile_endpoint
 from gradientmail_core.mailbox.base import is_valid_key
 from gradientmail_core.user_text import QUOTES, clean_text, read_variable
 
@@ -185,10 +186,11 @@ def make_s3_location(
 ) -> S3Location:
     """The location with defaults filled in. Raises :class:`ConfigurationError` for settings that can't work.
 
-    Endpoint and region default to AWS's environment variables.
+    Endpoint and region default to AWS's environment variables, and then to a profile that names an endpoint.
     """
-    endpoint_url = endpoint_url or read_variable("AWS_ENDPOINT_URL_S3") or read_variable("AWS_ENDPOINT_URL")
-    region = region or read_variable("AWS_REGION") or read_variable("AWS_DEFAULT_REGION")
+    variables = os.environ if endpoint_url else os.environ | read_profile_endpoint()
+    endpoint_url = endpoint_url or read_endpoint_variable(variables)
+    region = region or read_variable("AWS_REGION") or read_variable("AWS_DEFAULT_REGION", variables)
     _check_bucket(bucket)
     prefix = prefix.strip("/")
     _require(
@@ -212,6 +214,13 @@ def make_s3_location(
         max_concurrency=max_concurrency,
         backend=backend,
     )
+
+
+def find_profile_variables(address: str, environment: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return the variables that lead a machine without this one's AWS profile to the mailbox at ``address``."""
+    if find_scheme(address) != "s3" or parse_store_url(address).query.get("endpoint_url"):
+        return {}
+    return read_profile_endpoint(environment)
 
 
 def parse_store_url(url: str) -> StoreUrl:

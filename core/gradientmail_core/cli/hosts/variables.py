@@ -8,8 +8,16 @@ from pathlib import Path
 from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.mailbox.aws_profile import read_endpoint_variable
 from gradientmail_core.mailbox.secret import read_literal_secret
-from gradientmail_core.mailbox.urls import AZURE_SCHEMES, GOOGLE_SCHEMES, S3_URL_PARSERS, find_scheme
+from gradientmail_core.mailbox.urls import (
+    AZURE_SCHEMES,
+    GOOGLE_SCHEMES,
+    S3_URL_PARSERS,
+    find_profile_variables,
+    find_scheme,
+    parse_s3_url,
+)
 from gradientmail_core.user_text import ENV_PREFIX, clean_text
 
 OF_THIS_MACHINE: Final = tuple(
@@ -66,7 +74,9 @@ def collect_credentials(url: str, environment: Mapping[str, str]) -> tuple[dict[
     paths: dict[str, str] = {}
     if scheme in S3_URL_PARSERS:
         variables, paths = _read_aws_profile()
-        variables |= _select(_S3, environment)
+        variables |= _select(_S3, environment) | find_profile_variables(url, environment)
+        if scheme == "s3" and parse_s3_url(url).endpoint_url is None and not read_endpoint_variable(variables):
+            variables["AWS_IGNORE_CONFIGURED_ENDPOINT_URLS"] = "true"  # a host's own profile may name another store
     elif scheme in AZURE_SCHEMES:
         variables = _select(_AZURE, environment)
         paths = {"SSL_CERT_FILE": environment.get("SSL_CERT_FILE", "")}

@@ -18,7 +18,7 @@ from gradientmail_core.cli.shared_options import Positive
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.checks import check_splitting
 from gradientmail_core.limits import check_limit
-from gradientmail_core.mailbox.urls import clean_address, find_scheme, warn_of_bucket_name
+from gradientmail_core.mailbox.urls import clean_address, find_profile_variables, find_scheme, warn_of_bucket_name
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.session.environment_variables import (
@@ -155,6 +155,7 @@ def share_command(
     flags = [word for name, one in given.items() for word in (f"--{name.replace('_', '-')}", one)]
     flags += ["--encrypt"] * encrypt + ["--no-split-work"] * (not split_work)
     others = {name: one for name, one in environment.items() if name.removeprefix(ENV_PREFIX).lower() not in given}
+    others |= find_profile_variables(mailbox, others)
     _tell(describe_next_machine(["gradientmail", "run", mailbox, *flags, "--", *words], others))
     return _supervise(launched) if leave_if_spare or when_done else become(program, words, environment)
 

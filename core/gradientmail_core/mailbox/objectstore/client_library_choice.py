@@ -38,7 +38,8 @@ class S3Mailbox(ObjectMailbox):
     Args:
         bucket: Name of the bucket.
         prefix: Where the run's objects are stored in the bucket, such as ``"runs/1"``.
-        endpoint_url: The store's address, such as ``"https://host:9000"``; None for Amazon.
+        endpoint_url: The store's address, such as ``"https://host:9000"``. Default: from the environment or the
+            AWS profile, or else Amazon.
         region: The bucket's region. Default: from the environment or the AWS profile.
         request_checksums: ``"when_supported"`` sends checksums with every write, ``"when_required"`` only where the
             API needs them. Default: ``"when_supported"`` for Amazon only, because some other stores reject them.

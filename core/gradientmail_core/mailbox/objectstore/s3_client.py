@@ -78,7 +78,7 @@ class S3Client:
         session = Session()
         configure_session(session)
         session.register_component("credential_provider", _CredentialProvider(self._credentials))
-        # An AWS profile may name an endpoint, which obstore doesn't read: both must talk to the same server.
+        # The location has the profile's endpoint already. botocore and obstore must talk to the same server.
         config = Config(**make_client_config(self._location), ignore_configured_endpoint_urls=True)
         return session.create_client(
             "s3",

@@ -1,0 +1,45 @@
+"""The S3 endpoint that the AWS profile names."""
+
+import os
+from collections.abc import Mapping
+
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.user_text import clean_text, read_variable
+
+
+def read_endpoint_variable(environment: Mapping[str, str] = os.environ) -> str | None:
+    """Return the endpoint that a variable names. It takes precedence over the profile's."""
+    return read_variable("AWS_ENDPOINT_URL_S3", environment) or read_variable("AWS_ENDPOINT_URL", environment)
+
+
+def read_profile_endpoint(environment: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return the profile's endpoint and its region as variables; nothing if no such endpoint is in use."""
+    if read_endpoint_variable(environment):
+        return {}
+    try:
+        from botocore.exceptions import BotoCoreError
+        from botocore.session import Session
+    except ImportError:  # opening the store says what to install
+        return {}
+    session = Session()
+    try:
+        profile = session.get_scoped_config()
+    except BotoCoreError as error:
+        raise ConfigurationError(
+            f"The AWS profile can't be read: {error}.", "Check AWS_PROFILE and ~/.aws/config."
+        ) from None
+    if session.get_config_variable("ignore_configured_endpoint_urls"):
+        return {}
+    endpoint = profile.get("endpoint_url")
+    if "services" in profile:
+        services = session.full_config.get("services", {}).get(profile["services"])
+        if not services or not isinstance(services.get("s3", {}), dict):
+            raise ConfigurationError(
+                f"The section [services {profile['services']}] of the AWS profile is missing or malformed.",
+                "Check ~/.aws/config. The settings below 's3 =' must be indented.",
+            )
+        endpoint = services.get("s3", {}).get("endpoint_url") or endpoint
+    if not endpoint:
+        return {}
+    variables = {"AWS_ENDPOINT_URL_S3": endpoint, "AWS_DEFAULT_REGION": session.get_config_variable("region")}
+    return {name: clean_text(str(value)) for name, value in variables.items() if value}
