@@ -6,7 +6,7 @@ an input of such a step. They are there only during the step, and the script's o
 
 from collections.abc import Iterable
 from typing import Any, Final
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import mlx.core as mx
 from mlx.nn import Module
@@ -14,7 +14,7 @@ from mlx.optimizers import SGD, Adam, MultiOptimizer, Optimizer
 from mlx.utils import tree_flatten
 
 from gradientmail_core.adapters.instances import find_instances
-from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+from gradientmail_core.algorithms.job_rate import Scaling, compute_moment_factor
 from gradientmail_core.protocol.update_checks import Rate
 
 KEY: Final = "gradientmail_scaling"
@@ -28,23 +28,32 @@ class ScaledOptimizers:
     def __init__(self, named: Iterable[Optimizer], module: Module | None = None) -> None:
         self._optimizers, self._module = WeakSet(named), module
         self._candidates: WeakSet[Optimizer] | None = WeakSet() if self._optimizers else None
+        self._powers: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
 
     def begin_step(self, scaling: Scaling) -> None:
         """Scale each optimizer step until :meth:`end_step`."""
         if self._candidates is None and scaling.is_active:
             self._candidates = WeakSet(one for one in find_instances(Optimizer) if not isinstance(one, MultiOptimizer))
-        if self._candidates:  # only their first step shows what they train
-            begun = {one for one in self._candidates if any(isinstance(v, dict | list) for v in one.state.values())}
-            self._optimizers.update(one for one in begun if self._module is None or _trains(one, self._module))
-            self._candidates -= begun
+        self.end_step()
+        power = scaling.momentum_power if scaling.nodes > 1 else 1
         for optimizer in self._optimizers:
-            if optimizer.state.pop(KEY, None) is not None:
-                vars(optimizer).pop("apply_single", None)
+            before = self._powers.get(optimizer, power)
+            self._powers[optimizer] = power
+            if before != power and isinstance(optimizer, Adam) and optimizer.bias_correction:
+                factor = compute_moment_factor(optimizer.betas[0], mx.maximum(optimizer.step, 1), before, power)
+                _rescale_moments(optimizer.state, factor)
             if scaling.nodes > 1 and "learning_rate" in optimizer.state:
                 _scale(optimizer, scaling)
 
     def end_step(self, *, is_last: bool = False) -> None:
-        self.begin_step(UNSCALED)
+        if self._candidates:  # only their first step shows what they train
+            begun = {one for one in self._candidates if any(isinstance(v, dict | list) for v in one.state.values())}
+            self._optimizers.update(one for one in begun if self._module is None or _trains(one, self._module))
+            self._candidates -= begun
+            self._powers.update(dict.fromkeys(begun, 1))
+        for optimizer in self._optimizers:
+            if optimizer.state.pop(KEY, None) is not None:
+                vars(optimizer).pop("apply_single", None)
 
     def find_rate(self) -> Rate | None:
         """Return the highest rate of the step that was just made, with its scaling; None if it is unknown."""
@@ -86,6 +95,15 @@ def without_scaling(state: Any) -> Any:
     if isinstance(state, dict):
         return {name: without_scaling(value) for name, value in state.items() if name != KEY}
     return list(map(without_scaling, state)) if isinstance(state, list) else state
+
+
+def _rescale_moments(state: object, factor: mx.array) -> None:
+    """Multiply Adam's first moments. The containers stay, because a compiled step holds them."""
+    if isinstance(state, dict) and isinstance(state.get("m"), mx.array):
+        state["m"] = (state["m"] * factor).astype(state["m"].dtype)
+    elif isinstance(state, dict | list | tuple):
+        for part in state.values() if isinstance(state, dict) else state:
+            _rescale_moments(part, factor)
 
 
 def _choose_factors(optimizer: Any, scaling: Scaling) -> list[float]:

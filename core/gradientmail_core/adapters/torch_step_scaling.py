@@ -21,6 +21,7 @@ from torch.utils.hooks import RemovableHandle
 
 from gradientmail_core.adapters.optimizer_step_hooks import reports_steps
 from gradientmail_core.adapters.prodigy_scaling import ProdigyScaling, is_prodigy
+from gradientmail_core.adapters.torch_first_moments import FirstMoments
 from gradientmail_core.adapters.torch_optimizers import ModelOptimizers, is_wrapper, list_layers
 from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
 from gradientmail_core.events import logger
@@ -45,6 +46,7 @@ class ScaledOptimizers:
         self._has_warned = False
         self._learning_rates: dict[int, float] = {}
         self._prodigies: WeakKeyDictionary[Optimizer, ProdigyScaling] = WeakKeyDictionary()
+        self._moments = FirstMoments()
 
     def begin_step(self, scaling: Scaling) -> None:
         """Scale each optimizer step until :meth:`end_step`."""
@@ -117,12 +119,15 @@ class ScaledOptimizers:
 
     def _scale(self, optimizer: Optimizer) -> None:
         self._restore(optimizer)  # the step of a subclass may call that of its base, and the hooks with it
+        is_captured = torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()  # type: ignore[no-untyped-call]
         for group in optimizer.param_groups:
+            if not is_captured and (_is_adam(optimizer, group) or is_prodigy(optimizer, group)):
+                self._moments.prepare_step(optimizer, group, self._scaling.momentum_power)
             values = self._find_values(optimizer, group)
             self._changes[id(group)] = [(group, name, value, group[name]) for name, value in values.items()]
             group.update(values)
             # Reading a rate that is on the GPU would end the capture of a CUDA graph.
-            if not (torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing()):  # type: ignore[no-untyped-call]
+            if not is_captured:
                 self._rates[id(group)] = rate = _read_rate(group)
                 self._learning_rates[id(group)] = 0.0 if rate is None else float(group["lr"])
 
@@ -151,9 +156,12 @@ def _read_rate(group: dict[str, Any]) -> Rate | None:
     return Rate(rate, "betas" in group or "eps" in group, float(momentum) if is_number else None)
 
 
+def _is_adam(optimizer: Optimizer, group: dict[str, Any]) -> bool:
+    return "betas" in group and any(_ADAM.fullmatch(kind.__name__) for kind in type(optimizer).__mro__)
+
+
 def _choose_values(optimizer: Optimizer, group: dict[str, Any], scaling: Scaling) -> Iterator[tuple[str, object]]:
-    kinds = [kind.__name__ for kind in type(optimizer).__mro__]
-    if "betas" in group and any(map(_ADAM.fullmatch, kinds)):
+    if _is_adam(optimizer, group):
         momentum, *others = group["betas"]
         yield "betas", (scaling.fade_momentum(momentum), *others)
     if scaling.nodes > 1 and group.get("lr") is not None and _OWN_RATE_KEYS.isdisjoint(group):

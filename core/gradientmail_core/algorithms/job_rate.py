@@ -9,7 +9,7 @@ It is positive while the merges lead on in one direction, and negative if they u
 """
 
 import math
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from gradientmail_core.algorithms.job_rules import RULES, JobRules
 
@@ -42,9 +42,14 @@ class Scaling(NamedTuple):
         """Whether anything changes. A node alone trains exactly as it does without the run."""
         return self.stride > 1 or self.nodes > 1
 
+    @property
+    def momentum_power(self) -> int:
+        """The power to which ``beta1`` is raised."""
+        return min(self.stride, self.max_stride)
+
     def fade_momentum(self, momentum: float) -> float:
         """Return the ``beta1`` with which Adam remembers as many steps of the job as alone (arXiv 2205.10287)."""
-        return momentum ** min(self.stride, self.max_stride)
+        return momentum**self.momentum_power
 
     def choose_rate_factor(self) -> float:
         """Return the factor of the learning rate."""
@@ -54,6 +59,14 @@ class Scaling(NamedTuple):
 
 
 UNSCALED: Final = Scaling()
+
+
+def compute_moment_factor(momentum: Any, steps: Any, old_power: int, new_power: int) -> Any:
+    """Return the factor of Adam's first moment if ``beta1`` becomes another power of ``momentum`` after ``steps``.
+
+    Adam divides that moment by ``1 - beta1 ** steps``, as if ``beta1`` had never changed. Tensors stay on their device.
+    """
+    return (1 - momentum ** (new_power * steps)) / (1 - momentum ** (old_power * steps))
 
 
 def compute_noise_cosine(momentum: float, steps: float, memory: float = MERGE_MEMORY, rounding: float = 0.0) -> float:

@@ -50,3 +50,10 @@ def test_plain_loop_scales_the_optimizers_of_the_model_and_its_parts():
 def test_half_precision_stays():
     optimizer = optimizers.Adam(0.1)
     assert train(optimizer, [Scaling(4, 4)] * 2, mx.bfloat16).dtype == optimizer.state["w"]["v"].dtype == mx.bfloat16
+
+
+def test_constant_gradient_gives_equal_steps_whatever_the_momentum(monkeypatch):
+    monkeypatch.setattr(mx, "compile", lambda step, *_: step)  # each new graph takes seconds
+    scalings = [UNSCALED, Scaling(8, 4), UNSCALED, Scaling(2, 4)]
+    weights = train(optimizers.Adam(1.0, bias_correction=True), scalings)
+    assert weights[0].item() == pytest.approx(-(1 + 2 + 1 + 2), abs=1e-3)

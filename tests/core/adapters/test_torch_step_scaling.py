@@ -163,3 +163,32 @@ def test_closure_sees_and_sets_the_rate_of_the_script(by_name):
     scaled.begin_step(Scaling(4, 4))
     assert (optimizer.step(closure=closure) if by_name else optimizer.step(closure)) == 7
     assert (seen, weight.item(), optimizer.param_groups[0]["lr"]) == ([1.0], -6.0, 3.0)
+
+
+@pytest.mark.parametrize("settings", [{}, {"fused": True}, {"foreach": True}], ids=str)
+def test_constant_gradient_gives_equal_steps_whatever_the_momentum(settings):
+    weight = torch.nn.Parameter(torch.zeros(1))
+    weight.grad = torch.ones(1)
+    optimizer = torch.optim.Adam([weight], lr=1.0, **settings)
+    for step, stride in enumerate([1, 8, 8, 1, 2, 4, 1, 3], 1):
+        if step == 6:
+            optimizer.state.clear()
+        scaled.begin_step(Scaling(stride))
+        optimizer.step(lambda: None)
+        scaled.end_step()
+        assert weight.item() == pytest.approx(-step, abs=1e-4)
+
+
+def test_lone_node_keeps_the_bias_of_a_script_that_cycles_its_momentum():
+    def cycle():
+        weight = torch.nn.Parameter(torch.zeros(1))
+        weight.grad = torch.ones(1)
+        optimizer = torch.optim.Adam([weight])
+        for momentum in (0.95, 0.85, 0.9):
+            optimizer.param_groups[0]["betas"] = (momentum, 0.999)
+            optimizer.step()
+        return weight.item()
+
+    stock = cycle()
+    scaled.begin_step(Scaling())
+    assert cycle() == stock

@@ -18,3 +18,17 @@ def test_step_that_cannot_be_scaled_gets_one_warning(nodes, is_replay, warnings,
         scaled.find_rate()
     scaled.end_step(is_last=True)
     assert caplog.text.count("CUDA graph") == warnings
+
+
+def test_new_momentum_does_not_wait_for_the_device(emulation):
+    weight = torch.zeros(1, device="cuda")
+    weight.grad = torch.ones_like(weight)
+    optimizer = torch.optim.Adam([weight], lr=1.0, fused=True)
+    scaled = ScaledOptimizers(None)
+    emulation.synchronizations = 0
+    for stride in (1, 8, 2):
+        scaled.begin_step(Scaling(stride))
+        optimizer.step()
+    scaled.end_step(is_last=True)
+    assert emulation.synchronizations == 0
+    assert weight.item() == pytest.approx(-3, abs=1e-4)
