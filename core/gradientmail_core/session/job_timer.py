@@ -2,10 +2,11 @@
 
 import time
 from array import array
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from gradientmail_core.algorithms.speed_up_estimate import (
     LEAST_SPEED_UP,
@@ -20,25 +21,35 @@ from gradientmail_core.job.verdict import Verdict, agree_on_verdict
 from gradientmail_core.session.stages.notebook_reruns import find_module
 from gradientmail_core.session.wiring import Parts
 
+if TYPE_CHECKING:
+    from gradientmail_core.adapters.torch_device_pauses import DevicePause
+
 T = TypeVar("T")
+
+
+def find_devices(adapter: object) -> set[Any]:
+    """Return the devices of an adapter's model. None stands for an unknown one, as with MLX."""
+    module = find_module(getattr(adapter, "mirrored", adapter))
+    parameters: Iterable[object] = getattr(module, "parameters", tuple)()
+    return {getattr(one, "device", None) for one in parameters}
 
 
 def is_on_processor(adapter: object) -> bool:
     """Return False if an adapter's model computes on another device, or may do so, as those of MLX."""
-    module = find_module(getattr(adapter, "mirrored", adapter))
-    parameters: Iterable[object] = getattr(module, "parameters", tuple)()
-    return module is None or all(getattr(getattr(one, "device", None), "type", None) == "cpu" for one in parameters)
+    return all(getattr(device, "type", None) == "cpu" for device in find_devices(adapter))
 
 
 class StepTimes:
     """The times of the steps since :meth:`start`. Only the training thread uses it.
 
-    ``background`` is always a reading of for how long the node's other threads have worked. Copies are only timed
-    ``on_processor``: one from a GPU first waits for the rest of the step, which can't be told apart from it.
+    ``background`` is always a reading of for how long the node's other threads have worked. The host only times copies
+    ``on_processor``, because one from a GPU first waits for the rest of the step. CUDA ``devices`` time their own.
     """
 
-    def __init__(self, *, on_processor: bool) -> None:
+    def __init__(self, *, on_processor: bool, devices: Iterable[Any] = ()) -> None:
         self._on_processor = on_processor
+        self._gpus = [device for device in devices if getattr(device, "type", None) == "cuda"]
+        self._pauses: deque[tuple[int, DevicePause, float]] = deque()  # with their steps and the thread's seconds
         self._seconds = array("f")
         self._copy_seconds = self._thread_seconds = self._thread_time = 0.0
         self._first_background = self._last_background = 0.0
@@ -49,6 +60,8 @@ class StepTimes:
 
     def time_copies(self, copy: Callable[[], T]) -> T:
         """Call a function that copies parameters out of the model or into it. Its time isn't part of the step."""
+        if self._gpus:
+            return self._time_on_gpus(copy)
         if not self._on_processor:
             return copy()
         started_at, thread_time = time.monotonic(), time.thread_time()
@@ -57,12 +70,33 @@ class StepTimes:
         self._copy_seconds += time.monotonic() - started_at
         return result
 
+    def _time_on_gpus(self, copy: Callable[[], T]) -> T:
+        from gradientmail_core.adapters.torch_device_pauses import DevicePause  # the core has to work without PyTorch
+
+        pause = DevicePause(self._gpus)
+        thread_time = time.thread_time()
+        result = copy()
+        pause.end()
+        self._pauses.append((len(self._seconds), pause, time.thread_time() - thread_time))
+        return result
+
+    def _subtract_pauses(self) -> None:
+        while self._pauses:
+            step, pause, thread_seconds = self._pauses[0]
+            seconds = pause.read_seconds()
+            if seconds is None:
+                return
+            self._pauses.popleft()
+            self._seconds[step] = max(self._seconds[step] - seconds, 0.0)
+            self._thread_seconds -= min(thread_seconds, seconds)
+
     def add(self, seconds: float, background: float) -> None:
         """Note that a step has ended after so many seconds, with its copies."""
         self._seconds.append(max(seconds - self._copy_seconds, 0.0))
         before, self._thread_time = self._thread_time, time.thread_time()
         self._thread_seconds += self._thread_time - before
         self._copy_seconds, self._last_background = 0.0, background
+        self._subtract_pauses()
 
     def estimate_alone(self, steps: int) -> float:
         """Return the seconds for so many steps without a run."""
@@ -77,7 +111,7 @@ class JobTimer:
         self._share, self._pace, self._started_at = share, pace, started_at
         self._host, self._statistics, self._fragments = parts.host, parts.statistics, len(parts.engine.layouts)
         self._nodes = parts.engine.run_view.nodes
-        self.times = StepTimes(on_processor=is_on_processor(parts.model))
+        self.times = StepTimes(on_processor=is_on_processor(parts.model), devices=find_devices(parts.model))
         self._stepped_at = self._opened_at = 0.0
         self._done_before = 0
         self._step_seconds: dict[str, float] = {}

@@ -3,6 +3,7 @@
 Kernels, and all work of the default stream, run at once.
 """
 
+import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -46,13 +47,26 @@ class Stream:
 class Event:
     """A position in a stream."""
 
-    def __init__(self, *_: object, **__: object) -> None:
+    def __init__(self, enable_timing: bool = False, *_: object, **__: object) -> None:
+        self._is_timed = enable_timing
+        self._reached_at = 0.0
         self._stream = _DEFAULT
         self._position = 0
 
     def record(self, stream: Stream | None = None) -> None:
         self._stream = stream or _CURRENT.get()
+        self._note_time()
+        if self._is_timed and self._stream.pending:
+            self._stream.pending.append(self._note_time)
         self._position = self._stream.done + len(self._stream.pending)
+
+    def _note_time(self) -> None:
+        self._reached_at = time.monotonic()
+
+    def elapsed_time(self, end: "Event") -> float:
+        if not all(event._is_timed and event.query() for event in (self, end)):
+            raise RuntimeError("Both events must be timed and complete.")
+        return 1000 * (end._reached_at - self._reached_at)
 
     def query(self) -> bool:
         return self._stream.done >= self._position

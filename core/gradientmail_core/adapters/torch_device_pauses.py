@@ -1,0 +1,29 @@
+"""Measures for how long the host's work keeps CUDA devices from training, without waiting for them."""
+
+from collections.abc import Iterable
+
+import torch
+
+
+class DevicePause:
+    """Begins when the ``devices`` have run the kernels that are queued now."""
+
+    def __init__(self, devices: Iterable[torch.device]) -> None:
+        is_captured = torch.cuda.is_current_stream_capturing()
+        self._streams = [] if is_captured else [torch.cuda.current_stream(device) for device in devices]
+        self._starts = self._record()
+        self._ends = self._starts
+
+    def end(self) -> None:
+        """Let the pause end behind the work that was queued during it."""
+        self._ends = self._record()
+
+    def read_seconds(self) -> float | None:
+        """Return the length of the pause on the busiest device; None until all have reached its end."""
+        if not all(event.query() for event in self._ends):  # type: ignore[no-untyped-call]
+            return None
+        pairs = zip(self._starts, self._ends, strict=True)
+        return min((float(start.elapsed_time(end)) / 1000 for start, end in pairs), default=0.0)
+
+    def _record(self) -> list[torch.cuda.Event]:
+        return [stream.record_event(torch.cuda.Event(enable_timing=True)) for stream in self._streams]  # type: ignore[no-untyped-call]
