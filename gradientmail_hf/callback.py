@@ -23,7 +23,7 @@ from gradientmail_core import ConfigurationError, Mailbox, plugin
 from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, describe_fixed_order, measure_batch
 from gradientmail_core.session import Algorithm
 from gradientmail_hf import console, data, internals, late_join
-from gradientmail_hf.completions import outdate_generator
+from gradientmail_hf.completions import outdate_generator, warn_if_base_drifts
 from gradientmail_hf.evaluations import skip_without_metrics
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.older_loop import OlderLoop
@@ -399,6 +399,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         """Join the run with the trainer's ``parts``, which may have been restored from the directory ``checkpoint``."""
         assert self._trainer is not None
         internals.check_version(self._trainer, splits_work=self.split_work)
+        warn_if_base_drifts(self._trainer)
         if self.split_work:
             check_splittable(self._trainer)
             if args.auto_find_batch_size and state.is_world_process_zero:

@@ -1,14 +1,22 @@
 """Keeps TRL's generating trainers, such as GRPO, in step with the job. They go by counters of their own."""
 
+import logging
 import math
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
 
 from transformers import Trainer
 
 from gradientmail_core import RunMismatch
 from gradientmail_core.plugin import JobLoop, StepShape, replacing
 from gradientmail_hf.internals import BATCH_COUNT, COMPLETIONS, GENERATOR_STEP
+
+logger = logging.getLogger("gradientmail")
+
+_KEEPS_BASE: Final = (1, 20)
+"""Older releases of TRL add the adapter to the base model for vLLM, and subtract it again."""
 
 
 def count_served_batches(trainer: Trainer) -> int:
@@ -29,6 +37,23 @@ def outdate_generator(trainer: Trainer) -> None:
     """Let vLLM load the weights before it next generates. A merge can change them while the counter stands still."""
     if hasattr(trainer, GENERATOR_STEP):
         setattr(trainer, GENERATOR_STEP, -1)
+
+
+def warn_if_base_drifts(trainer: Trainer) -> None:
+    """Warn if each generation leaves rounding errors in the frozen weights. Undoing them would take a copy of all."""
+    trl = sys.modules.get("trl")
+    if trl is None or "unsloth" in sys.modules:  # Unsloth gives vLLM only the adapter
+        return
+    if not (getattr(trainer, "use_vllm", False) and hasattr(trainer.model, "unmerge_adapter")):
+        return
+    if tuple(map(int, trl.__version__.split(".")[:2])) < _KEEPS_BASE and trainer.is_world_process_zero():
+        logger.warning(
+            "GradientMail: TRL %s rounds the frozen base model each time it copies an adapter to vLLM, and differently "
+            "on each machine. So only the adapters end equal, and a second training in this process may be refused. "
+            "Install trl>=%d.%d.",
+            trl.__version__,
+            *_KEEPS_BASE,
+        )
 
 
 class Completions:

@@ -5,12 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from peft import LoraConfig, get_peft_model
 from transformers import Trainer, TrainingArguments
 
 from gradientmail_core import ConfigurationError
 from gradientmail_core.cli.main import run_command
 from gradientmail_hf import GradientMailCallback
-from gradientmail_hf.completions import Completions
+from gradientmail_hf.completions import Completions, warn_if_base_drifts
 from tests.forked_python import ForkedPython
 from tests.hf.grpo_node import train
 from tests.hf.test_trl import QUIET
@@ -65,3 +66,13 @@ def test_async_trainer_is_refused_by_name(tmp_path):
     trainer = kind(torch.nn.Linear(1, 1), TrainingArguments(tmp_path, **QUIET), None, [{}], callbacks=[callback])
     with pytest.raises(ConfigurationError, match="AsyncGRPOTrainer generates"):
         trainer.train()
+
+
+@pytest.mark.parametrize(
+    ("release", "use_vllm", "warns"), [("1.17.1", True, True), ("1.17.1", False, False), ("1.20.0", True, False)]
+)
+def test_trl_that_rounds_the_base_model_gets_a_warning(release, use_vllm, warns, monkeypatch, caplog):
+    monkeypatch.setattr("trl.__version__", release)
+    model = get_peft_model(torch.nn.Sequential(torch.nn.Linear(2, 2)), LoraConfig(target_modules=["0"]))
+    warn_if_base_drifts(SimpleNamespace(model=model, use_vllm=use_vllm, is_world_process_zero=lambda: True))
+    assert ("Install trl>=1.20" in caplog.text) == warns
