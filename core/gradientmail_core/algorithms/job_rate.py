@@ -69,14 +69,17 @@ def compute_moment_factor(momentum: Any, steps: Any, old_power: int, new_power: 
     return (1 - momentum ** (new_power * steps)) / (1 - momentum ** (old_power * steps))
 
 
-def compute_noise_cosine(momentum: float, steps: float, memory: float = MERGE_MEMORY, rounding: float = 0.0) -> float:
+def compute_noise_cosine(
+    momentum: float, steps: float, memory: float = MERGE_MEMORY, rounding: float = 0.0, lost: float = 0.0
+) -> float:
     """Return the cosine of a delta of so many ``steps`` with the earlier ones, if all gradients are pure noise.
 
     The optimizer's ``momentum`` carries each gradient into later deltas. Error feedback does the opposite: it takes
     back the share of the squared length that ``rounding`` has added. Earlier deltas fade by the factor ``memory``.
+    The share ``lost`` of the momentum's effect doesn't reach weights that round each step.
     """
     momentum = min(max(momentum, 0.0), 0.999)
     left = math.pow(momentum, steps)
     with_last = momentum * (1 - left) ** 2 / (steps * (1 - momentum**2) - 2 * momentum * (1 - left))
-    product = (with_last / (1 - memory * left) - rounding) / (1 + 2 * rounding)
+    product = ((1 - lost) * with_last / (1 - memory * left) - rounding) / (1 + 2 * rounding)
     return product * math.sqrt((1 - memory**2) / (1 + 2 * memory * product))

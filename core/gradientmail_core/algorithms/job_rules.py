@@ -43,6 +43,9 @@ class JobRules:
     subtracts_momentum: bool = True
     rounding_share: float = 0.2
     """Two bits leave out this share of a heavy-tailed delta's squared length. With more bits, it is negligible."""
+    unmoved_loss: float = 0.4
+    """A weight in bf16 moves only at the peaks of its momentum, which pass sooner. With pure noise, so much of the
+    momentum's effect was missing if nearly all weights stayed unmoved, for 2 or 4 nodes and deltas of 1 to 4 steps."""
     new_weight: float = 0.3
     """A short job has only 30 merges, so the measures follow the last few."""
     max_growth: float = 2.0

@@ -65,8 +65,9 @@ def _find_noise_cosine(record: SnapshotRecord, step: JobStep) -> float:
     if record.rate is None or (momentum := record.rate.momentum) is None:
         momentum = Scaling(round(step.nodes)).with_rules(rules).fade_momentum(rules.usual_momentum)
     rounding = rules.rounding_share * (record.codec == "INT2")
+    lost = rules.unmoved_loss * (record.unmoved or 0.0)
     return compute_noise_cosine(
-        momentum * rules.subtracts_momentum, max(record.steps, 1), step.outer.momentum, rounding
+        momentum * rules.subtracts_momentum, max(record.steps, 1), step.outer.momentum, rounding, lost
     )
 
 

@@ -17,6 +17,7 @@ from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.diloco.aligner import subtract_part
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.messages import Snapshot
+from gradientmail_core.diloco.unmoved_weights import measure_unmoved
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.records import SnapshotRecord, digest
@@ -104,6 +105,7 @@ def encode_snapshot(
             loss=host.loss.average(),
             job_steps=snapshot.job_steps,
             rate=snapshot.rate if run.splits_work else None,
+            unmoved=measure_unmoved(snapshot, layout) if run.splits_work else None,
         )
         record_text = record.encode()
         signature = {} if host.signer is None else {SIGNATURE_METADATA: host.signer.sign(host.node, record_text)}

@@ -360,6 +360,7 @@ class SnapshotRecord:
     * ``steps``, ``tokens``: optimizer steps and tokens since the fragment was last aligned.
     * ``job_steps``: only with a shared job: which of its steps these are.
     * ``rate``: only with a shared job, if known: the learning rate of these steps.
+    * ``unmoved``: only with a shared job in bf16 or fp16: the share of the weights whose steps were rounded away.
     * ``commits_since_join``: commits of the fragment that the node has aligned with since it joined the run.
     * ``early``: taken before its due step, because the round was about to close without it.
     * ``final``: taken because the node is leaving, and waits for the merge.
@@ -395,6 +396,7 @@ class SnapshotRecord:
     job_steps: StepSet | None = None
     format: int = FORMAT
     rate: Rate | None = None
+    unmoved: float | None = None
 
     @property
     def has_stopped_training(self) -> bool:
@@ -430,7 +432,8 @@ def _check_format(fields: Fields) -> None:
 def _encode_with_job_steps(record: RoundRecord | SnapshotRecord) -> bytes:
     """Return the bytes of a record: in format 1 unless it names steps of a job."""
     fields = {name: getattr(record, name) for name in record.__slots__}
-    fields = {name: value for name, value in fields.items() if value is not None or name not in ("checks", "rate")}
+    optional = ("checks", "rate", "unmoved")
+    fields = {name: value for name, value in fields.items() if value is not None or name not in optional}
     if fields.get("measures") is not None:
         return canonical_json(fields | {"format": MEASURES_FORMAT})
     fields.pop("measures", None)
@@ -730,6 +733,7 @@ def parse_snapshot(text: str, run: str) -> SnapshotRecord | Rejected:
             preempted=fields.flag("preempted"),
             commits_since_join=fields.count("commits_since_join"),
             rate=parse_rate(fields),
+            unmoved=min(max(fields.number("unmoved"), 0.0), 1.0) if "unmoved" in fields else None,
             run_step=fields.count("run_step"),
             lag_steps=fields.count("lag_steps"),
             loss=fields.optional_number("loss"),

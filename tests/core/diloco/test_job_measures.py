@@ -11,6 +11,7 @@ from gradientmail_core.events import ModelMayBeWorse
 from gradientmail_core.inspect.status_data import read_status
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.sim.node import ToyModel, wait_until_done
+from gradientmail_core.tensors.codec_float import round_like_bf16
 from gradientmail_core.tensors.schema import Schema
 from tests.core.diloco.jobs import Cluster
 from tests.core.inspect.simulated_runs import LEASE, InspectedStore
@@ -50,3 +51,30 @@ async def test_noise_has_no_trend_and_its_common_part_is_redundant(loop, common,
         assert shares == pytest.approx([1 - 1 / (1 + 3 * common)] if common else [], abs=0.05)
     status = await read_status(InspectedStore(loop).host(cluster.shared), loop.time(), LEASE)
     assert ("The model may be worse" in status.check) == bool(common)
+
+
+class WalkInBf16(Walk):
+    """Most of its weights are too large for a step to change them."""
+
+    def __init__(self):
+        super().__init__(0.0, 0.65)
+        self._flat[:] = np.random.default_rng(0).normal(0, 3000, 2 * SIZE)
+        round_like_bf16(self._flat)
+
+    def write(self, layout, values):
+        super().write(layout, values)
+        round_like_bf16(self._flat)
+
+    def train_step_of_job(self, step, noise):
+        super().train_step_of_job(step, noise)
+        round_like_bf16(self._flat)
+
+
+async def test_noise_has_no_trend_if_the_weights_round_most_steps_away(loop):
+    cluster = Cluster(loop, 80, DiLoCo(overlap_steps=None, compression=None, prefer="speed"))
+    commits = []
+    await wait_until_done(
+        [cluster.start(name, 4.0, model=WalkInBf16(), min_nodes=2, on_commit=commits.append) for name in "ab"]
+    )
+    trends = [one.latest.measures.trend for one in commits[len(commits) // 2 :]]
+    assert fmean(trend for trend in trends if trend is not None) == pytest.approx(0, abs=0.04)
