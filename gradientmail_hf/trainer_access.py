@@ -121,7 +121,7 @@ def describe_trainer(trainer: Trainer) -> plugin.Description:
     processor = trainer.processing_class
     tokenizer = plugin.describe_tokenizer(processor) or plugin.describe_tokenizer(trainer.data_collator)
     training = plugin.select_fields({name: getattr(trainer.args, name, None) for name in _SCHEDULE})
-    training |= {"steps": trainer.state.max_steps, "held_out": describe_held_out(trainer.eval_dataset)}
+    training |= {"steps": trainer.state.max_steps, "held_out": describe_held_out(trainer.eval_dataset, is_exact=False)}
     if template := getattr(processor, "chat_template", None):
         training["chat_template"] = f"digest {plugin.fingerprint(template):.16}"
     if processor is None:

@@ -718,7 +718,7 @@ def _describe_trainer(trainer: "Trainer") -> plugin.Description:
         "max_steps": trainer.max_steps,
         "max_epochs": trainer.max_epochs,
         "schedulers": [type(config.scheduler).__name__ for config in trainer.lr_scheduler_configs],
-        "held_out": describe_held_out(trainer.val_dataloaders),
+        "held_out": describe_held_out(trainer.val_dataloaders, is_exact=False),
     }
     return plugin.Description(
         model={"tokenizer": tokenizer} if tokenizer else {},

@@ -20,7 +20,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 
 from gradientmail_core.adapters.data_loading.random_states import list_data_generators, make_seed
-from gradientmail_core.adapters.data_loading.sample_digests import Digests, digest_fields
+from gradientmail_core.adapters.data_loading.sample_digests import DigestedSamples, digest_fields
 
 Item: TypeAlias = tuple[Any, Any]
 """What a shard yields: a key, with a row or with a table of rows."""
@@ -124,11 +124,11 @@ class Pipeline:
             after = draw_after(lambda: thread.submit(_Cursor(self.read_items(shard)).skip, 1).result())
             self._reads_ahead = after == draw_after(lambda: None)
 
-    def probe(self, shard: int) -> tuple[list[Digests], list[Digests]]:
+    def probe(self, shard: int) -> tuple[DigestedSamples, DigestedSamples]:
         """Return digests of a shard's first rows, and of the samples that are made of them."""
         items = list(_Cursor(self.read_items(shard)).take(PROBED_ROWS))
         rows = [row for _, part in items for row in (part.to_pylist() if self._has_tables else [part])]
-        return list(map(digest_fields, rows)), list(map(digest_fields, self._make_samples(items, 0)))
+        return DigestedSamples.of(rows), DigestedSamples.of(self._make_samples(items, 0))
 
     def watch(self, admit: Callable[[int, Iterator[tuple[Item, int]]], Iterator[Item]]) -> Any:
         """Return a copy of the dataset, in which ``admit`` gets each shard's number and its items with their rows."""

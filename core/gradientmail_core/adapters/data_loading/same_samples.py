@@ -26,9 +26,7 @@ from gradientmail_core.adapters.data_loading.sample_digests import (
     Digests,
     digest_fields,
     find_changed,
-    is_exact_content,
-    is_floating,
-    split_fields,
+    find_computed,
 )
 from gradientmail_core.errors import RunMismatch
 
@@ -44,8 +42,6 @@ CHANCE_FINDS: Final = 1
 """A search that runs out of time needs more finds than this to show another order."""
 ROUNDING_SHARE: Final = 0.02
 """So many samples with fractions may differ, which is many times what rounding explains."""
-DISTINCT_SHARE: Final = 0.9
-"""Fields identify the samples if they have so many different values. Real datasets have some duplicates."""
 OWN_DATA: Final = "own_order=False (gradientmail run --no-own-order)"
 
 Selection: TypeAlias = tuple[tuple[str, str], ...]
@@ -132,15 +128,9 @@ def take_probes(dataset: Sequence[object]) -> Probes:
 
 def _find_computed(probes: Sequence[Selection], dataset: Sequence[object]) -> list[str]:
     """Return the floating-point fields, which may depend on the GPU, if the others tell the ``probes`` apart."""
-    floating: set[str] = set()
-    content: set[str] = set()
+    places = itertools.islice(_list_places(len(dataset)), min(len(probes), MIN_PROBES))
     with preserved(list_data_generators() + find_own_generators(dataset)):
-        for place in itertools.islice(_list_places(len(dataset)), min(len(probes), MIN_PROBES)):
-            fields = split_fields(dataset[place])
-            floating.update(name for name, value in fields.items() if is_floating(value))
-            content.update(name for name, value in fields.items() if is_exact_content(value))
-    distinct = {tuple(digest for name, digest in probe if name in content) for probe in probes} - {()}
-    return sorted(floating) if len(distinct) >= DISTINCT_SHARE * len(set(probes)) else []
+        return find_computed((dataset[place] for place in places), [dict(probe) for probe in probes])
 
 
 def _find_common_share(probes: Sequence[object], random: set[str], dataset: Sequence[object]) -> float | None:

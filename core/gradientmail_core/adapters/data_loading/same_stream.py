@@ -29,31 +29,36 @@ def describe_stream(dataset: object) -> tuple[Pipeline, dict[str, Json]]:
     except _PROBE_ERRORS as error:
         raise NotDivisible(f"a single shard can't be read ({error!r})") from error
     (rows, samples), (rows_again, samples_again) = reads
-    if rows != rows_again or len(samples) != len(samples_again):
+    if rows != rows_again or len(samples.digests) != len(samples_again.digests):
         raise NotDivisible("its rows are random")
-    random = {name for pair in zip(samples, samples_again, strict=True) for name in find_changed(*pair)}
+    pairs = zip(samples.digests, samples_again.digests, strict=True)
+    random = {name for pair in pairs for name in find_changed(*pair)}
+
+    def digest_files(first_rows: list[Digests]) -> str:
+        return digest(repr((sorted(names), _drop_fractions(first_rows), pipeline.shards, pipeline.seeds)))
+
     return pipeline, {
-        "files": digest(repr((sorted(names), _drop_fractions(rows), pipeline.shards, pipeline.seeds))),
+        "files": digest_files(rows.digests),
+        "content": digest_files(rows.drop_computed()),
         "order": digest(repr(names)),
-        "samples": _drop_fractions(samples),
-        "random": sorted(random),
+        "samples": _drop_fractions(samples.digests),
+        "random": sorted(random.union(samples.computed)),
     }
 
 
 def is_same_stream(own: Any, first: Any, *, may_refuse: bool) -> bool:
     """Compare two results of :func:`describe_stream`. Raises :class:`RunMismatch` for files in another order."""
-    if may_refuse and own["files"] == first["files"] and own["order"] != first["order"]:
+    has_same_files = own["files"] == first["files"] or own["content"] == first.get("content")  # older jobs have none
+    if may_refuse and has_same_files and own["order"] != first["order"]:
         raise RunMismatch(
             "The order of the stream's files differs from the run's, so some samples would be trained twice, and "
             "others never.",
             f"Sort the list of files. If each machine has its own order on purpose, pass {OWN_DATA}.",
         )
     random = {*own["random"], *first["random"]}
-    return (own["files"], own["order"], len(own["samples"])) == (
-        first["files"],
-        first["order"],
-        len(first["samples"]),
-    ) and all(find_changed(*pair) <= random for pair in zip(own["samples"], first["samples"], strict=True))
+    if not has_same_files or own["order"] != first["order"] or len(own["samples"]) != len(first["samples"]):
+        return False
+    return all(find_changed(*pair) <= random for pair in zip(own["samples"], first["samples"], strict=True))
 
 
 def _drop_fractions(samples: list[Digests]) -> list[Digests]:

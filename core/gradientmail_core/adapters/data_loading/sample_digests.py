@@ -2,7 +2,8 @@
 
 import hashlib
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
@@ -12,8 +13,12 @@ Digests: TypeAlias = dict[str, str]
 
 ROUNDED: Final = "~"
 """Begins the digest of fractions. About one in a thousand lies so near a border that machines disagree."""
+DISTINCT_SHARE: Final = 0.9
+"""Fields identify the samples if they have so many different values. Real datasets have some duplicates."""
 _MAX_FIELDS, _MAX_DEPTH = 32, 6
 """Longer tuples are one field, such as tokens. Objects may refer to themselves."""
+_MAX_BATCH: Final = 4096
+"""More rows are probably the values of one sample, and a digest for each would take seconds."""
 _MIN_SYMBOLS: Final = 3
 """A mask or a one-hot label has two different values."""
 
@@ -48,6 +53,68 @@ def is_floating(value: object) -> bool:
         return bool(value) and all(map(is_floating, value))
     numbers = _to_array(value)
     return numbers is not None and numbers.dtype.kind == "f"
+
+
+def find_computed(samples: Iterable[object], digests: Sequence[Digests]) -> list[str]:
+    """Return the floating-point fields of ``samples``, if their exact content tells the ``digests`` apart."""
+    floating: set[str] = set()
+    content: set[str] = set()
+    for fields in map(split_fields, samples):
+        floating.update(name for name, value in fields.items() if is_floating(value))
+        content.update(name for name, value in fields.items() if name not in content and is_exact_content(value))
+    whole = {frozenset(one.items()) for one in digests}
+    distinct = {frozenset(item for item in one if item[0] in content) for one in whole} - {frozenset()}
+    return sorted(floating) if len(distinct) >= DISTINCT_SHARE * len(whole) else []
+
+
+@dataclass(frozen=True, slots=True)
+class DigestedSamples:
+    """The ``digests`` of some samples, and the fields that another kind of GPU may have ``computed`` differently."""
+
+    digests: list[Digests]
+    computed: list[str]
+
+    @classmethod
+    def of(cls, samples: Iterable[object]) -> "DigestedSamples":
+        read = list(samples)
+        digests = list(map(digest_fields, read))
+        return cls(digests, find_computed(read, digests))
+
+    def drop_computed(self) -> list[Digests]:
+        return [{name: one[name] for name in sorted(one) if name not in self.computed} for one in self.digests]
+
+
+def digest_content(samples: Iterable[object]) -> str | None:
+    """Return one digest that all kinds of GPU share; None if no field has floating-point numbers, or can't be read."""
+    try:
+        read = list(samples)
+        if not any(is_floating(value) for one in read for value in split_fields(one).values()):
+            return None
+        return hashlib.sha256(repr(DigestedSamples.of(read).drop_computed()).encode()).hexdigest()
+    except (RuntimeError, TypeError, ValueError):  # such as nested tensors
+        return None
+
+
+def split_batch(batch: object) -> Iterator[object]:
+    """Yield the samples of a batch, or the batch itself if it has another shape. A huge one yields nothing."""
+    if isinstance(batch, list) and all(isinstance(one, Mapping) for one in batch):
+        yield from batch
+        return
+    fields: dict[str, Any] = split_fields(batch)
+    count = min(map(_count_rows, fields.values()), default=0)
+    if count > _MAX_BATCH:
+        return
+    if not count:
+        yield batch
+        return
+    columns = {name: one.detach().cpu() if hasattr(one, "detach") else one for name, one in fields.items()}
+    for row in range(count):  # DPO has two rows of tokens for each sample
+        yield {name: one[row] if len(one) == count else one[row::count] for name, one in columns.items()}
+
+
+def _count_rows(value: Any) -> int:
+    is_array = hasattr(value, "tolist") and getattr(value, "ndim", 0) > 0 and not hasattr(value, "iloc")
+    return len(value) if is_array or isinstance(value, list | tuple) else 0
 
 
 def find_changed(first: Digests, second: Digests) -> set[str]:

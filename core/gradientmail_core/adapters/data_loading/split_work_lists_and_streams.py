@@ -24,6 +24,7 @@ from gradientmail_core.adapters.data_loading.batch_source import (
 from gradientmail_core.adapters.data_loading.kept_data import KeptData
 from gradientmail_core.adapters.data_loading.random_states import OwnRandomState, list_data_generators
 from gradientmail_core.adapters.data_loading.same_samples import OWN_DATA, check_samples
+from gradientmail_core.adapters.data_loading.sample_digests import digest_content, split_batch
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
@@ -182,10 +183,8 @@ class StreamSource(BatchSource):
         yield from batches
 
     def _compare_first(self, batch: object, number: int, job: JobSteps) -> None:
-        own = (
-            [*map(fingerprint, batch["batches"])] if isinstance(batch, Turn) else self._ranks.gather(fingerprint(batch))
-        )
-        if job.agree(f"first-batch-{number}", own) != own and self._is_common:
+        own = [*map(_identify, batch["batches"])] if isinstance(batch, Turn) else self._ranks.gather(_identify(batch))
+        if not _are_same(own, job.agree(f"first-batch-{number}", own)) and self._is_common:
             self._use_own_stream(job)
 
     def _use_own_stream(self, job: JobSteps) -> None:
@@ -197,6 +196,18 @@ class StreamSource(BatchSource):
                 "files, seed and workers on every machine. If each has its own data, pass %s.",
                 OWN_DATA,
             )
+
+
+def _identify(batch: object) -> str:
+    """Return a batch's exact digest. With floating-point fields, a second one allows for another kind of GPU."""
+    content = digest_content(split_batch(batch))
+    return fingerprint(batch) if content is None else f"{fingerprint(batch)} {content}"
+
+
+def _are_same(own: Sequence[str], first: Json) -> bool:
+    if not isinstance(first, list) or len(first) != len(own):
+        return False
+    return all(set(one.split()) & set(str(other).split()) for one, other in zip(own, first, strict=True))
 
 
 def fingerprint(batch: object) -> str:

@@ -8,6 +8,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler, TensorDataset
 
+from gradientmail_core.adapters.data_loading.sample_digests import digest_content
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import fingerprint
 from gradientmail_core.adapters.description.compared_configuration import describe_parts, find_inactive_adapters
 from gradientmail_core.adapters.torch_parameter_names import find_modules, is_a, strip_attribute_prefix
@@ -50,15 +51,16 @@ def describe_learning_rates(optimizers: Iterable[Optimizer]) -> dict[str, object
     return {"learning_rate": known} if known else {}
 
 
-def describe_held_out(data: object) -> dict[str, object]:
+def describe_held_out(data: object, *, is_exact: bool = True) -> dict[str, object]:
     """Return the size of datasets or loaders, and a digest if that needs none of the script's code.
 
-    Reading a sample of another dataset might use up random numbers.
+    Reading a sample of another dataset might use up random numbers. Unless it ``is_exact``, the digest leaves out what
+    another kind of GPU may have computed differently.
     """
     if isinstance(data, Mapping):
-        return {str(name): describe_held_out(part) for name, part in data.items()}
+        return {str(name): describe_held_out(part, is_exact=is_exact) for name, part in data.items()}
     if isinstance(data, list | tuple) and data and isinstance(data[0], DataLoader):
-        return describe_held_out(dict(enumerate(data)))
+        return describe_held_out(dict(enumerate(data)), is_exact=is_exact)
     if isinstance(data, DataLoader):
         data = data.sampler if isinstance(data.sampler, SubsetRandomSampler) else data.dataset
     if isinstance(data, IterableDataset) or not isinstance(data, Sized):
@@ -68,10 +70,12 @@ def describe_held_out(data: object) -> dict[str, object]:
     except (TypeError, NotImplementedError):  # as the trainers do, take that for a stream
         return {}
     if isinstance(data, Subset | SubsetRandomSampler):
-        samples: object = sorted(map(int, data.indices))
+        samples: list[object] = [*sorted(map(int, data.indices))]
     elif type(data) in (list, tuple, TensorDataset) or is_a(data, "DatasetInfoMixin"):
         rows = data.with_format(None) if hasattr(data, "with_format") else data
         samples = [rows[place] for place in places]  # type: ignore[index]  # all these have rows
+        if not is_exact and (content := digest_content(samples)):
+            return {"samples": len(data), "digest_of_content": content[:16]}  # older runs have only the exact one
     else:
         return {"samples": len(data)}
     return {"samples": len(data), "digest": fingerprint(samples)[:16]}
