@@ -30,8 +30,15 @@ class LateLosses:
 
     def exchange(self, loss: Tensor) -> Tensor | None:
         """Return the loss that has arrived, if any. While one is on its way, further ones are dropped."""
+        arrived = self.take()
+        if self._copy is None:
+            self._copy = LateCopy(loss)
+        return arrived
+
+    def take(self) -> Tensor | None:
+        """Return the loss that has arrived, if any, once."""
         earlier = self._copy
-        if earlier is not None and not earlier.has_arrived():
+        if earlier is None or not earlier.has_arrived():
             return None
-        self._copy = LateCopy(loss)
-        return None if earlier is None else earlier.values
+        self._copy = None
+        return earlier.values

@@ -108,7 +108,7 @@ class ScriptSchedules:
         self._rates = [Fraction(0)] * len(self._schedulers)
         self._observed = self._observed_at_move = self._steps = 0
         self._scalers = find_instances(GradScaler) if scalers is None and self._schedulers else scalers or []
-        self._scales: list[float] = []
+        self._scales: list[Tensor | float] = []
 
     def move_to(self, position: int) -> None:
         """Bring the schedulers to ``position``. They go back by one step at most."""
@@ -127,7 +127,7 @@ class ScriptSchedules:
         while self._assumed:
             self._assume(self._assumed.pop(), position - 1)
         self._saved = [(scheduler.last_epoch, SavedSchedule(scheduler)) for scheduler in self._schedulers]
-        self._scales = [scaler.get_scale() for scaler in self._scalers]
+        self._scales = list(map(_copy_scale, self._scalers))
 
     def finish_step(self, *, is_usual: bool = True) -> None:
         """Note how far the script has moved the schedulers. It may do more in a step that isn't usual."""
@@ -151,9 +151,15 @@ class ScriptSchedules:
                     scheduler.step()
 
     def _has_overflowed(self) -> bool:
-        if any(scaler.get_scale() < before for scaler, before in zip(self._scalers, self._scales, strict=True)):
+        if any(_copy_scale(scaler) < before for scaler, before in zip(self._scalers, self._scales, strict=True)):
             return True
         return any(getattr(getattr(one, "optimizer", None), "overflow", False) for one in self._schedulers)
+
+
+def _copy_scale(scaler: GradScaler) -> Tensor | float:
+    """Return a loss scale without reading it from its device."""
+    scale = getattr(scaler, "_scale", None)
+    return scale.clone() if isinstance(scale, Tensor) else scaler.get_scale()
 
 
 def find_schedulers(optimizers: Container[object] | None = None) -> list[LRScheduler]:

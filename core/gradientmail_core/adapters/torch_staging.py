@@ -4,7 +4,7 @@ The GPU can copy to page-locked memory in the background. Page-locking the fragm
 locked memory as the model has. So the data goes through two small page-locked buffers: while the GPU copies to or from
 one, the CPU fills or empties the other.
 
-The copies have a stream of their own, and the CPU only waits for events on it. So an upload doesn't wait for the
+The copies have a stream of their own, and the CPU only waits for that one. So an upload doesn't wait for the
 training's kernels. A download waits for those that were started before it, because they compute its values.
 """
 
@@ -55,10 +55,9 @@ class StagingBuffers:
 
     def wait_for_downloads(self) -> None:
         """Complete all downloads."""
+        self._stream.synchronize()
         for buffer in self._buffers:
-            buffer.record_event()
-        for buffer in self._buffers:
-            buffer.wait_and_reset()
+            buffer.reset()
 
     def upload(self, values: ModelArray) -> Tensor:
         """Return ``values`` as a flat tensor on the device, ready for further work on the current stream."""
@@ -116,9 +115,14 @@ class _PinnedBuffer:
         self._event = self._stream.record_event()
 
     def wait_and_reset(self) -> None:
-        """Wait for that point, copy the downloads to their targets, and make the buffer free again."""
+        """Wait for that point, and then :meth:`reset` the buffer."""
         if self._event is not None:
             self._event.synchronize()
+        self.reset()
+
+    def reset(self) -> None:
+        """Copy the completed downloads to their targets, and make the buffer free again."""
+        self._event = None
         for values, out in self._pending_downloads:
             np.copyto(out, values)
         self._pending_downloads.clear()

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, Final, Protocol, SupportsFloat, TypeVar
 
 from gradientmail_core.algorithms.global_batch import BatchPart
@@ -282,17 +281,8 @@ class NodeSession:
 
     def report_loss(self, loss: SupportsFloat) -> None:
         """Show the training loss in ``gradientmail status``. Only the leader's counts."""
-        if self._session is None:
-            return
-        arrived = self._exchange_loss(loss) if getattr(loss, "is_cuda", False) else loss
-        if arrived is not None:
-            self._session.report_loss(arrived)
-
-    @cached_property
-    def _exchange_loss(self) -> Callable[[Any], SupportsFloat | None]:
-        from gradientmail_core.adapters.torch_late_copies import LateLosses  # the core has to work without PyTorch
-
-        return LateLosses().exchange
+        if self._session is not None:
+            self._session.report_loss(loss)
 
     def state_dict(self) -> dict[str, object]:
         """What :meth:`join` needs to continue from here, as plain JSON; empty on processes that don't lead."""

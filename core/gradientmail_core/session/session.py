@@ -59,6 +59,7 @@ from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.job_timer import is_on_processor
 from gradientmail_core.session.joining import join_run
 from gradientmail_core.session.launcher_report import LauncherReport, report
+from gradientmail_core.session.loss_reader import LossReader
 from gradientmail_core.session.metrics import collect_metrics
 from gradientmail_core.session.pattern_requests import load_unit_number
 from gradientmail_core.session.remote_checkpoint import Checkpointable, make_checkpointer
@@ -255,6 +256,7 @@ class Session:
         self._resuming = Resuming(self._parts, checkpointer, self.state_dict)
         self._own_order, self._order = resolve_switch("own_order", own_order, os.environ), OwnOrder()
         self._new_model = NewModelGuard(self._model, node)
+        self._losses = LossReader(self._host.loss)
         self._same_batches: SameBatches | None = None
         self._ranks = ranks
         self._sigterm = sigterm
@@ -427,6 +429,7 @@ class Session:
             self.abort(error.cause)
             raise
         self._order.note_step()
+        self._losses.note_step()
         if self._same_batches is not None:
             self._same_batches.note_step()
         if job is not None:
@@ -703,9 +706,9 @@ class Session:
     def report_loss(self, loss: SupportsFloat) -> None:
         """Show the training loss in ``gradientmail status``. Call it after any step, with a number or a tensor.
 
-        A tensor is read only a few times a second, because that waits for the GPU.
+        A tensor is read only a few times a second, and one on CUDA without waiting for the GPU.
         """
-        self._host.loss.sample(loss, time.monotonic())
+        self._losses.report(loss)
 
     @property
     def model(self) -> Model:

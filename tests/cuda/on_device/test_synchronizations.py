@@ -14,6 +14,7 @@ from gradientmail_core import ConfigurationError, DiLoCo, Session
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_late_copies import LateLosses
 from gradientmail_core.engine import reported_loss
+from gradientmail_core.session.loss_reader import LossReader
 from gradientmail_core.session.same_batches_warning import COMPARED_STEPS
 from gradientmail_hf import GradientMailCallback
 from gradientmail_lightning import GradientMailStrategy
@@ -40,10 +41,18 @@ class Net(lightning.LightningModule):
 
 def train_plain(model, folder, options):
     optimizer = model.cuda().configure_optimizers()
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer)
+    scaler = torch.GradScaler()
     session = Session(model, **options).attach(optimizer) if options else None
     for batch in session.split(DATA, epochs=1) if options.get("split_work") else DATA:
-        model(batch["x"].cuda())["loss"].backward()
-        optimizer.step()
+        loss = model(batch["x"].cuda())["loss"]
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+        scheduler.step()
+        optimizer.zero_grad()
+        if session is not None:
+            session.report_loss(loss)
     if session is not None:
         session.close()
 
@@ -102,7 +111,7 @@ def test_step_waits_only_for_the_fragments_that_it_reads(train, split_work, emul
     # Outside a job, a plain loop reads three of its first batches, to warn if another node has the same.
     compared = COMPARED_STEPS if train is train_plain and not split_work else ()
     for step, (waits, fragments) in enumerate(added, 1):
-        assert waits <= 2 * fragments + (step in compared), added
+        assert waits <= fragments + (step in compared), added
 
 
 def test_handover_of_many_small_tensors_waits_once(emulation):
@@ -136,3 +145,12 @@ def test_loss_is_reported_when_it_has_arrived(queued_kernels):
     assert losses.exchange(first) is losses.exchange(second) is None
     torch.cuda.synchronize()
     assert losses.exchange(third) == 1.0
+
+
+def test_single_loss_is_reported_at_the_next_step():
+    average = reported_loss.TrainingLoss()
+    reader = LossReader(average)
+    reader.report(torch.tensor(2.0, device="cuda"))
+    torch.cuda.synchronize()
+    reader.note_step()
+    assert average.average() == 2.0
