@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 import gradientmail_core as gm
+from gradientmail_core.adapters.description.torch_description import describe_held_out
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.algorithms import default_codec
 from gradientmail_core.job.ending import Ending
@@ -280,6 +281,8 @@ def write_format_11():
     yield from ("fence.fence_11", f"assignment has format {records.JOB_FORMAT}", f"key {model_files_key('RUN')}")
     files = ModelFiles({name: {} for name in FILE_NAMES})
     yield from list_fields("model", json.loads(zlib.decompress(files.encode())))
+    yield from (f"snapshot.{name}" for name in json.loads(replace(SNAPSHOT, unmoved=0.5).encode()))
+    yield f"held out {describe_held_out([{'text': 'some words', 'score': 0.5}], is_exact=False)}"
     yield from _list_content(keys.MANIFEST, _write_job_manifest())
 
 
