@@ -34,10 +34,15 @@ def launch(folder, *arguments, **variables):
     return subprocess.Popen(command, cwd=folder, env=make_environment(**variables), text=True, **PIPES)
 
 
+def describe_run(folder, nodes):
+    """Return the variables by which the launcher passes on its flags."""
+    settings = {"MAILBOX": str(folder / "run"), "SPLIT_WORK": "1", "MIN_NODES": str(nodes), "PREFER": "speed"}
+    return {f"GRADIENTMAIL_{name}": value for name, value in settings.items()}
+
+
 def fork(folder, program, *arguments, nodes=1, ranks=None):
     """Start a program as the launcher would, but with the frameworks imported already, which saves ten seconds."""
-    settings = {"MAILBOX": str(folder / "run"), "SPLIT_WORK": "1", "MIN_NODES": str(nodes), "PREFER": "speed"}
-    variables = {f"GRADIENTMAIL_{name}": value for name, value in settings.items()} | {LAUNCHED: ""}
+    variables = describe_run(folder, nodes) | {LAUNCHED: ""}
     command = ["-c", START + program, *map(str, arguments)]
     return ForkedPython(command, cwd=folder, env=make_environment(**variables), ranks=ranks, **PIPES)
 

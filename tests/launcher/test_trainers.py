@@ -1,12 +1,13 @@
 """Unchanged trainers share their job under ``gradientmail run``, and nothing else trains."""
 
 import json
+import os
 import re
 
 import pytest
 
 from gradientmail_core.adapters.selftest_job import Trained, find_fault
-from tests.launcher.commands import finish, fork, launch
+from tests.launcher.commands import finish, fork, launch, make_environment
 from tests.tiny_pretrained import save_tiny_model
 
 pytestmark = pytest.mark.slow
@@ -18,7 +19,8 @@ from gradientmail_core.adapters import torch_selftest_job as job
 multiprocessing.set_start_method("fork", force=True)
 trainer, name = sys.argv[1:]
 job.find_spec = lambda package: trainer == "transformers"
-job.BATCH //= int(os.environ.get("WORLD_SIZE", 1))
+job.BATCH = 4 * job.BATCH // int(os.environ.get("WORLD_SIZE", 1))  # a quarter of the steps
+job.RATE *= 4
 trained = job.train("cpu", name)
 with open(f"{name}{os.environ.get('RANK', '')}.json", "w") as file:
     json.dump(trained, file)
@@ -70,6 +72,14 @@ def loop(batches):
 SESSION = "s = Session(model, mailbox=os.environ['GRADIENTMAIL_MAILBOX']).attach(optimizer)\n"
 
 
+def hasten_start(folder, *missing):
+    """Return a ``PYTHONPATH`` with which new interpreters collect no garbage, and lack the ``missing`` packages."""
+    (site := folder / "site").mkdir()
+    lines = ["import atexit, gc, sys", "gc.disable()", "atexit.register(gc.freeze)"]
+    (site / "sitecustomize.py").write_text("\n".join([*lines, f"sys.modules.update(dict.fromkeys({missing}))"]))
+    return os.pathsep.join([str(site), make_environment()["PYTHONPATH"]])
+
+
 def read_trained(folder, name):
     return Trained(*json.loads((folder / f"{name}.json").read_text()))
 
@@ -111,7 +121,8 @@ def test_trl_sft(tmp_path):
     (tmp_path / "data" / "train.jsonl").write_text("".join(f'{{"text": "{n} and {n + 1}"}}\n' for n in range(48)))
     words = ["--model_name_or_path", save_tiny_model(tmp_path / "model"), "--dataset_name=data", "--output_dir=out"]
     words += ["--use_cpu", "--bf16=false", "--max_steps=6", "--report_to=none"]
-    (output,) = finish(launch(tmp_path, "--", "trl", "sft", *words, HF_HOME=str(tmp_path / "cache")))
+    variables = {"HF_HOME": str(tmp_path / "cache"), "PYTHONPATH": hasten_start(tmp_path, "sklearn", "scipy")}
+    (output,) = finish(launch(tmp_path, "--", "trl", "sft", *words, **variables))
     assert count_steps(output) == [6] and (tmp_path / "out" / "model.safetensors").exists()
     assert "without joining" not in output
 
@@ -120,9 +131,10 @@ def test_mlx_lm_lora(tmp_path):
     bases = pytest.importorskip("tests.mlx.bases")
     bases.make_base(tmp_path)
     own_line = "from gradientmail_mlx.lora import main; raise SystemExit(main())"
-    first, second = (bases.command(tmp_path, name, "--train", "--iters=24") for name in "ab")
-    outputs = finish(launch(tmp_path, *TWO, "mlx_lm.lora", *first), fork(tmp_path, own_line, *second, nodes=2))
-    assert sum(count_steps("".join(outputs))) == 24
+    first, second = (bases.command(tmp_path, name, "--train", "--iters=12") for name in "ab")
+    launched = launch(tmp_path, *TWO, "mlx_lm.lora", *first, PYTHONPATH=hasten_start(tmp_path, "torch"))
+    outputs = finish(launched, fork(tmp_path, own_line, *second, nodes=2))
+    assert sum(count_steps("".join(outputs))) == 12
     assert len({(tmp_path / name / "adapters.safetensors").read_bytes() for name in "ab"}) == 1
 
 

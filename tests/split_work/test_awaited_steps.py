@@ -3,46 +3,45 @@
 import json
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 
 import pytest
 
-from tests.forked_python import ForkedPython
-from tests.split_work.awaiting import Net, train
+from tests.toys.plugins import TORCH_TRAINERS
+
+pytestmark = pytest.mark.slow
+
+KINDS = ("before", "inside", "after")
 
 
-def run_nodes(folder, names, options=None, **settings):
-    settings["options"], processes = {"min_nodes": len(names), **(options or {})}, {}
-    for name in names:
-        with (folder / f"{name}.log").open("w") as log:
-            command = ["-m", "tests.split_work.awaiting", str(folder), name, json.dumps(settings)]
-            processes[name] = ForkedPython(command, cwd=Path(__file__).parents[2], stdout=log, stderr=log)
-    for name, process in processes.items():
-        assert process.wait(120) == 0, (folder / f"{name}.log").read_text()
-    return [json.loads((folder / f"{name}.json").read_text()) for name in names]
+@pytest.fixture
+def job(job):
+    """Its 24 steps have no evaluation, and all nodes have the same output folder."""
+    job.configure(samples=96, epochs=1, every=0, save_every=12, schedule="constant", output_name="output")
+    return job
 
 
-@pytest.mark.parametrize("plugin", ["hf", "lightning"])
-def test_nodes_in_one_directory_act_and_unfreeze_at_the_stock_steps(plugin, tmp_path):
-    stock = train(tmp_path / "stock", plugin, unfreezes_at=25)
-    assert (stock["before"], stock["inside"], stock["after"]) == ([0, 13, 14, 58], [25], list(range(7, 60, 7)))
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
+def test_nodes_in_one_directory_act_and_unfreeze_at_the_stock_steps(job):
+    job.configure(hooks=["Awaiting"], unfreezes_inside_at=10, kept_checkpoints=1)
+    a, b, c = job.run_fleet(a={}, b={}, c={})
 
-    nodes = run_nodes(tmp_path, "abc", plugin=plugin, unfreezes_at=25)
-
-    for node in nodes:
-        assert (node["before"], node["inside"], node["after"]) == (stock["before"], stock["inside"], stock["after"])
-        assert node["body"] == nodes[0]["body"] != Net(0).body.weight.tolist()
-    folders = [path.parent for path in (tmp_path / "output").rglob("checkpoint-*")]
+    for node in (job.run_stock(), a, b, c):
+        assert [node.get(kind, "step") for kind in KINDS] == [[0, 7, 8, 22], [10], [7, 14, 21]]
+    assert a.end["extra"] == b.end["extra"] == c.end["extra"] != [1.0, 1.0]
+    output = job.folder / "output"
+    folders = [path.parent for path in output.rglob("checkpoint-*")]
     assert len(folders) == len(set(folders)) == 3
-    assert tmp_path / "output" in folders
-    assert not list((tmp_path / "output").rglob("*.lock"))
+    assert output in folders
+    assert not list(output.rglob("*.lock"))
 
 
-def test_plain_loops_stop_at_their_interval_and_one_is_first(tmp_path):
-    nodes = run_nodes(tmp_path, "ab", {"secret": "a secret of this run", "encrypt": True}, plugin="plain")
+@pytest.mark.parametrize("plugin", ["plain"])
+def test_plain_loops_stop_at_their_interval_and_one_is_first(job):
+    job.configure(loop="awaiting", run_options={"secret": "a secret of this run", "encrypt": True})
+    a, b = job.run_fleet(a={}, b={})
 
-    assert [node["after"] for node in nodes] == [[23, 46]] * 2
-    assert sorted(node["is first"] for node in nodes) == [False, True]
+    assert a.get("after", "step") == b.get("after", "step") == [7, 14, 21]
+    assert sorted(a.get("upload", "is_first") + b.get("upload", "is_first")) == [False, True]
 
 
 class Hub(BaseHTTPRequestHandler):
@@ -62,17 +61,20 @@ class Hub(BaseHTTPRequestHandler):
         self.wfile.write(json.dumps(answer).encode())
 
 
-def test_one_machine_pushes_and_all_log_the_loss_of_the_job(tmp_path):
+@pytest.mark.parametrize("plugin", ["hf"])
+def test_one_machine_pushes_and_all_log_the_loss_of_the_job(job):
+    """It keeps all checkpoints: even a stock Trainer loses a push if it deletes one while the upload lists them."""
     with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as hub:
         hub.commits = []
         threading.Thread(target=hub.serve_forever, daemon=True).start()
         try:
-            first, second = run_nodes(tmp_path, "ab", plugin="hf", hub=f"http://127.0.0.1:{hub.server_port}")
+            job.configure(hub=f"http://127.0.0.1:{hub.server_port}", has_uneven_loss=True, log_every=6)
+            a, b = job.run_fleet(a={}, b={})
         finally:
             hub.shutdown()
 
     tokens, summaries, files = zip(*hub.commits, strict=True)
     assert len(set(tokens)) == 1
-    assert summaries == (*(f"Training in progress, step {step}" for step in (20, 40, 60)), "Model save")
+    assert summaries == (*(f"Training in progress, step {step}" for step in (12, 24)), "Model save")
     assert files[-1] == {"README.md", "model.safetensors", "training_args.bin"}
-    assert first["job loss"] == second["job loss"] > 0
+    assert a.get("job loss", "loss")[-1] == b.get("job loss", "loss")[-1] > 0

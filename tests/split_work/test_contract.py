@@ -5,210 +5,225 @@ from itertools import product
 import pytest
 
 from gradientmail_core.plugin import Training
-from tests.split_work.hooked import Hooked, train
-from tests.split_work.test_decisions import TOGETHER, TRAINERS, count_evaluations, soak
-from tests.split_work.test_plugins import AVAILABLE, read_lines, run_nodes, select
+from tests.toys.plugins import TORCH_TRAINERS, TRAINERS, soak
+from tests.toys.record import count_events
 
 pytestmark = pytest.mark.slow
 
-ALL = [plugin for plugin in AVAILABLE if plugin != "plain"]
+EPOCH = 8  # steps
+STEPS = 3 * EPOCH
+STATE = ("step", "rate", "switches")
+MODELS = ("sum", "best_files")
 
 
 @pytest.fixture
-def alone(plugin, tmp_path):
-    def run(name, **settings):
-        train(Hooked(plugin, str(tmp_path), name, has_run=name != "stock", **settings))
-        return read_lines(tmp_path, name)
-
-    return run
-
-
-@pytest.fixture
-def together(plugin, tmp_path):
-    def run(settings, **nodes):
-        common = TOGETHER | {"plugin": plugin} | settings
-        return list(run_nodes(tmp_path, common, program="hooked", **(nodes or {"a": {}, "b": {}})).values())
-
-    return run
+def job(job):
+    """A script with hooks of its own. It monitors the sum of the weights, so a score identifies a model."""
+    job.configure(samples=4 * EPOCH, every=EPOCH, save_every=EPOCH, monitor="sum", rate=0.5, schedule="constant")
+    job.configure(seed=1, hooks=["Switch", "Watcher"])
+    if job.plugin == "lightning":
+        job.configure(by_epoch=True, kept_checkpoints=2, has_buffers=True)
+    if job.plugin == "mlx":
+        job.configure(hooks=["Watcher"], log_every=1)
+    return job
 
 
-def list_hooks(lines):
-    return {kind: [line["step"] for line in select(lines, kind)] for kind in ("begin", "step", "epoch", "result")}
+def list_hooks(node):
+    return {kind: node.get(kind, "step") for kind in ("begin", "step", "epoch", "result")}
 
 
-def describe_end(lines, *ignored):
-    return {name: value for name, value in select(lines, "end")[-1].items() if name not in ("at", "rank", *ignored)}
-
-
-def assert_scores_have_their_weights(lines):
-    pairs = [(line["score"], line["sum"]) for line in select(lines, "result")] + describe_end(lines)["files"]
+def assert_scores_have_their_weights(node):
+    pairs = node.get("result", "sum", "loaded_sum") + node.end["best_files"]
     assert [score for score, _ in pairs] == [total for _, total in pairs]
 
 
-@pytest.mark.parametrize("plugin", ALL)
-def test_joining_is_like_resuming(alone, plugin):
-    stock, first = alone("stock", unfreezes_at=9), alone("first", unfreezes_at=9, leaves_at=20)
-    late = alone("late", unfreezes_at=9)
+@pytest.mark.parametrize("plugin", TRAINERS)
+def test_joining_is_like_resuming(job):
+    job.configure(unfreezes_at=5)
+    stock = job.run_stock()
+    first = job.run_here("first", leaves_at=EPOCH + 2)
+    late = job.run_here("late")
 
     for kind in ("begin", "step", "result"):
-        assert list_hooks(first)[kind] + list_hooks(late)[kind] == list_hooks(stock)[kind]
-    assert describe_end(late, "files") == describe_end(stock, "files")
-    assert describe_end(late)["files"][:1] == describe_end(stock)["files"][:1]
+        assert first.get(kind, "step") + late.get(kind, "step") == stock.get(kind, "step")
+    assert late.get("end", *STATE, "sum") == stock.get("end", *STATE, "sum")
+    assert late.end["best_files"][:1] == stock.end["best_files"][:1]
     assert_scores_have_their_weights(late)
 
 
 @pytest.mark.parametrize(
-    ("plugin", "settings"),
-    [(plugin, {}) for plugin in ALL]
-    + [soak(plugin, {"accumulate": 3, "samples": 124}) for plugin in TRAINERS]
-    + [soak(plugin, {"unfreezes_at": 21}) for plugin in TRAINERS]
-    + [soak(plugin, {"samples": 8, "epochs": 16}) for plugin in TRAINERS]
+    ("plugin", "options"),
+    [(plugin, {}) for plugin in TRAINERS]
+    + [soak(plugin, {"accumulate": 3, "samples": 76}) for plugin in TORCH_TRAINERS]
+    + [soak(plugin, {"unfreezes_at": EPOCH + 3}) for plugin in TORCH_TRAINERS]
+    + [soak(plugin, {"samples": 8, "epochs": 16}) for plugin in TORCH_TRAINERS]
     + [
         soak("hf", {"moves_evaluation": True}),
-        soak("lightning", {"is_manual": True}),
+        soak("lightning", {"manual_optimizers": 2}),
         soak("lightning", {"has_backbone": True}),
     ],
     ids=str,
 )
-def test_own_hooks_see_every_step_and_each_scored_model(alone, together, settings, tmp_path):
-    stock, nodes = alone("stock", **settings), together(settings, a={}, b={"batch_seconds": 0.1})
+def test_own_hooks_see_every_step_and_each_scored_model(job, options):
+    job.configure(**options)
+    stock = job.run_stock()
+    a, b = job.run_fleet(a={}, b={"batch_seconds": 0.1})
 
-    for lines in nodes:
-        assert list_hooks(lines) == list_hooks(stock)
-        assert count_evaluations(lines) == count_evaluations(stock)
-        assert describe_end(lines, "sum", "files") == describe_end(stock, "sum", "files")
-        assert describe_end(lines) == describe_end(nodes[0])
-        assert_scores_have_their_weights(lines)
-    [notice] = [line for line in (tmp_path / "a.log").read_text().splitlines() if "evaluate='once'" in line]
+    for node in (a, b):
+        assert list_hooks(node) == list_hooks(stock)
+        assert node.count("evaluation") == stock.count("evaluation")
+        assert node.get("end", *STATE) == stock.get("end", *STATE)
+        assert_scores_have_their_weights(node)
+    assert a.get("end", *MODELS) == b.get("end", *MODELS)
+    [notice] = [line for line in a.output.splitlines() if "evaluate='once'" in line]
     assert "Watcher" in notice
 
 
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in ALL])
-def test_hooks_see_no_step_twice_after_another_node_dies(alone, together):
-    survivor, _ = together({"lease": 3.0}, a={}, b={"dies_after": 14})
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", TRAINERS)
+def test_hooks_see_no_step_twice_after_another_node_dies(job):
+    job.configure(lease=3.0, epochs=5)
+    survivor, _ = job.run_fleet(a={}, b={"trouble": "crash", "trouble_after": 7})
 
-    assert list_hooks(survivor) == list_hooks(alone("stock"))
-
-
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in ALL])
-def test_resting_nodes_see_every_step(alone, together):
-    stock, nodes = alone("stock"), together({"min_nodes": 5}, **{name: {} for name in "abcde"})
-
-    assert [list_hooks(lines) for lines in nodes] == [list_hooks(stock)] * 5
+    assert list_hooks(survivor) == list_hooks(job.run_stock())
 
 
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in TRAINERS])
-def test_all_processes_of_a_node_see_every_step(alone, together):
-    stock, (a, b) = alone("stock"), together({}, ranks={"a": 2}, a={"batch": 2}, b={})
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", TRAINERS)
+def test_resting_nodes_see_every_step(job):
+    job.configure(samples=64, every=16, save_every=16)
+    nodes = job.run_fleet(a={}, b={}, c={}, d={}, e={})
 
-    for lines in (*([line for line in a if line["rank"] == rank] for rank in (0, 1)), b):
-        assert list_hooks(lines) == list_hooks(stock)
-        assert_scores_have_their_weights(lines)
+    assert [list_hooks(node) for node in nodes] == [list_hooks(job.run_stock())] * 5
 
 
-@pytest.mark.parametrize("plugin", ALL)
-def test_known_code_evaluates_once(alone, together):
-    stock, nodes = alone("stock", has_hooks=False), together({"has_hooks": False})
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
+def test_all_processes_of_a_node_see_every_step(job):
+    a, b = job.run_fleet(a={"ranks": 2, "batch": 2}, b={})
 
-    assert count_evaluations(*nodes) == count_evaluations(stock)
-    assert describe_end(nodes[0]) == describe_end(nodes[1])
-    assert len(describe_end(nodes[0])["files"]) == len(describe_end(stock)["files"])
-    assert_scores_have_their_weights(nodes[0])
+    for process in (a.select_rank(0), a.select_rank(1), b):
+        assert list_hooks(process) == list_hooks(job.run_stock())
+        assert_scores_have_their_weights(process)
+
+
+@pytest.mark.parametrize("plugin", TRAINERS)
+def test_known_code_evaluates_once(job):
+    job.configure(hooks=[])
+    stock = job.run_stock()
+    a, b = job.run_fleet(a={}, b={})
+
+    assert count_events("evaluation", a, b) == stock.count("evaluation")
+    assert a.get("end", *STATE, *MODELS) == b.get("end", *STATE, *MODELS)
+    assert len(a.end["best_files"]) == len(stock.end["best_files"])
+    assert_scores_have_their_weights(a)
 
 
 @pytest.mark.parametrize(
     ("plugin", "average"),
-    [("hf", "swapped"), ("lightning", "swa"), soak("lightning", "swapped"), *(soak(one, "inside") for one in TRAINERS)],
+    [("hf", "swapped"), ("lightning", "swa"), soak("lightning", "swapped")]
+    + [soak(plugin, "inside") for plugin in TORCH_TRAINERS],
 )
-def test_file_with_an_average_has_its_score(alone, together, average, tmp_path):
-    settings = {"has_hooks": False, "average": average}
-    stock, nodes = alone("stock", **settings), together(settings)
+def test_file_with_an_average_has_its_score(job, average):
+    job.configure(hooks=[], average=average, mode="max")
+    stock = job.run_stock()
+    a, b = job.run_fleet(a={}, b={})
 
-    for lines in nodes:
-        assert describe_end(lines)["sum"] == describe_end(nodes[0])["sum"]
-        assert count_evaluations(lines) == count_evaluations(stock)
-        assert describe_end(lines, "sum", "files") == describe_end(stock, "sum", "files")
-        assert_scores_have_their_weights(lines)
-        assert " of the 48 steps" in select(lines, "summary")[0]["text"]
-    assert ("reaches further back" in (tmp_path / "a.log").read_text()) == (average == "inside")
+    for node in (a, b):
+        assert node.count("evaluation") == stock.count("evaluation")
+        assert node.get("end", *STATE) == stock.get("end", *STATE)
+        assert_scores_have_their_weights(node)
+        assert f" of the {STEPS} steps" in node.get("summary", "text")[0]
+    assert a.end["sum"] == b.end["sum"]
+    assert ("reaches further back" in a.output) == (average == "inside")
 
 
-@pytest.mark.parametrize("plugin", TRAINERS)
-def test_late_node_saves_no_file_for_an_average_that_the_store_has_lost(alone, tmp_path):
-    alone("first", average="swapped", leaves_at=32)
-    for part in tmp_path.glob("**/job/weights/*/*-000000"):
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
+def test_late_node_saves_no_file_for_an_average_that_the_store_has_lost(job):
+    job.configure(average="swapped", mode="max")
+    job.run_here("first", leaves_at=2 * EPOCH)
+    for part in job.folder.glob("**/job/weights/*/*-000000"):
         part.write_bytes(part.read_bytes()[::-1])
-    files = describe_end(alone("late", average="swapped"))["files"]
 
-    assert [score == total for score, total in files] == [True]
-
-
-@pytest.mark.parametrize("plugin", TRAINERS)
-def test_late_node_gets_the_best_average(alone):
-    settings = {"average": "swapped", "is_first_best": True}
-    stock, _ = alone("stock", **settings), alone("first", leaves_at=40, **settings)
-
-    assert describe_end(alone("late", **settings))["files"] == describe_end(stock)["files"]
+    assert [score == total for score, total in job.run_here("late").end["best_files"]] == [True]
 
 
-@pytest.mark.parametrize(("plugin", "average"), [*product(TRAINERS, ["swapped", "inside"]), ("lightning", "swa")])
-def test_machine_after_the_end_gets_the_final_average(alone, average, monkeypatch, tmp_path):
-    settings = {"average": average, "has_hooks": False}
-    stock, _ = alone("stock", **settings), alone("first", **settings)
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
+def test_late_node_gets_the_best_average(job):
+    job.configure(average="swapped")
+    job.run_here("first", leaves_at=STEPS - 4)
+
+    assert job.run_here("late").end["best_files"] == job.run_stock().end["best_files"] != []
+
+
+@pytest.mark.parametrize(("plugin", "average"), [*product(TORCH_TRAINERS, ["swapped", "inside"]), ("lightning", "swa")])
+def test_machine_after_the_end_gets_the_final_average(job, average, monkeypatch):
+    job.configure(hooks=[], average=average, mode="max")
+    stock = job.run_stock()
+    job.run_here("first")
     monkeypatch.setattr(Training, "_check_steps_left", lambda *_: None)  # as under `gradientmail run`
 
-    assert describe_end(alone("late", **settings))["sum"] == pytest.approx(describe_end(stock)["sum"])
-    assert len([*tmp_path.glob("**/job/weights/scored-*/record")]) <= len(describe_end(stock)["files"])
+    assert job.run_here("late").end["sum"] == pytest.approx(stock.end["sum"])
+    assert len([*job.folder.glob("**/job/weights/scored-*/record")]) <= len(stock.end["best_files"])
 
 
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in TRAINERS])
-def test_all_processes_end_with_one_average(together):
-    nodes = together({"average": "swapped"}, ranks={"a": 2, "b": 2}, a={"batch": 2}, b={"batch": 2})
-    first, *others = [end["sum"] for lines in nodes for end in select(lines, "end")]
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
+def test_all_processes_end_with_one_average(job):
+    job.configure(average="swapped", mode="max", ranks=2, batch=2)
+    a, b = job.run_fleet(a={}, b={})
 
-    assert others == [first] * 3
-
-
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in TRAINERS])
-def test_unfreezing_waits_for_the_step_of_a_slow_node(alone, together):
-    stock, nodes = alone("stock", unfreezes_at=9), together({"unfreezes_at": 9}, a={}, b={"batch_seconds": 1.5})
-
-    assert sum(len(select(lines, "batch")) for lines in nodes) == len(select(stock, "batch")) == 48
+    assert a.get("end", "sum") == b.get("end", "sum") == [a.end["sum"]] * 2
 
 
-@pytest.mark.parametrize("plugin", [soak("lightning")])
-def test_state_of_the_validation_step_is_on_every_node(alone, together):
-    settings = {"has_hooks": False, "keeps_state": True}
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
+def test_unfreezing_waits_for_the_step_of_a_slow_node(job):
+    job.configure(unfreezes_at=5)
+    nodes = job.run_fleet(a={}, b={"batch_seconds": 1.5})
 
-    for lines in (alone("stock", **settings), *together(settings)):
-        assert select(lines, "state")[0]["steps"] == [0, 16, 32, 48]
+    assert count_events("batch", *nodes) == job.run_stock().count("batch") == STEPS
 
 
-@pytest.mark.parametrize("plugin", ALL)
-def test_endless_job_evaluates(alone):
-    stock, lone = (alone(name, endless=True, leaves_at=16) for name in ("stock", "lone"))
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", ["lightning"])
+def test_state_of_the_validation_step_is_on_every_node(job):
+    job.configure(hooks=[], keeps_state=True)
 
-    assert list_hooks(lone) == list_hooks(stock)
+    for node in (job.run_stock(), *job.run_fleet(a={}, b={})):
+        assert node.end["validated_steps"] == [0, EPOCH, 2 * EPOCH, STEPS]
+
+
+@pytest.mark.parametrize("plugin", TRAINERS)
+def test_endless_job_evaluates(job):
+    job.configure(max_steps=10**12, leaves_at=EPOCH)
+
+    assert list_hooks(job.run_here("lone")) == list_hooks(job.run_stock())
 
 
 @pytest.mark.parametrize("plugin", ["lightning"])
-def test_late_node_trains_a_backbone_that_was_added_to_the_optimizer(alone):
-    stock, _ = alone("stock", has_backbone=True), alone("first", has_backbone=True, leaves_at=40)
+def test_late_node_trains_a_backbone_that_was_added_to_the_optimizer(job):
+    job.configure(has_backbone=True)
+    job.run_here("first", leaves_at=STEPS - 4)
 
-    assert select(alone("late", has_backbone=True), "state")[0]["groups"] == select(stock, "state")[0]["groups"] == 2
+    assert job.run_here("late").end["groups"] == job.run_stock().end["groups"] == 2
 
 
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in TRAINERS])
-def test_change_to_the_scored_model_is_kept(alone, together):
-    for lines in (alone("stock", prunes=True), *together({"prunes": True})):
-        assert [line["pruned"] for line in select(lines, "begin")][15:17] == [1.0, 0.0]
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
+def test_change_to_the_scored_model_is_kept(job):
+    job.configure(prunes=True)
+
+    for node in (job.run_stock(), *job.run_fleet(a={}, b={})):
+        assert node.get("begin", "pruned")[EPOCH - 1 : EPOCH + 1] == [1.0, 0.0]
 
 
 @pytest.mark.sweep(first=1)
-@pytest.mark.parametrize("plugin", [plugin for plugin in ALL if plugin != "lightning"])
-def test_variable_allows_the_shortcut(alone, monkeypatch, caplog):
+@pytest.mark.parametrize("plugin", [plugin for plugin in TRAINERS if plugin != "lightning"])
+def test_variable_allows_the_shortcut(job, monkeypatch, caplog):
+    stock = job.run_stock()
     monkeypatch.setenv("GRADIENTMAIL_EVALUATE", "Once")
-    stock, _, late = alone("stock"), alone("first", leaves_at=20), alone("late")
+    job.run_here("first", leaves_at=EPOCH + 2)
 
-    assert list_hooks(late)["result"] == list_hooks(stock)["result"]
+    assert job.run_here("late").get("result", "step") == stock.get("result", "step")
     assert "no effect" not in caplog.text

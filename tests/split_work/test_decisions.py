@@ -1,194 +1,197 @@
 """What a script observes and decides in a shared job is what it would on one machine."""
 
-import json
-import signal
-
 import pytest
 
 from gradientmail_core.errors import RunFinished
-from tests.forked_python import ForkedPython
-from tests.split_work.deciding import Deciding, train
-from tests.split_work.test_plugins import AVAILABLE, ROOT, TORCH, read_lines, select
+from tests.toys.plugins import PLUGINS, TORCH, TORCH_TRAINERS, TRAINERS, soak
+from tests.toys.record import count_events
 
-TRAINERS = ["hf", "lightning"]
-TOGETHER = {"min_nodes": 2, "batch_seconds": 0.04}
+pytestmark = pytest.mark.slow
 
-
-def soak(*values):
-    return pytest.param(*values, marks=pytest.mark.soak)
+EPOCH = 6  # steps
+BEST = 2 * EPOCH
+STOP = 4 * EPOCH
+BY_STEPS = {"by_epoch": False, "evaluates_first": True}
+STOPPING = {"patience": 2, "epochs": 40, "loads_best": False}
+OWN_STOPPING = {"hooks": ["Results", "OwnStopping"]}
 
 
 @pytest.fixture
-def job(plugin, tmp_path):
-    return Job(plugin, tmp_path)
-
-
-class Job:
-    def __init__(self, plugin, folder):
-        self.plugin, self.folder = plugin, folder
-
-    def run_here(self, name, **settings):
-        train(Deciding(self.plugin, str(self.folder), name, has_run=name != "stock", **settings))
-        return read_lines(self.folder, name)
-
-    def run_nodes(self, common, **nodes):
-        processes = {}
-        for name, own in nodes.items():
-            settings = {"plugin": self.plugin} | common | own
-            ranks = settings.pop("ranks", None)
-            with (self.folder / f"{name}.log").open("w") as log:
-                command = ["-m", "tests.split_work.deciding", str(self.folder), name, json.dumps(settings)]
-                processes[name] = ForkedPython(command, cwd=ROOT, stdout=log, stderr=log, ranks=ranks)
-        for name, process in processes.items():
-            expected = -signal.SIGKILL if nodes[name].get("dies_in_evaluation") else 0
-            assert process.wait(120) == expected, (self.folder / f"{name}.log").read_text()
-        return [read_lines(self.folder, name) for name in nodes]
-
-
-def describe(lines, *ignored):
-    seen = select(lines, "result") + select(lines, "end")[-1:]
-    return [{name: value for name, value in line.items() if name not in ("at", "rank", *ignored)} for line in seen]
-
-
-def count_evaluations(*nodes):
-    return sum(len(select(lines, "evaluation")) for lines in nodes)
-
-
-def assert_like_stock(nodes, stock, ends_with=24):
-    """The nodes see and decide the same as the stock run, and end with the very model that was scored."""
-    for lines in nodes:
-        assert describe(lines, "sum") == describe(stock, "sum")
-        assert describe(lines) == describe(nodes[0])
-    scored = {line["step"]: line["sum"] for line in select(nodes[0], "result")}
-    end = select(nodes[0], "end")[-1]
-    assert end["sum"] == scored[ends_with if "best" in end else max(scored)]
-
-
-@pytest.mark.parametrize(
-    ("plugin", "settings"),
-    [(plugin, {}) for plugin in AVAILABLE]
-    + [(plugin, {"patience": 2, "loads_best": False, "by_epoch": False}) for plugin in TORCH],
-    ids=str,
-)
-def test_one_node_decides_as_without_a_run(job, settings):
-    stock, alone = (job.run_here(name, dropout=True, **settings) for name in ("stock", "alone"))
-
-    assert describe(alone) == describe(stock)
-    assert count_evaluations(alone) == count_evaluations(stock) >= 4
-
-
-@pytest.mark.parametrize("plugin", AVAILABLE)
-def test_each_evaluation_happens_once_and_all_end_with_the_best_model(job):
-    stock, nodes = job.run_here("stock"), job.run_nodes(TOGETHER, a={}, b={})
-
-    assert count_evaluations(*nodes) == count_evaluations(stock) == 6 + (job.plugin == "mlx")
-    assert_like_stock(nodes, stock)
-    assert select(stock, "end")[0].get("best", 24) == 24
-
-
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in AVAILABLE])
-def test_results_that_overtake_each_other_arrive_in_order(job):
-    common = TOGETHER | {"by_epoch": False, "min_nodes": 3}
-    nodes = job.run_nodes(common, a={"evaluation_seconds": 2.0}, b={"evaluation_seconds": 1.0}, c={})
-
-    assert_like_stock(nodes, job.run_here("stock", by_epoch=False))
-
-
-@pytest.mark.parametrize(
-    ("plugin", "settings"),
-    [(plugin, {}) for plugin in TORCH]
-    + [soak(plugin, {"by_epoch": False}) for plugin in TRAINERS]
-    + [soak("hf", {"own_callback": True})],
-    ids=str,
-)
-def test_early_stop_ends_the_job_for_all_and_for_good(job, settings):
-    settings = settings | {"patience": 2, "epochs": 20, "loads_best": False}
-    stock, nodes = job.run_here("stock", **settings), job.run_nodes(TOGETHER | settings, a={}, b={})
+def job(job):
+    """A script that lowers its rate on a plateau, and ends with its best model. Its hooks read only metrics."""
+    job.configure(samples=4 * EPOCH, epochs=5, every=EPOCH, save_every=EPOCH, by_epoch=True, seed=1, hooks=["Results"])
+    job.configure(rate=0.5, schedule="plateau", monitor="score", best_step=BEST, loads_best=True)
     if job.plugin == "plain":
-        with pytest.raises(RunFinished, match="stopped early, at step 48"):
-            job.run_here("after", **settings)
+        job.configure(loop="deciding")
     else:
-        nodes.append(job.run_here("after", **settings))
-        assert not select(nodes[-1], "batch")
+        job.configure(run_options={"evaluate": "once"})
+    if job.plugin == "hf":
+        job.configure(has_second_held_out=True, kept_checkpoints=2)
+    if job.plugin == "lightning":
+        job.configure(saves_newest=True, kept_checkpoints=1)
+    return job
 
-    assert select(stock, "end")[0]["step"] == 48
-    assert_like_stock(nodes, stock, ends_with=48)
-    assert sum(len(select(lines, "batch")) for lines in nodes) < 160
+
+def list_decisions(node):
+    end = node.get("end", "step", "rate", "best_step", "best_name")[-1]
+    return [*node.get("result", "step", "score"), end]
+
+
+def list_models(node):
+    return [*node.get("result", "sum"), node.end["sum"]]
+
+
+def assert_like_stock(nodes, job, ends_with=BEST):
+    """The nodes see and decide the same as the stock run, and end with the very model that was scored."""
+    stock = job.run_stock()
+    for node in nodes:
+        assert list_decisions(node) == list_decisions(stock)
+        assert node.end["logged"] == stock.end["logged"]
+        assert list_models(node) == list_models(nodes[0])
+    scored = dict(nodes[0].get("result", "step", "sum"))
+    assert nodes[0].end["sum"] == scored[max(scored) if job.plugin == "mlx" else ends_with]
+
+
+@pytest.mark.parametrize(
+    ("plugin", "options"),
+    [(plugin, {}) for plugin in PLUGINS] + [(plugin, BY_STEPS | STOPPING) for plugin in TORCH],
+    ids=str,
+)
+def test_one_node_decides_as_without_a_run(job, options):
+    job.configure(dropout=True, **options)
+    stock = job.run_stock()
+    alone = job.run_here("alone")
+
+    assert list_decisions(alone) == list_decisions(stock)
+    assert list_models(alone) == list_models(stock)
+    assert alone.end["logged"] == stock.end["logged"]
+    assert alone.count("evaluation") == stock.count("evaluation") >= 4
+
+
+@pytest.mark.parametrize("plugin", PLUGINS)
+def test_each_evaluation_happens_once_and_all_end_with_the_best_model(job):
+    job.configure(dropout=True)
+    stock = job.run_stock()
+    nodes = job.run_fleet(a={}, b={})
+
+    assert count_events("evaluation", *nodes) == stock.count("evaluation") == (6 if job.plugin == "mlx" else 5)
+    assert_like_stock(nodes, job)
+    assert stock.end["best_step"] == (None if job.plugin == "mlx" else BEST)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", PLUGINS)
+def test_results_that_overtake_each_other_arrive_in_order(job):
+    job.configure(epochs=6, **BY_STEPS)
+
+    assert_like_stock(job.run_fleet(a={"evaluation_seconds": 2.0}, b={"evaluation_seconds": 1.0}, c={}), job)
+
+
+@pytest.mark.parametrize(
+    ("plugin", "options"),
+    [(plugin, {}) for plugin in TORCH]
+    + [soak(plugin, BY_STEPS) for plugin in TORCH_TRAINERS]
+    + [soak("hf", OWN_STOPPING)],
+    ids=str,
+)
+def test_early_stop_ends_the_job_for_all_and_for_good(job, options):
+    job.configure(**STOPPING, **options)
+    nodes = job.run_fleet(a={}, b={})
+    if job.plugin == "plain":
+        with pytest.raises(RunFinished, match=f"stopped early, at step {STOP}"):
+            job.run_here("after")
+    else:
+        nodes.append(job.run_here("after"))
+        assert nodes[-1].count("batch") == 0
+
+    assert job.run_stock().end["step"] == STOP
+    assert_like_stock(nodes, job, ends_with=STOP)
+    assert count_events("batch", *nodes) < 22 * EPOCH
 
 
 @pytest.mark.sweep(first=1)
-@pytest.mark.parametrize("settings", [{"own_callback": True}, {}, {"by_epoch": False}], ids=str)
-@pytest.mark.parametrize("plugin", TRAINERS[::-1])
-def test_early_stop_holds_if_every_node_evaluates(job, settings):
-    settings = settings | {"patience": 2, "epochs": 20, "loads_best": False, "evaluate": "auto"}
-    stock, nodes = job.run_here("stock", **settings), job.run_nodes(TOGETHER | settings, a={}, b={})
-    after = job.run_here("after", **settings)
+@pytest.mark.parametrize("options", [OWN_STOPPING, {}, BY_STEPS], ids=str)
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS[::-1])
+def test_early_stop_holds_if_every_node_evaluates(job, options):
+    job.configure(run_options={"evaluate": "auto"}, **STOPPING, **options)
+    a, b = job.run_fleet(a={}, b={})
+    after = job.run_here("after")
 
-    assert_like_stock(nodes, stock, ends_with=48)
-    assert describe(after) == describe(nodes[0])[-1:]
-    assert not select(after, "batch")
+    assert_like_stock([a, b], job, ends_with=STOP)
+    assert list_decisions(after) == list_decisions(a)[-1:]
+    assert after.get("end", "sum", "logged") == a.get("end", "sum", "logged")
+    assert after.count("batch") == 0
 
 
 @pytest.mark.parametrize("plugin", TORCH)
 def test_time_limit_ends_one_node_and_its_replacement_has_the_rate_and_the_best_model(job):
-    stock = job.run_here("stock", dropout=True)
-    job.run_here("first", leaves_at=48, dropout=True)
-    late = job.run_here("late", dropout=True)
+    job.configure(dropout=True, epochs=6)
+    job.run_here("first", leaves_at=4 * EPOCH)
+    late = job.run_here("late")
 
-    assert_like_stock([late], stock)
-    assert [line["rate"] for line in select(late, "batch")] == [0.125] * 12 + [0.0625] * 12
-    assert [line["rate"] for line in select(stock, "batch")][48:] == [0.125] * 12 + [0.0625] * 12
+    assert_like_stock([late], job)
+    stock_rates = job.run_stock().get("batch", "rate")
+    assert late.get("batch", "rate") == stock_rates[4 * EPOCH :] == [0.125] * EPOCH + [0.0625] * EPOCH
 
 
-@pytest.mark.parametrize("plugin", TRAINERS)
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
 def test_checkpoint_gets_no_result_twice(job):
-    job.run_here("first", leaves_at=24, by_epoch=False)
-    job.run_here("second", leaves_at=48, by_epoch=False)
-    resumed = job.run_here("first", resumes=True, by_epoch=False)
+    job.configure(**BY_STEPS)
+    job.run_here("first", leaves_at=2 * EPOCH)
+    job.run_here("second", leaves_at=4 * EPOCH)
+    resumed = job.run_here("first", resumes=True, evaluates_first=False)
 
-    assert describe(resumed, "logged") == describe(job.run_here("stock", by_epoch=False), "logged")
+    assert list_decisions(resumed) == list_decisions(job.run_stock())
+    assert list_models(resumed) == list_models(job.run_stock())
 
 
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in AVAILABLE])
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", PLUGINS)
 def test_node_that_joins_a_running_job_has_its_rate(job):
-    first, late = job.run_nodes({"batch_seconds": 0.1, "epochs": 10}, a={}, late={"joins_after": "a", "joins_at": 3})
+    job.configure(batch_seconds=0.1, epochs=10)
+    first, late = job.run_fleet(a={"is_slow_without": "late"}, late={"joins_after": ("a", 3, "result")})
 
-    assert_like_stock([first, late], job.run_here("stock", epochs=10))
-    assert max(line["rate"] for line in select(late, "batch")) <= 0.25
+    assert_like_stock([first, late], job)
+    assert max(late.get("batch", "rate")) <= 0.25
 
 
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in AVAILABLE])
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", PLUGINS)
 def test_another_node_makes_the_evaluation_of_one_that_dies(job):
-    common = {"lease": 3.0, "batch_seconds": 0.03}
-    job.run_nodes(common, killed={"dies_in_evaluation": True})
+    job.configure(lease=3.0)
+    job.run_fleet(killed={"trouble": "crash in evaluation"})
 
-    assert_like_stock(job.run_nodes(common, survivor={}), job.run_here("stock"))
+    assert_like_stock(job.run_fleet(survivor={}), job)
 
 
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in AVAILABLE if plugin != "plain"])
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", TRAINERS)
 def test_explicit_mode_evaluates_on_each_node(job):
-    nodes = job.run_nodes(TOGETHER | {"decides": False}, a={"evaluate": "local"}, b={"evaluate": "global"})
+    job.configure(monitor="", schedule="constant", loads_best=False, epochs=6)
+    nodes = job.run_fleet(a={"run_options": {"evaluate": "local"}}, b={"run_options": {"evaluate": "global"}})
 
-    assert all(count_evaluations(lines) == len(select(lines, "result")) >= 3 for lines in nodes)
+    assert all(node.count("evaluation") == node.count("result") >= 3 for node in nodes)
 
 
-@pytest.mark.parametrize("plugin", [soak(plugin) for plugin in TORCH])
+@pytest.mark.soak
+@pytest.mark.parametrize("plugin", TORCH)
 def test_all_processes_of_a_node_decide_alike(job):
-    settings = {"patience": 2, "epochs": 12}
-    a, b = job.run_nodes(TOGETHER | settings, a={"ranks": 2, "batch": 2}, b={"evaluation_seconds": 1.0})
+    job.configure(patience=2, epochs=24)
+    a, b = job.run_fleet(a={"ranks": 2, "batch": 2}, b={"evaluation_seconds": 1.0})
 
-    ranks = [[line for line in a if line["rank"] == rank] for rank in (0, 1)]
-    assert_like_stock([*ranks, b], job.run_here("stock", **settings))
+    assert_like_stock([a.select_rank(0), a.select_rank(1), b], job)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
-    ("plugin", "settings"),
-    [soak(plugin, {"unfreezes_at": 42}) for plugin in TRAINERS]
-    + [soak(plugin, {"by_epoch": False, "accumulate": 2, "samples": 236, "epochs": 2}) for plugin in TRAINERS]
-    + [soak("lightning", {"is_manual": True})],
+    ("plugin", "options"),
+    [(plugin, {"unfreezes_at": 3 * EPOCH + 3}) for plugin in TORCH_TRAINERS]
+    + [(plugin, BY_STEPS | {"accumulate": 2, "samples": 116, "epochs": 2}) for plugin in TORCH_TRAINERS]
+    + [("lightning", {"manual_optimizers": 1})],
     ids=str,
 )
 @pytest.mark.parametrize("evaluate", ["once", "auto"])
-def test_other_loops_decide_as_on_one_machine(job, settings, evaluate):
-    settings = settings | {"evaluate": evaluate}
-    assert_like_stock(job.run_nodes(TOGETHER | settings, a={}, b={}), job.run_here("stock", **settings))
+def test_other_loops_decide_as_on_one_machine(job, options, evaluate):
+    job.configure(run_options={"evaluate": evaluate}, **options)
+
+    assert_like_stock(job.run_fleet(a={}, b={}), job)

@@ -14,12 +14,14 @@ from gradientmail_core.session.forking import fork_run
 from gradientmail_core.sim.node import ToyModel
 from tests.forked_python import ForkedPython
 from tests.split_work import diverging
-from tests.split_work.test_plugins import AVAILABLE, ROOT, assert_common_end, run_nodes, select
+from tests.toys.job import Job
+from tests.toys.plugins import PLUGINS
+from tests.toys.record import assert_common_end
 
 
 def find_final_loss(mailbox, seed, diverges_at=diverging.STEPS):
     command = ["-m", diverging.__name__, str(mailbox)]
-    nodes = [ForkedPython([*command, name, str(diverges_at), str(seed)], cwd=ROOT) for name in "ab"]
+    nodes = [ForkedPython([*command, name, str(diverges_at), str(seed)]) for name in "ab"]
     assert [node.wait(200) for node in nodes] == [0, 0]
     model = diverging.make_model()
     assert load_latest(model, mailbox=mailbox) == diverging.STEPS
@@ -42,25 +44,24 @@ def test_fork_of_a_diverged_run_ends_like_an_undisturbed_one(seed, tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("plugin", AVAILABLE)
+@pytest.mark.parametrize("plugin", PLUGINS)
 def test_fork_trains_the_remaining_batches_at_their_rates(plugin, tmp_path):
-    common, (old, new) = {"plugin": plugin, "min_nodes": 2, "batch_seconds": 0.08}, (tmp_path / "1", tmp_path / "2")
-    old.mkdir()
-    new.mkdir()
-    before = run_nodes(old, common, a={}, b={})
-    steps = [model["step"] for model in read_kept(old / "run") if 0 < model["step"] < 90]
-    assert steps == ([18, 36, 54, 72] if plugin == "plain" else [30, 60])
-    fork = fork_run(old / "run", new / "run", step=steps[1])
-    after = run_nodes(new, common, a={}, b={})
+    options = {"samples": 120, "batch_seconds": 0.08}
+    with Job(plugin, tmp_path / "old", **options) as old, Job(plugin, tmp_path / "new", **options) as new:
+        before = old.run_fleet(a={}, b={})
+        steps = [model["step"] for model in read_kept(old.mailbox) if 0 < model["step"] < 90]
+        assert steps == ([18, 36, 54, 72] if plugin == "plain" else [30, 60])
+        fork = fork_run(old.mailbox, new.mailbox, step=steps[1])
+        after = new.run_fleet(a={}, b={})
 
-    assert_common_end(after.values(), 90)
-    first, second = ([one for lines in run.values() for one in select(lines, "batch")] for run in (before, after))
+    assert_common_end(after, 90)
+    first, second = ([one for node in nodes for one in node.find("batch")] for nodes in (before, after))
     trained = {tuple(batch["samples"]) for batch in second}
     # mlx-lm has the same batches in each epoch, and the steps that are left may belong to two.
     assert len(second if plugin == "mlx" else trained) == fork.left
     assert trained <= {tuple(batch["samples"]) for batch in first}
     # In a plain loop, a late node learns from its first step how the script moves the schedule.
-    rates = [one["rate"] for lines in after.values() for one in select(lines, "batch")[plugin == "plain" :]]
+    rates = [rate for node in after for rate in node.get("batch", "rate")[plugin == "plain" :]]
     assert max(rates) == pytest.approx(0.1 * fork.left / 90, abs=0.005)
 
 

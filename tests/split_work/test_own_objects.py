@@ -14,10 +14,9 @@ from torch.utils.data._utils import signal_handling
 from gradientmail_core import Session
 from gradientmail_core.algorithms.job_rate import Scaling
 from gradientmail_core.session.step_rates import StepRates
-from tests.split_work.test_plugins import AVAILABLE, TORCH, read_lines, select
-from tests.split_work.trainings import Table, Training, train
-
-TRAINERS = [plugin for plugin in AVAILABLE if plugin != "plain"]
+from tests.toys.node import Node
+from tests.toys.plugins import PLUGINS, TORCH, TRAINERS
+from tests.toys.table import Table
 
 
 @pytest.fixture
@@ -27,15 +26,14 @@ def as_one_of_four(monkeypatch):
     monkeypatch.setattr(StepRates, "begin_step", lambda self, _: begin(self, Scaling(4, 4)))
 
 
-def run(plugin, folder, name="a", **settings):
+def run(job, name="a", **options):
     """Train six steps, and return the sum of the weights, which grows with each step's learning rate."""
-    train(Training(plugin, str(folder), name, samples=24, epochs=1, seed=0, **settings))
-    return sum(select(read_lines(folder, name), "end")[0]["weights"])
+    return job.run_here(name, samples=24, epochs=1, seed=0, **options).end["sum"]
 
 
 def in_each_step(monkeypatch, function):
-    record = Training.record
-    monkeypatch.setattr(Training, "record", lambda self, *args: (record(self, *args), function(self)))
+    note = Node.note_batch
+    monkeypatch.setattr(Node, "note_batch", lambda self, *args: (note(self, *args), function(self)))
 
 
 def make_other_optimizer(plugin):
@@ -51,17 +49,17 @@ def make_other_optimizer(plugin):
     return lambda: (shift.zero_(), other.step(), -shift.item())[-1]
 
 
-@pytest.mark.parametrize("plugin", AVAILABLE)
-def test_only_the_optimizer_of_the_model_is_scaled(plugin, tmp_path, monkeypatch, as_one_of_four):
-    stock, step, moves = run(plugin, tmp_path, "stock", has_run=False), make_other_optimizer(plugin), []
+@pytest.mark.parametrize("plugin", PLUGINS)
+def test_only_the_optimizer_of_the_model_is_scaled(job, monkeypatch, as_one_of_four):
+    stock, step, moves = run(job, "stock", has_run=False), make_other_optimizer(job.plugin), []
     in_each_step(monkeypatch, lambda _: moves.append(step()))
     assert stock == pytest.approx(1.4)
-    assert run(plugin, tmp_path) == pytest.approx(2 * stock, rel=0.01)
+    assert run(job) == pytest.approx(2 * stock, rel=0.01)
     assert moves == [1.0] * 6
 
 
 @pytest.mark.parametrize("plugin", TORCH)
-def test_subclass_of_adamw_is_scaled_on_another_thread(plugin, tmp_path, monkeypatch, as_one_of_four):
+def test_subclass_of_adamw_is_scaled_on_another_thread(job, monkeypatch, as_one_of_four):
     class Elsewhere(torch.optim.AdamW):
         def __init__(self, *args, **kwargs):
             super().__init__(*args, **kwargs)
@@ -73,8 +71,9 @@ def test_subclass_of_adamw_is_scaled_on_another_thread(plugin, tmp_path, monkeyp
 
     monkeypatch.setattr(torch.optim, "AdamW", Elsewhere)
     for name, beta in [("stock", 0.9), ("a", 0.9**4)]:
-        run(plugin, tmp_path, name, adam=True, has_run=name != "stock")
-        assert [line["beta"] for line in read_lines(tmp_path, name) if "beta" in line] == [beta] * 6 + [0.9]
+        run(job, name, adam=True, has_run=name != "stock")
+        assert job.read(name).get("momentum", "beta") == [beta] * 6
+        assert job.read(name).end["betas"][0] == 0.9
 
 
 def list_patches():
@@ -83,11 +82,11 @@ def list_patches():
 
 
 @pytest.mark.parametrize("plugin", TRAINERS)
-def test_trainer_needs_no_heap_search_and_no_global_hook(plugin, tmp_path, monkeypatch, as_one_of_four):
+def test_trainer_needs_no_heap_search_and_no_global_hook(job, monkeypatch, as_one_of_four):
     stock, hooks = list_patches()[0], []
     monkeypatch.setattr(gc, "get_referrers", lambda *_: pytest.fail("the heap was searched"))
     in_each_step(monkeypatch, lambda _: hooks.append(list_patches()[0]))
-    run(plugin, tmp_path)
+    run(job)
     assert hooks == [stock] * 6
 
 
@@ -99,25 +98,25 @@ def sessions(monkeypatch):
     return joined
 
 
-def fail_in_step_four(training):
-    if training.name == "failing" and training.batches == 4:
+def fail_in_step_four(node):
+    if node.toy.name == "failing" and node.batches == 4:
         raise ZeroDivisionError
 
 
 @pytest.mark.parametrize("name", ["a", "failing"])
-@pytest.mark.parametrize("plugin", AVAILABLE)
-def test_patches_end_with_the_training(plugin, name, tmp_path, monkeypatch, as_one_of_four, sessions):
+@pytest.mark.parametrize("plugin", PLUGINS)
+def test_patches_end_with_the_training(job, name, monkeypatch, as_one_of_four, sessions):
     stock, tables, make = list_patches(), [], Table.make_optimizer
     monkeypatch.setattr(Table, "make_optimizer", lambda self: tables.append(self) or make(self))
     in_each_step(monkeypatch, fail_in_step_four)
     with pytest.raises(ZeroDivisionError) if name == "failing" else nullcontext():
-        run(plugin, tmp_path, name)
-    if plugin == "plain":
+        run(job, name)
+    if job.plugin == "plain":
         sessions[0].abort()
     assert list_patches() == stock
     for table in tables:
         hooks = [hook for key, found in vars(table.optimizer).items() if key.endswith("_hooks") for hook in found]
-        assert len(hooks) == (plugin == "plain"), "only that of attach() stays"
+        assert len(hooks) == (job.plugin == "plain"), "only that of attach() stays"
 
 
 def test_late_loop_moves_only_the_scheduler_of_its_model(tmp_path):
@@ -144,26 +143,27 @@ def make_layerwise(table):
     table.optimizer = inner = torch.optim.SGD(table.parameters(), 0.1)
     table.weights.register_post_accumulate_grad_hook(lambda _: inner.step() or inner.zero_grad())
     outer = LayerWiseDummyOptimizer({table.weights: inner}, lr=0.1)
-    return outer, get_scheduler("linear", outer, 0, table.setup.steps)
+    return outer, get_scheduler("linear", outer, 0, table.node.toy.steps)
 
 
-def test_layerwise_optimizer_is_scaled_and_follows_the_schedule(tmp_path, monkeypatch, as_one_of_four):
-    def interrupt(training):
-        if training.name == "first" and training.batches == 4:
+@pytest.mark.parametrize("plugin", ["hf"])
+def test_layerwise_optimizer_is_scaled_and_follows_the_schedule(job, monkeypatch, as_one_of_four):
+    def interrupt(node):
+        if node.toy.name == "first" and node.batches == 4:
             raise KeyboardInterrupt
 
     monkeypatch.setattr(Table, "make_optimizer", make_layerwise)
     in_each_step(monkeypatch, interrupt)
-    stock = run("hf", tmp_path, "stock", has_run=False)
+    stock = run(job, "stock", has_run=False)
     with pytest.raises(KeyboardInterrupt):
-        run("hf", tmp_path, "first")
-    assert run("hf", tmp_path, "late") == pytest.approx(2 * stock, rel=0.01)
-    rates = {name: [one["rate"] for one in select(read_lines(tmp_path, name), "batch")] for name in ("stock", "late")}
+        run(job, "first")
+    assert run(job, "late") == pytest.approx(2 * stock, rel=0.01)
+    rates = {name: job.read(name).get("batch", "rate") for name in ("stock", "late")}
     assert rates["late"] == rates["stock"][3:] == pytest.approx([3 / 60, 2 / 60, 1 / 60])
 
 
 @pytest.mark.parametrize("plugin", ["hf", "lightning"])
-def test_optimizer_that_replaces_the_first_one_is_scaled(plugin, tmp_path, monkeypatch, as_one_of_four):
+def test_optimizer_that_replaces_the_first_one_is_scaled(job, monkeypatch, as_one_of_four):
     import lightning
     import transformers
 
@@ -177,5 +177,5 @@ def test_optimizer_that_replaces_the_first_one_is_scaled(plugin, tmp_path, monke
 
     monkeypatch.setattr(lightning.LightningModule, "on_train_batch_end", replace_in_lightning)
     monkeypatch.setattr(transformers.Trainer, "_maybe_log_save_evaluate", replace_in_hf)
-    assert run(plugin, tmp_path, "stock", has_run=False) == pytest.approx(2.0)  # the schedule begins again
-    assert run(plugin, tmp_path) == pytest.approx(4.0, rel=0.01)
+    assert run(job, "stock", has_run=False) == pytest.approx(2.0)  # the schedule begins again
+    assert run(job) == pytest.approx(4.0, rel=0.01)

@@ -8,7 +8,8 @@ OUTAGE = """
 import datetime, sys, time
 from torch.distributed.distributed_c10d import _set_pg_timeout
 from gradientmail_core.plugin import StepFit
-from tests.split_work.trainings import Training, train
+from tests.toys.node import Node
+from tests.toys.toy import Toy
 
 def agree_slowly(fit, *args, stock=StepFit.agree):
     _set_pg_timeout(datetime.timedelta(seconds=0.01))
@@ -17,7 +18,7 @@ def agree_slowly(fit, *args, stock=StepFit.agree):
     return stock(fit, *args)
 
 StepFit.agree = agree_slowly
-train(Training(*sys.argv[1:], "a", samples=16, epochs=1, seed=1))
+Node(Toy(*sys.argv[1:], "a", samples=16, epochs=1, seed=1, ranks=2)).train()
 """
 FAILURE = """
 import pytest, torch.distributed as dist

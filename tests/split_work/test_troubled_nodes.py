@@ -1,83 +1,70 @@
 """A node that crashes, hangs, slows down, pauses or is terminated, with real processes."""
 
-import json
-
 import pytest
 
 from gradientmail_core import load_latest
-from tests.forked_python import ForkedPython
-from tests.split_work.test_plugins import AVAILABLE, ROOT, TORCH, count_samples, read_lines, select
-from tests.split_work.trainings import Table, Training
+from tests.toys.node import Node
+from tests.toys.plugins import PLUGINS, TORCH, soak
+from tests.toys.record import count_samples
+from tests.toys.table import Table
 
+pytestmark = pytest.mark.slow
 
-@pytest.fixture
-def start(tmp_path):
-    """Return a function that starts a node. Its result waits for an exit code, and returns what the node wrote."""
-    processes = []
-
-    def start_node(name, ranks=None, **settings):
-        with (path := tmp_path / f"{name}.log").open("w") as log:
-            command = ["-m", "tests.split_work.troubled", str(tmp_path), name, json.dumps({"epochs": 1} | settings)]
-            processes.append(process := ForkedPython(command, cwd=ROOT, stdout=log, stderr=log, ranks=ranks))
-
-        def wait(code=0):
-            assert process.wait(200) == code, path.read_text()
-            return read_lines(tmp_path, name)
-
-        return wait
-
-    yield start_node
-    for process in processes:
-        if process.poll() is None:
-            process.kill()
+PAUSING = {"loop": "pausing", "epochs": 1, "samples": 120, "batch_seconds": 0.1}
 
 
 @pytest.mark.parametrize("plugin", TORCH)
-@pytest.mark.parametrize("accumulate", [1, pytest.param(8, marks=pytest.mark.soak)])  # 8: the step lacks batches
-def test_sigterm_that_reaches_the_workers_first_loses_no_step(start, tmp_path, plugin, accumulate):
-    settings = {"samples": 400, "workers": 2, "batch_seconds": 0.05, "accumulate": accumulate, "every": 1000}
-    start("a", plugin=plugin, trouble="sigterm", after=16, **settings)(143)
+@pytest.mark.parametrize("accumulate", [1, soak(8)])  # 8: the step lacks batches
+def test_sigterm_that_reaches_the_workers_first_loses_no_step(job, accumulate):
+    job.configure(epochs=1, samples=400, workers=2, accumulate=accumulate, every=1000)
+    job.run_fleet(a={"trouble": "sigterm", "trouble_after": 16})
 
-    merged = Table(Training(plugin, "", "", 400))
-    load_latest(merged, mailbox=f"{tmp_path}/run")
+    merged = Table(Node(job.make_toy("reader")))
+    load_latest(merged, mailbox=job.mailbox)
     assert (merged.weights > 0).sum() >= 16 * 4
 
 
-def test_endless_pause_publishes_its_steps_and_holds_up_nobody(start, tmp_path):
-    common = {"plugin": "pausing", "min_nodes": 2, "batch_seconds": 0.1, "workers": 1}
-    start("stuck", after=4, seconds=600, **common)
-    lines = start("healthy", **common)()
+@pytest.mark.parametrize("plugin", ["plain"])
+def test_endless_pause_publishes_its_steps_and_holds_up_nobody(job):
+    job.configure(workers=1, **PAUSING)
+    job.start_fleet(stuck={"trouble": "pause", "trouble_after": 4}, healthy={"is_slow_without": "stuck"})
+    healthy = job.wait("healthy")
+    stuck = job.read("stuck")
 
-    assert count_samples(lines, read_lines(tmp_path, "stuck")) == dict.fromkeys(range(120), 1)
-    assert min(select(lines, "end")[0]["weights"]) > 0
+    assert stuck.count("pause") == 1
+    assert count_samples(healthy, stuck) == dict.fromkeys(range(120), 1)
+    assert min(healthy.end["weights"]) > 0
 
 
-def test_pause_does_not_publish_weights_that_the_script_has_swapped_in(start):
-    common = {"plugin": "pausing", "min_nodes": 2, "batch_seconds": 0.1}
-    start("swapping", trouble="swap", after=4, seconds=600, **common)
+@pytest.mark.parametrize("plugin", ["plain"])
+def test_pause_does_not_publish_weights_that_the_script_has_swapped_in(job):
+    job.configure(**PAUSING)
+    job.start_fleet(swapping={"trouble": "swap", "trouble_after": 4}, healthy={"is_slow_without": "swapping"})
 
-    assert min(select(start("healthy", **common)(), "end")[0]["weights"]) > 0
+    assert min(job.wait("healthy").end["weights"]) > 0
+    assert job.read("swapping").count("pause") == 1
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("trouble", ["crash", "hang", "slow"])
-def test_job_ends_long_before_any_timeout(start, tmp_path, trouble):
-    common = {"plugin": "plain", "min_nodes": 2, "batch_seconds": 1.0, "samples": 160}
-    start("b", trouble=trouble, after=17, seconds=600, **common)
-    lines, troubled = start("a", **common)(), read_lines(tmp_path, "b")
+@pytest.mark.parametrize("plugin", ["plain"])
+def test_job_ends_long_before_any_timeout(job, trouble):
+    job.configure(epochs=1, samples=160, batch_seconds=1.0)
+    job.start_fleet(b={"trouble": trouble, "trouble_after": 17}, a={})
+    healthy = job.wait("a")
+    [began] = job.read("b").get("trouble", "at")
 
-    end, began = select(lines, "end")[0], select(troubled, "trouble")[0]["at"]
-    left = 40 - 17 - sum(line["at"] < began for line in select(lines, "batch"))
-    print(f"{trouble}: {(beyond := end['at'] - began - left):.0f} s beyond the {left} s of the remaining steps")
-    assert min(end["weights"]) > 0 and beyond < 60
+    left = 40 - 17 - sum(at < began for at in healthy.get("batch", "at"))
+    beyond = healthy.end["at"] - began - left
+    print(f"{trouble}: {beyond:.0f} s beyond the {left} s of the remaining steps")
+    assert min(healthy.end["weights"]) > 0 and beyond < 60
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("plugin", AVAILABLE)
-def test_trainer_that_wakes_up_after_the_end_gets_the_result(start, plugin):
-    common = {"plugin": plugin, "min_nodes": 2, "batch_seconds": 0.2, "workers": 1, "every": 1000}
-    waits = start("a", **common), start("b", trouble="hang", after=6, seconds=30, **common)
-    first, second = (select(wait(), "end")[0] for wait in waits)
+@pytest.mark.parametrize("plugin", PLUGINS)
+def test_trainer_that_wakes_up_after_the_end_gets_the_result(job):
+    job.configure(epochs=1, samples=120, batch_seconds=0.2, workers=1, every=1000, save_every=1000)
+    a, b = job.run_fleet(a={}, b={"trouble": "hang", "trouble_after": 6, "trouble_seconds": 30})
 
-    assert first["weights"] == second["weights"] and min(first["weights"]) > 0
-    assert first["step"] == second["step"] == 30 and first["at"] < second["at"]
+    assert a.end["weights"] == b.end["weights"] and min(a.end["weights"]) > 0
+    assert a.end["step"] == b.end["step"] == 30 and a.end["at"] < b.end["at"]
