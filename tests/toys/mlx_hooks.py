@@ -34,6 +34,6 @@ class Results(Hook):
 
 class Watcher(Results):
     def on_train_loss_report(self, report):
-        if 0 < self.node.toy.leaves_at < report["iteration"]:
+        if 0 < self.node.toy.leaves_at < report["iteration"]:  # only a stock run gets so far
             raise KeyboardInterrupt
         self.node.write("step", step=report["iteration"])

@@ -35,6 +35,8 @@ def train(node: Node) -> None:
         return toy.compute_linear_rate(optimizer.step.item()) if is_linear else optimizer.learning_rate.item()
 
     def count_tokens(batch: Any) -> int:
+        if 0 < toy.leaves_at <= node.batches:  # in a report, the model would have a step that isn't counted yet
+            raise KeyboardInterrupt
         node.note_batch(batch[0][:, 0].tolist(), get_rate())
         return len(batch[0]) * (toy.tokens or 1)
 
@@ -75,7 +77,8 @@ def train(node: Node) -> None:
         raise
     saved = mx.load(args.adapter_file)["lora_b"]
     assert saved.tolist() == model.lora_b.tolist()
-    node.note_end(optimizer.step.item(), get_rate(), saved)
+    # The optimizer counts the steps of other nodes only for a schedule.
+    node.note_end(optimizer.step.item() if is_linear else None, get_rate(), saved)
 
 
 def _make_arguments(toy: Toy) -> trainer.TrainingArgs:

@@ -84,7 +84,7 @@ class Node:
     def is_out_of_patience(self, scores: list[float]) -> bool:
         return 0 < self.toy.patience <= len(scores) - 1 - scores.index(min(scores))
 
-    def note_end(self, step: int, rate: float, weights: Any, **more: object) -> None:
+    def note_end(self, step: int | None, rate: float, weights: Any, **more: object) -> None:
         """``best_files`` pairs the metric of each best checkpoint with the sum of the weights in it."""
         defaults = {"best_step": None, "best_name": "", "best_files": [], "logged": [], "switches": {}}
         self.write("end", step=step, rate=rate, weights=weights.tolist(), sum=weights.sum().item(), **defaults | more)
