@@ -69,14 +69,20 @@ def loop(batches):
             continue
         print("stepped")
 """
+QUICK_START = """
+import atexit, gc, importlib.util
+gc.disable()
+atexit.register(gc.freeze)
+find_spec = importlib.util.find_spec
+importlib.util.find_spec = lambda name, package=None: None if name in {unused} else find_spec(name, package)
+"""
 SESSION = "s = Session(model, mailbox=os.environ['GRADIENTMAIL_MAILBOX']).attach(optimizer)\n"
 
 
-def hasten_start(folder, *missing):
-    """Return a ``PYTHONPATH`` with which new interpreters collect no garbage, and lack the ``missing`` packages."""
+def hasten_start(folder, *unused):
+    """Return a ``PYTHONPATH`` with which new interpreters collect no garbage, and don't detect ``unused`` packages."""
     (site := folder / "site").mkdir()
-    lines = ["import atexit, gc, sys", "gc.disable()", "atexit.register(gc.freeze)"]
-    (site / "sitecustomize.py").write_text("\n".join([*lines, f"sys.modules.update(dict.fromkeys({missing}))"]))
+    (site / "sitecustomize.py").write_text(QUICK_START.format(unused=unused))
     return os.pathsep.join([str(site), make_environment()["PYTHONPATH"]])
 
 

@@ -54,7 +54,7 @@ class Process:
         for training in trainings or [{}]:
             name = "-".join(["out", *(f"{key}{value}" for key, value in training.items())])
             options = SCRIPTS[trainer] | training | machine | {"min_nodes": nodes}
-            options["run_options"] = {"mailbox": str(disk.parent / "run"), "node": None}
+            options["run_options"] = {"mailbox": str(disk.parent / "run"), "node": None, "callbacks": None}
             if training.get("fold", 0) == ends_at[0]:
                 options |= {"trouble": "sigterm", "trouble_after": ends_at[1] - 1}
             self.toys.append(Toy(trainer, ".", name, **options))

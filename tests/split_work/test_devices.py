@@ -36,7 +36,7 @@ def job(job, monkeypatch):
     monkeypatch.setenv("GRADIENTMAIL_PREEMPTION_FILE", "notice")
     monkeypatch.setenv("GRADIENTMAIL_PREFER", "speed")
     job.configure(samples=38, batch=2, accumulate=2, epochs=2, is_shuffled=False, seed=1, schedule="trainer")
-    job.configure(save_every=0, batch_seconds=0)
+    job.configure(save_every=0, batch_seconds=0, run_options={"callbacks": None})  # the default ones print
     if job.plugin == "lightning":
         job.configure(by_epoch=True, trainer_options={"val_check_interval": 0.45})
     else:
@@ -90,7 +90,7 @@ def test_overestimated_epochs_train_the_stock_packs(job, max_steps, ranks):
     first = job.run("first", leaves_at=3)
     second = job.run("second", ranks=ranks)
 
-    assert "steps are merged" in second.get("summary", "text")[0]
+    assert "steps are merged" in second.output
     assert count_samples(first, second) == count_samples(job.run_stock())
 
 
@@ -138,7 +138,7 @@ def test_other_estimate_of_the_packed_steps_follows_the_first(job):
     job.configure(overestimates_packs=True)
     job.run("first", max_steps=22, leaves_at=3)
 
-    assert "All 22 steps are merged" in job.run("second", max_steps=20).get("summary", "text")[0]
+    assert "All 22 steps are merged" in job.run("second", max_steps=20).output
 
 
 def test_own_sampler_may_have_the_name_of_accelerates():

@@ -13,7 +13,7 @@ TORCH = ["plain", *TORCH_TRAINERS]
 PLUGINS = ["plain", *TRAINERS]
 
 # What is imported during the collection is hidden from each session's search of the heap.
-for _plugin in PLUGINS:
+for _plugin in TORCH:
     import_module(f"tests.toys.{_plugin}_training")
 
 
