@@ -75,8 +75,9 @@ class Recorder:
         if report.when == "call":
             self._tests[report.nodeid] = round(report.duration + report.fixture_seconds, 1)
 
-    def pytest_sessionfinish(self, session):
-        if not hasattr(session.config, "workerinput"):
+    def pytest_sessionfinish(self, session, exitstatus):
+        is_complete = exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED)
+        if is_complete and not hasattr(session.config, "workerinput"):
             listed = {test: seconds for test, seconds in self._tests.items() if seconds > LEAST_SECONDS}
             self._file.write_text(json.dumps(listed, indent=0, sort_keys=True) + "\n", encoding="utf-8")
 

@@ -113,6 +113,5 @@ class Node:
 
 def train_toys() -> None:
     """The program of a node's own process."""
-    multiprocessing.set_start_method("fork", force=True)  # workers start sooner
     for options in json.loads(os.environ[TOYS_VARIABLE]):
         Node(Toy(**options)).train()

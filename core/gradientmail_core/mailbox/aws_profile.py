@@ -1,5 +1,6 @@
 """The S3 endpoint that the AWS profile names."""
 
+import importlib.util
 import os
 from collections.abc import Mapping
 
@@ -16,11 +17,11 @@ def read_profile_endpoint(environment: Mapping[str, str] = os.environ) -> dict[s
     """Return the profile's endpoint and its region as variables; nothing if no such endpoint is in use."""
     if read_endpoint_variable(environment):
         return {}
-    try:
-        from botocore.exceptions import BotoCoreError
-        from botocore.session import Session
-    except ImportError:  # opening the store says what to install
+    if importlib.util.find_spec("botocore") is None:  # opening the store says what to install
         return {}
+    from botocore.exceptions import BotoCoreError
+    from botocore.session import Session
+
     session = Session()
     try:
         profile = session.get_scoped_config()

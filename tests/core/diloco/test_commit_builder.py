@@ -331,7 +331,7 @@ def test_flood_of_refusals_readable() -> None:
 
 
 def test_snapshot_record_has_all_fields() -> None:
-    assert set(json.loads(accept().record.encode())) == set(SnapshotRecord.__slots__) - {"job_steps", "rate"}
+    assert set(json.loads(accept().record.encode())) == set(SnapshotRecord.__slots__) - {"job_steps", "rate", "unmoved"}
 
 
 def test_rounds_with_only_refusals_dont_put_the_next_ones_off() -> None:

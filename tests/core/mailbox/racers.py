@@ -7,6 +7,7 @@ The process imports the library and then forks, so that all start at once. Each 
 """
 
 import asyncio
+import gc
 import importlib
 import json
 import os
@@ -64,6 +65,7 @@ def main(url: str, racers: int, keys: int) -> None:
     if url.startswith("s3:"):  # otherwise each racer reads the description of the API
         configure_session(session := botocore.session.get_session())
         session.create_client("s3", "us-east-1", endpoint_url="http://127.0.0.1")
+    gc.freeze()  # otherwise each racer copies all pages when it looks for garbage
     children, (ready, start) = [], os.pipe()
     for racer in range(racers):
         if (child := os.fork()) == 0:
