@@ -8,6 +8,7 @@ methods of this one object.
 import ctypes
 import functools
 import os
+import re
 import sys
 import time
 from collections.abc import Callable
@@ -44,6 +45,8 @@ FINISH_STEP: Final = "_maybe_log_save_evaluate"
 DETERMINE_BEST: Final = "_determine_best_metric"
 WRITE_MODEL: Final = "_save"
 PUSH_CHECKPOINT: Final = "_push_from_checkpoint"
+STEPS_ON_REST: Final = tuple(map(int, re.findall(r"\d+", transformers.__version__))) >= (5, 27, 1)
+"""Whether the ``Trainer`` makes a step for the batches that are left over when an epoch ends too soon."""
 _AVERAGE_STARTS: Final = ("_globalstep_last_logged", "_initial_global_step")
 
 

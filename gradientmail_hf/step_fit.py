@@ -14,7 +14,7 @@ from gradientmail_core import RunMismatch
 from gradientmail_core.plugin import StepFit, StepShape, TrainerOptions, refuse_step, replacing
 from gradientmail_core.plugin.torch import PACKING_SPREAD, WHOLE_DATASET, ask_leader, count_dataset, describe_loader
 from gradientmail_hf.completions import count_served_batches
-from gradientmail_hf.internals import BATCH_SIZE, COMPLETIONS, TRAINING_LOOP, Method, wrap_method
+from gradientmail_hf.internals import BATCH_SIZE, COMPLETIONS, STEPS_ON_REST, TRAINING_LOOP, Method, wrap_method
 
 _COUNTS: Final = ("max_steps", "warmup_steps", "eval_steps", "save_steps", "logging_steps")
 ESTIMATE_SPREAD: Final = 0.01
@@ -65,7 +65,8 @@ def _describe(trainer: Trainer, loader: Any) -> StepShape:
         shape = replace(shape, batch=0, rounds=rounds, iterations=iterations, is_whole=False)
     batch = shape.batch or getattr(trainer, BATCH_SIZE)
     devices = math.gcd(max(args.n_gpu, 1), batch)  # without a launcher, one process uses all GPUs
-    return replace(shape, processes=shape.processes * devices, batch=batch // devices, closes_gaps=args.max_steps > 0)
+    shape = replace(shape, closes_gaps=args.max_steps > 0, steps_on_rest=STEPS_ON_REST)
+    return replace(shape, processes=shape.processes * devices, batch=batch // devices)
 
 
 def _make_loader(trainer: Trainer, stock: Callable[[], Any], fit: StepFit, undo: ExitStack) -> object:

@@ -6,6 +6,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from gradientmail_core.plugin.torch import describe_loader
+from tests.toys.plugins import soak
 from tests.toys.record import count_samples
 
 STREAM = {"stream": True, "samples": 40}
@@ -83,8 +84,7 @@ def test_unequal_machines_divide_a_stream(job, options):
     assert samples.total() == len(samples) == (80 if "job has 4 samples" in b.output else 40)
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize(("plugin", "max_steps", "ranks"), [("hf", 0, 2), ("hf", 16, 1), ("lightning", 0, 1)])
+@pytest.mark.parametrize(("plugin", "max_steps", "ranks"), [soak("hf", 0, 2), ("hf", 16, 1), soak("lightning", 0, 1)])
 def test_overestimated_epochs_train_the_stock_packs(job, max_steps, ranks):
     job.configure(overestimates_packs=True, max_steps=max_steps, every=0)
     first = job.run("first", leaves_at=3)

@@ -12,15 +12,15 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import logger
 
 NEWEST_TESTED: Final = {
-    "accelerate": "1.16",
-    "lightning": "2.6",
-    "mlx": "0.32",
-    "mlx-lm": "0.32",
-    "pytorch-lightning": "2.6",
-    "transformers": "5.27",
-    "trl": "1.21",
+    "accelerate": "1.16.0",
+    "lightning": "2.6.6",
+    "mlx": "0.32.5",
+    "mlx-lm": "0.32.2",
+    "pytorch-lightning": "2.6.6",
+    "transformers": "5.27.1",
+    "trl": "1.21.0",
 }
-"""As in ``requirements/dev.txt``. A release that only fixes faults counts as tested."""
+"""As in ``requirements/dev.txt``. Even a release that only fixes faults can change which steps a trainer makes."""
 
 
 def check_internals(owner: object, names: Iterable[str], package: str, oldest: str) -> None:
@@ -54,4 +54,4 @@ def warn_if_untested(package: str) -> None:
 
 
 def _read_release(text: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", text)[:2]]
+    return [int(number) for number in re.findall(r"\d+", text)[:3]]

@@ -23,6 +23,7 @@ class StepShape:
         rounds: How often a trainer such as GRPO generates in a step. Its loader repeats one batch for a whole round.
         is_whole: Whether one process could read the stream for all.
         closes_gaps: Whether the steps that a short epoch lacks go to the next one.
+        steps_on_rest: Whether the last batches of such an epoch make a step, even if they are too few for one.
     """
 
     processes: int = 1
@@ -34,6 +35,7 @@ class StepShape:
     iterations: int = 1
     is_whole: bool = field(default=False, compare=False)
     closes_gaps: bool = field(default=False, compare=False)
+    steps_on_rest: bool = field(default=False, compare=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "epoch_batches", min(self.epoch_batches, MAX_WHOLE))
@@ -42,7 +44,8 @@ class StepShape:
     def parse(cls, stored: object) -> "StepShape":
         """Return the shape with these fields. Raises :class:`RunMismatch` for anything else."""
         if isinstance(stored, dict):
-            values = {one.name: stored.get(one.name, -1) for one in fields(cls)}
+            known = {"steps_on_rest": False} | stored  # new in format 11
+            values = {one.name: known.get(one.name, -1) for one in fields(cls)}
             if all(isinstance(one, int) and 0 <= one <= MAX_WHOLE for one in values.values()):
                 shape = cls(**values)
                 if 0 < shape.batches * shape.copies <= MAX_STEP_BATCHES:

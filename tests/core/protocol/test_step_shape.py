@@ -26,6 +26,13 @@ def test_damaged_shape_is_a_clear_error(change):
         StepShape.parse(asdict(StepShape()) | change)
 
 
+def test_shape_of_an_older_job_keeps_its_steps():
+    stored = asdict(StepShape(closes_gaps=True, steps_on_rest=True))
+    assert StepShape.parse(stored).steps_on_rest
+    del stored["steps_on_rest"]
+    assert not StepShape.parse(stored).steps_on_rest
+
+
 def test_cut_has_each_sample_once_and_equally_many_batches_for_all():
     for samples, size, processes, count in itertools.product(range(4, 20), (1, 3, 4), (1, 2, 4), (1, 2, 3)):
         pieces = cut_step([range(samples)[first : first + size] for first in range(0, samples, size)], processes, count)

@@ -322,8 +322,8 @@ class LoaderSource(BatchSource):
         with reading_order(epoch):
             accumulate, batches, orders = self._orders[epoch] = decode_orders(agreed)
         length = min(map(len, orders))
-        # The Trainer makes no step for the batches that are left over when an epoch ends too soon.
-        self._lengths[epoch] = max(length // accumulate, 1) if closes_gaps and length < batches else self._epoch_steps
+        steps = -(-length // accumulate) if self._first.steps_on_rest else length // accumulate
+        self._lengths[epoch] = max(steps, 1) if closes_gaps and length < batches else self._epoch_steps
         return self._orders[epoch]
 
     def _draw_orders(self, epoch: int, steps: int) -> _Orders:
