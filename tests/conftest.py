@@ -54,6 +54,10 @@ settings.load_profile("no deadline")
 # Shells start background jobs with SIGINT ignored, but some tests send it to themselves.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# Under nohup, the programs of the tests would ignore SIGHUP, too. They don't inherit a handler.
+if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda *_: None)
+
 
 def pytest_configure() -> None:
     """Keep temporary folders in memory if there is room, because a directory's mailbox flushes each object."""

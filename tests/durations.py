@@ -13,8 +13,8 @@ import pytest
 
 FILE = Path(__file__).with_suffix(".json")
 LEAST_SECONDS = 0.5
-"""Quicker tests aren't listed, and always run. They are nine tenths of all."""
-TRAINER_SECONDS = 3.0
+"""Quicker tests aren't listed, and always run. They are five sixths of all."""
+TRAINER_SECONDS = 2.0
 """The limit for the parts that follow the trainers, and so change most often. It allows for a small training."""
 TRAINER_FOLDERS = ("hf", "lightning", "mlx", "launcher", "split_work", "core/job", "core/plugin", "core/adapters")
 

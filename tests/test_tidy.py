@@ -8,6 +8,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.essential
+
 ROOT = Path(__file__).resolve().parent.parent
 CORE = "core/gradientmail_core"
 PLUGINS = ("gradientmail_lightning", "gradientmail_hf", "gradientmail_mlx")

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.slow
 ODD_WORDS = ["a b", "'", '"$HOME"', "`id`;", "", "é\n", "*", "--on", "~/x", "\\"]
 
 
+@pytest.mark.essential
 def test_hosts_get_what_the_script_needs_and_nothing_else(lab, user):
     plain = lab.add("plain")
     chatty = lab.add("chatty", home=plain.home)

@@ -34,6 +34,7 @@ def stock():
     return read(ForkedPython([str(PROGRAM), "{}"], **PIPES))[0]
 
 
+@pytest.mark.essential
 def test_two_machines_see_all_steps_and_train_each_cached_sample_once(stock, tmp_path):
     first, second = both = read(*[start(tmp_path, 2, after=OUTLIVE.format(count=2)) for _ in range(2)])
     assert first.samples and second.samples and sorted(first.samples + second.samples) == sorted(stock.samples)

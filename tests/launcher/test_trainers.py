@@ -96,6 +96,7 @@ def count_steps(output):
 
 
 @pytest.mark.parametrize("trainer", ["transformers", "lightning"])
+@pytest.mark.essential
 def test_two_nodes_share_an_unchanged_script(tmp_path, trainer):
     output, _ = finish(*(fork(tmp_path, JOB, trainer, name, nodes=2) for name in "ab"))
     assert find_fault(read_trained(tmp_path, "a"), read_trained(tmp_path, "b")) is None

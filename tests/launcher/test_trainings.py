@@ -157,6 +157,7 @@ def test_job_of_mlx_begins_with_the_adapter_of_one_machine(tmp_path):
 
 
 @pytest.mark.parametrize("steps", [(0, 24), pytest.param((24, 0), marks=pytest.mark.soak)])
+@pytest.mark.essential
 def test_job_of_loops_continues_after_the_furthest_start_step(tmp_path, steps):
     options = {"command": None, "nodes": 2, "batch_seconds": 0.05}
     first = Process(tmp_path / "a", "plain", start_step=steps[0], **options).wait_for("min_nodes")
@@ -180,6 +181,7 @@ def test_checkpoint_is_refused_if_other_processes_have_defined_the_step(tmp_path
     assert "with the checkpoint first" in owner.log.read_text()
 
 
+@pytest.mark.essential
 def test_equal_trainings_of_one_command_are_two_and_a_restart_trains_none(tmp_path):
     results = [Process(tmp_path / name, "plain", {"epochs": 1}).finish()[0] for name in "aab"]
     assert count_steps(results) == [SAMPLES, SAMPLES, 0]

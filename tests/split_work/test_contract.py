@@ -38,6 +38,7 @@ def assert_scores_have_their_weights(node):
 
 
 @pytest.mark.parametrize("plugin", TRAINERS)
+@pytest.mark.essential
 def test_joining_is_like_resuming(job):
     job.configure(unfreezes_at=5)
     stock = job.run_stock()
@@ -64,6 +65,7 @@ def test_joining_is_like_resuming(job):
     ],
     ids=str,
 )
+@pytest.mark.essential
 def test_own_hooks_see_every_step_and_each_scored_model(job, options):
     job.configure(**options)
     stock = job.run_stock()

@@ -69,6 +69,7 @@ def test_one_node_decides_as_without_a_run(job, options):
 
 
 @pytest.mark.parametrize("plugin", PLUGINS)
+@pytest.mark.essential
 def test_each_evaluation_happens_once_and_all_end_with_the_best_model(job):
     job.configure(dropout=True)
     stock = job.run_stock()
@@ -124,6 +125,7 @@ def test_early_stop_holds_if_every_node_evaluates(job, options):
 
 
 @pytest.mark.parametrize("plugin", TORCH)
+@pytest.mark.essential
 def test_time_limit_ends_one_node_and_its_replacement_has_the_rate_and_the_best_model(job):
     job.configure(dropout=True, epochs=6)
     job.run_here("first", leaves_at=4 * EPOCH)

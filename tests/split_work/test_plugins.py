@@ -8,7 +8,7 @@ import pytest
 from gradientmail_core.errors import RunFinished, RunMismatch
 from gradientmail_core.protocol.records import parse_round
 from tests.toys.job import Job
-from tests.toys.plugins import PLUGINS, TORCH, TORCH_TRAINERS, soak_except
+from tests.toys.plugins import PLUGINS, TORCH, TORCH_TRAINERS, TRAINERS, soak_except
 from tests.toys.record import assert_common_end, count_samples
 from tests.toys.table import LOSS
 
@@ -22,6 +22,7 @@ def shared_job(plugin, tmp_path_factory):
 
 
 @pytest.mark.parametrize("plugin", PLUGINS, scope="class")
+@pytest.mark.essential
 class TestThreeSpeeds:
     @pytest.fixture(scope="class")
     @staticmethod
@@ -61,7 +62,7 @@ class TestThreeSpeeds:
             assert all(str(step) in saved for step in (12, 24, 36))
 
 
-@pytest.mark.parametrize("plugin", PLUGINS, scope="class")
+@pytest.mark.parametrize("plugin", [pytest.param("plain", marks=pytest.mark.essential), *TRAINERS], scope="class")
 class TestSigkillAndLateJoin:
     @pytest.fixture(scope="class")
     @staticmethod
