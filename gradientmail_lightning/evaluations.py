@@ -113,6 +113,10 @@ class TrainerEvaluator(TorchEvaluator):
 
     def _end_epoch(self, stock: Callable[[], None]) -> None:
         decisions, step = self.decisions, self._loop.shared.position
+        is_stop_delayed = decisions.stops_at(step) and self._loop.shared.stop_step is None  # as by min_epochs
+        if is_stop_delayed and self._shared.is_pending(step):  # the last epoch may be the best one
+            with internals.interruptible_waits():
+                self._shared.wait_for_results(step)
         self._is_held_back = not self._take_turn("epoch", step)
         with decisions.ending_epoch(is_held_back=self._is_held_back, is_alone=self._shared.is_alone):
             stock()

@@ -136,6 +136,31 @@ def test_time_limit_ends_one_node_and_its_replacement_has_the_rate_and_the_best_
     assert late.get("batch", "rate") == stock_rates[4 * EPOCH :] == [0.125] * EPOCH + [0.0625] * EPOCH
 
 
+@pytest.mark.essential
+@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
+def test_machine_without_the_checkpoint_gets_its_patience_rate_and_best_step(job):
+    job.configure(**STOPPING | {"patience": 3})
+    if job.plugin == "hf":
+        job.configure(trainer_options={"restore_callback_states_from_checkpoint": True})
+    for name in ("stock", "owner"):
+        job.run_here(name, has_run=False, leaves_at=3 * EPOCH)
+    stock = job.run_here("stock", has_run=False, resumes=True)
+    job.run_here("owner", resumes=True, leaves_at=4 * EPOCH)
+
+    decisions = ("step", "rate", "best_name")
+    assert job.run_here("added").get("end", *decisions) == stock.get("end", *decisions)[-1:]
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize("least", [{"min_epochs": 5}, {"min_steps": 5 * EPOCH}], ids=str)
+@pytest.mark.parametrize("plugin", ["lightning"])
+def test_early_stop_waits_for_the_least_length(job, least):
+    job.configure(trainer_options=least, **STOPPING)
+
+    assert job.run_stock().end["step"] == 5 * EPOCH
+    assert_like_stock(job.run_fleet(a={}, b={}), job, ends_with=5 * EPOCH)
+
+
 @pytest.mark.parametrize("plugin", TORCH_TRAINERS)
 def test_checkpoint_gets_no_result_twice(job):
     job.configure(**BY_STEPS)
