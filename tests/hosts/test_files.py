@@ -77,6 +77,17 @@ def test_only_paths_within_the_project_are_translated(project):
     assert translated == ["python", f"x=/r/files{project}/a=b", *words]
 
 
+@pytest.mark.parametrize("name", ["train.py", "labels.npy"])
+def test_edit_that_keeps_the_size_is_sent(project, tmp_path, connect, name):
+    (root := tmp_path / "host").mkdir()
+    link = connect(Agent(root, root, root, None).answer)
+    for seconds, content in enumerate([b"old", b"new"]):
+        write(name, content=content)
+        os.utime(name, (seconds, seconds))
+        send(link, root)
+        assert Path(f"{root}/files{project}", name).read_bytes() == content
+
+
 def test_copy_follows_every_change(project, tmp_path, connect):
     (root := tmp_path / "host").mkdir()
     link, copy = connect(Agent(root, root, root, None).answer), Path(f"{root}/files{project}")

@@ -184,9 +184,14 @@ def test_function_that_would_be_wrong_is_stopped(old, new, message, tmp_path):
 
 @pytest.mark.parametrize(
     "text",
-    [PLAIN, IN_FUNCTION, pytest.param(ACCUMULATING, marks=pytest.mark.soak)],
+    [
+        PLAIN.replace("enumerate(bar)", "enumerate(bar, start=1)"),
+        IN_FUNCTION,
+        pytest.param(ACCUMULATING, marks=pytest.mark.soak),
+    ],
     ids=["plain", "function", "ragged"],
 )
+@pytest.mark.essential
 def test_loop_that_counts_batches_sees_each_once(text, tmp_path):
     (program := tmp_path / "plain.py").write_text(text)
     (stock,) = read(ForkedPython([str(program)], **PIPES))

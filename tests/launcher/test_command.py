@@ -17,7 +17,7 @@ from gradientmail_core.cli.main import run_command
 from gradientmail_core.cli.run import command, process, store_check, watcher
 from gradientmail_core.cli.run.next_machine import hide_secrets
 from gradientmail_core.mailbox.base import CreateOutcome
-from gradientmail_core.session.environment_variables import LAUNCHED
+from gradientmail_core.session.environment_variables import LAUNCHED, read_switch
 from gradientmail_core.sim.node import ToyModel
 from tests.launcher.commands import ROOT, finish, launch, make_environment
 
@@ -151,6 +151,15 @@ def test_sharing_needs_conditional_writes(started, monkeypatch):
         run_command(["run", "./run", "--", "sh"])
     run_command(["run", "./run", "--no-split-work", "--", "sh"])
     assert [each["GRADIENTMAIL_SPLIT_WORK"] for each in started] == ["0"]
+
+
+@pytest.mark.parametrize("name", ["split-work", "own-order", "follow-run"])
+def test_switch_reaches_the_command_in_both_positions(started, name, monkeypatch):
+    variable = f"GRADIENTMAIL_{name.upper().replace('-', '_')}"
+    for flag, inherited in ((f"--{name}", "0"), (f"--no-{name}", "1")):
+        monkeypatch.setenv(variable, inherited)
+        run_command(["run", "./run", flag, "--", "sh"])
+    assert [read_switch(variable, environment) for environment in started] == [True, False]
 
 
 def test_secret_is_checked_and_not_shown(started, tmp_path, monkeypatch, capsys):

@@ -52,6 +52,19 @@ def test_joining_is_like_resuming(job):
     assert_scores_have_their_weights(late)
 
 
+@pytest.mark.essential
+@pytest.mark.parametrize("leaves_at", [2 * EPOCH, 2 * EPOCH + 2])
+@pytest.mark.parametrize("plugin", ["lightning"])
+def test_late_node_has_the_rate_and_the_switches_of_its_epoch(job, leaves_at):
+    job.configure(hooks=["EpochSwitch"], schedule="linear", schedule_interval="epoch")
+    stock = job.run_stock()
+    job.run_here("first", leaves_at=leaves_at)
+    late = job.run_here("late")
+
+    assert late.get("batch", "rate") == stock.get("batch", "rate")[leaves_at:]
+    assert late.get("end", *STATE) == stock.get("end", *STATE)
+
+
 @pytest.mark.parametrize(
     ("plugin", "options"),
     [(plugin, {}) for plugin in TRAINERS]

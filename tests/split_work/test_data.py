@@ -43,6 +43,15 @@ def test_one_node_has_the_stock_batches_and_noise(job, options):
     assert job.run_here("alone").describe(*kinds) == job.run_stock().describe(*kinds)
 
 
+@pytest.mark.essential
+@pytest.mark.parametrize("plugin", ["hf"])
+def test_replacement_with_the_same_seed_repeats_no_noise(job):
+    job.configure(epochs=1, seed=1, draws_noise=True)
+    draws = job.run_here("first", leaves_at=5).get("noise", "draws") + job.run_here("late").get("noise", "draws")
+
+    assert [len(set(of_generator)) for of_generator in zip(*draws, strict=True)] == [10] * 3
+
+
 @pytest.mark.parametrize("packs", [9, soak(11)])
 @pytest.mark.parametrize("plugin", TORCH)
 def test_node_with_another_number_of_packs_takes_the_runs(job, packs):

@@ -33,6 +33,16 @@ def read_kept(mailbox):
     return json.loads(mailbox.with_suffix(".json").read_text())["kept_models"]
 
 
+@pytest.mark.essential
+@pytest.mark.parametrize("plugin", ["hf"])
+def test_store_keeps_as_many_models_as_the_script(job):
+    job.configure(epochs=2, every=0, save_every=3, kept_checkpoints=2)
+    for step in (3, 6, 9, 12):  # a node that leaves merges at once
+        job.run_here(f"until-{step}", leaves_at=step + 1)
+
+    assert len([model for model in read_kept(job.mailbox) if model["step"] > 0]) == 2
+
+
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (1, 2))])
 def test_fork_of_a_diverged_run_ends_like_an_undisturbed_one(seed, tmp_path):
     good, bad = find_final_loss(tmp_path / "good", seed), find_final_loss(tmp_path / "bad", seed, diverges_at=85)

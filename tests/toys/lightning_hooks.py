@@ -62,6 +62,12 @@ class Switch(Hook):
         self.switch(trainer.global_step)
 
 
+class EpochSwitch(Hook):
+    def on_train_epoch_start(self, trainer, module):
+        if trainer.current_epoch == 1:
+            self.table.is_switched = True
+
+
 class Watcher(Hook):
     """Needs every step and each scored model, and halves the rate after each evaluation."""
 

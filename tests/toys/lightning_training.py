@@ -62,7 +62,7 @@ class Module(lightning.LightningModule):
             return [optimizer], [{"scheduler": scheduler, "monitor": toy.monitor, **rhythm}]
         if toy.schedule == "trainer":
             scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, self.trainer.estimated_stepping_batches)
-        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+        return [optimizer], [{"scheduler": scheduler, "interval": toy.schedule_interval}]
 
 
 class ScoreLogger(DummyLogger):

@@ -51,6 +51,7 @@ class Toy:
     has_buffers: bool = False  # Lightning
     rate: float = 0.1
     schedule: Literal["linear", "constant", "plateau", "trainer"] = "linear"  # the last has the trainer's length
+    schedule_interval: Literal["step", "epoch"] = "step"  # Lightning
     adam: bool = False
     overflows: int = 0  # steps until the loss scale fits fp16
     manual_optimizers: int = 0  # which Lightning's module steps itself

@@ -29,6 +29,16 @@ async def test_resting_nodes_evaluate(loop):
     assert all(cluster.count(result.node) < 10 for result in results[:-1])
 
 
+async def test_result_is_pending_from_its_own_step_on(loop):
+    node = Cluster(loop, 8).start("a", script=Script(4, 5.0, 8))
+    while not (node.evaluating and node.evaluating.evaluated):
+        await asyncio.sleep(0.5)
+
+    assert [node.evaluating._evaluations.is_pending(step) for step in (3, 4, 5)] == [False, True, True]
+    await finish([node])
+    assert not node.evaluating._evaluations.is_pending(8)
+
+
 async def test_every_node_evaluates_a_script_with_hooks_near_each_step(loop):
     cluster, script = Cluster(loop, 200), Script(25, 3.0, 80, follows=True, has_hooks=True)
     nodes = [cluster.start(name, seconds, script=script) for name, seconds in zip("abc", (0.5, 0.5, 1.0), strict=True)]
