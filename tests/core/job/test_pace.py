@@ -26,7 +26,6 @@ def find_verdict(node):
     return next((at, event) for at, event in node.events if isinstance(event, TooManyNodes))
 
 
-@pytest.mark.essential
 async def test_nodes_that_the_job_cannot_carry_rest_and_are_named_early(loop):
     cluster = Cluster(loop, 200)
     nodes = start(cluster, [1.0] * 4)
