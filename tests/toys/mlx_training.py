@@ -37,6 +37,7 @@ def train(node: Node) -> None:
     def count_tokens(batch: Any) -> int:
         if 0 < toy.leaves_at <= node.batches:  # in a report, the model would have a step that isn't counted yet
             raise KeyboardInterrupt
+        assert model.training
         node.note_batch(batch[0][:, 0].tolist(), get_rate())
         return len(batch[0]) * (toy.tokens or 1)
 
