@@ -1,7 +1,7 @@
 """What an optimizer step consists of, and how a machine with other devices makes the same one."""
 
 from dataclasses import dataclass, field, fields, replace
-from typing import Final
+from typing import Any, Final
 
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.limits import MAX_WHOLE
@@ -44,7 +44,7 @@ class StepShape:
     def parse(cls, stored: object) -> "StepShape":
         """Return the shape with these fields. Raises :class:`RunMismatch` for anything else."""
         if isinstance(stored, dict):
-            known = {"steps_on_rest": False} | stored  # new in format 11
+            known: dict[str, Any] = {"steps_on_rest": False} | stored  # new in format 11
             values = {one.name: known.get(one.name, -1) for one in fields(cls)}
             if all(isinstance(one, int) and 0 <= one <= MAX_WHOLE for one in values.values()):
                 shape = cls(**values)
