@@ -34,6 +34,10 @@ SOAK_SECONDS = 1800  # only ends a hang: the longest soak test takes about 500 s
 # Tests run in parallel with tiny models, for which more threads only cost time.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
+# A contributor's own AWS profile may name an endpoint.
+os.environ.pop("AWS_PROFILE", None)
+os.environ["AWS_CONFIG_FILE"] = os.devnull
+
 # Otherwise each process that a test starts compiles our sources again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False

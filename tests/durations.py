@@ -5,6 +5,7 @@ A new test has no duration yet, so ``make test`` runs it.
 """
 
 import json
+import re
 import time
 from collections import Counter
 from pathlib import Path
@@ -17,16 +18,20 @@ LEAST_SECONDS = 0.5
 TRAINER_SECONDS = 2.0
 """The limit for the parts that follow the trainers, and so change most often. It allows for a small training."""
 TRAINER_FOLDERS = ("hf", "lightning", "mlx", "launcher", "split_work", "core/job", "core/plugin", "core/adapters")
+SERVERS = re.compile(r"\b(s3_server|seaweedfs|azure_server|azurite)")
+"""A test with such a fixture or parameter is long, because each worker needs 10 to 50 s to start that server."""
 
 
-def is_long(test, seconds):
-    follows_trainers = any(test.startswith(f"tests/{folder}/") for folder in TRAINER_FOLDERS)
+def is_long(item, seconds):
+    if any(map(SERVERS.search, [item.name, *item.fixturenames])):
+        return True
+    follows_trainers = any(item.nodeid.startswith(f"tests/{folder}/") for folder in TRAINER_FOLDERS)
     return seconds > (TRAINER_SECONDS if follows_trainers else LEAST_SECONDS)
 
 
 def mark_long_tests(items, durations):
     for item in items:
-        if is_long(item.nodeid, durations.get(item.nodeid, 0)) and not item.get_closest_marker("essential"):
+        if is_long(item, durations.get(item.nodeid, 0)) and not item.get_closest_marker("essential"):
             item.add_marker(pytest.mark.long)
 
 

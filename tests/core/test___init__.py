@@ -23,7 +23,9 @@ def test_an_object_store_is_loaded_when_it_is_asked_for() -> None:
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-def test_the_mailbox_takes_what_a_bucket_needs() -> None:
+def test_the_mailbox_takes_what_a_bucket_needs(monkeypatch) -> None:
+    for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):  # it sends no request
+        monkeypatch.delenv(name, raising=False)
     parameters = inspect.signature(gm.S3Mailbox).parameters
     expected = (
         "bucket",

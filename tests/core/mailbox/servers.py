@@ -30,7 +30,7 @@ from gradientmail_core.mailbox.urls import Backend
 
 ACCESS_KEY, SECRET_KEY = "AKIDCONTRACTTEST", "secret-of-the-contract-test"
 BUCKET = "mailbox"
-START_SECONDS = 60.0
+START_SECONDS = 180.0  # only ends a hang: on two busy cores, SeaweedFS can take almost a minute
 MEMORY = "/dev/shm"
 WEED = shutil.which("weed")
 NO_WEED = "SeaweedFS is not installed: put its program weed on the PATH, for example from conda-forge"
