@@ -146,7 +146,9 @@ def test_launcher_fetches_the_model_from_hosts_that_meet_on_one_of_them(lab, use
     assert (other.home / "done").exists() and not lab.find_leftovers()
 
 
-def test_host_with_a_bucket_finishes_alone_and_ends_its_rent(lab, user, moto_server):
+def test_host_with_a_bucket_finishes_alone_and_ends_its_rent(lab, user, moto_server, monkeypatch):
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):  # a contributor's own
+        monkeypatch.delenv(name, raising=False)
     host = lab.add("gpu", is_isolated=False)
     user.hold()
     keys = f"[default]\naws_access_key_id={ACCESS_KEY}\naws_secret_access_key={SECRET_KEY}\n"
