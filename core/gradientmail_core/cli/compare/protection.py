@@ -1,4 +1,4 @@
-"""Where a compared command may write, and what keeps it from writing elsewhere."""
+"""The folders that a compared command may write to, and the guard for all others."""
 
 import re
 import subprocess

@@ -1,4 +1,4 @@
-"""Checksums of the tensors in a saved file, whatever their layout in memory was. Nothing in the file is executed."""
+"""Checksums of the tensors in a saved file, for any memory layout. Nothing in the file is executed."""
 
 import json
 import math
