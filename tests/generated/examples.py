@@ -13,6 +13,8 @@ from hypothesis import strategies as st
 from gradientmail_core.cli.compare.checks import judge
 from gradientmail_core.cli.compare.fleet import Fleet, run_shared, run_stock
 from gradientmail_core.cli.compare.machine import Command
+from gradientmail_core.cli.compare.record import Runs
+from gradientmail_core.cli.compare.still_runs import run_still
 from tests.forked_python import ForkedPython
 from tests.generated.script import EPOCH_STEPS, Script
 from tests.launcher.commands import START, make_environment
@@ -86,7 +88,8 @@ class Example:
         shared = run_shared(command, cwd.with_name("shared"), self.fleet, stock)
         if self.script.late_ranks:  # the Trainer saves one of these for each process
             stock = replace(stock, files={path: one for path, one in stock.files.items() if "rng_state" not in path})
-        rows = [row for row in judge(stock, shared) if row.reason]
+        still = run_still(command, cwd.with_name("still"), replace(self.fleet, has_latecomer=False), stock, 300)
+        rows = [row for row in judge(Runs(stock, shared), still) if row.reason]
         if not any(one.find("batch") for one in shared) and any("ConfigurationError" in one.output for one in shared):
             return "refused", rows
         if any(row.verdict == "differs" for row in rows):
@@ -153,6 +156,9 @@ def examples(draw, has_all_shapes):
     # The stock LightningCLI can't start again after its own crash, and other devices are another configuration.
     if pick(False, True) and trainer == "lightning" and not (script.has_checkpoint or late_ranks) and has_all_shapes:
         script = replace(script, has_cli=True)
+    # Other processes draw other noise.
+    if pick(False, True) and not late_ranks and has_all_shapes:
+        script = replace(script, is_noisy=True)
     return Example(script, fleet)
 
 

@@ -12,7 +12,7 @@ from mlx_lm.tuner.callbacks import TrainingCallback
 def train(script, out, seed):
     mx.random.seed(seed)
     np.random.seed(seed)
-    model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 16))
+    model = nn.Sequential(nn.Embedding(16, 8), nn.Dropout(0.1 if script.is_noisy else 0), nn.Linear(8, 16))
     rows = [(row, 0) for row in np.random.randint(8, size=(script.samples + 4, 8)).tolist()]
     rate = {
         "constant": 0.01,

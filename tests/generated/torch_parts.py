@@ -1,6 +1,7 @@
 """The model, data and callbacks of the generated scripts for PyTorch."""
 
 import os
+import random
 
 import torch
 from transformers.utils.chat_template_utils import _compile_jinja_template
@@ -14,9 +15,10 @@ class Net(torch.nn.Module):
         torch.manual_seed(seed)
         self.body, self.head = torch.nn.Linear(4, 8), torch.nn.Linear(8, 1)
         self.body.requires_grad_("unfreeze" not in script.features)
+        self.dropout = torch.nn.Dropout(0.1 if script.is_noisy else 0)
 
     def forward(self, x, labels):
-        return {"loss": (self.head(self.body(x).tanh())[:, 0] - labels).square().mean()}
+        return {"loss": (self.head(self.dropout(self.body(x).tanh()))[:, 0] - labels).square().mean()}
 
 
 class Stream(torch.utils.data.IterableDataset):
@@ -25,6 +27,18 @@ class Stream(torch.utils.data.IterableDataset):
 
     def __iter__(self):
         return iter(self.rows)
+
+
+class Augmented(torch.utils.data.Dataset):
+    def __init__(self, rows):
+        self.rows = rows
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        row = self.rows[index]
+        return row | {"x": row["x"] + 0.1 * random.random() * torch.randn(4)}
 
 
 def make_rows(count, seed=9):
@@ -36,7 +50,8 @@ def make_data(script, seed):
         seed += int(_compile_jinja_template("{{ strftime_now('%j') }}").render())
     if script.data == "stream":
         return Stream(make_rows(script.samples * (1 if script.counted else script.epochs), seed))
-    return make_rows(script.samples, seed)
+    rows = make_rows(script.samples, seed)
+    return Augmented(rows) if script.is_noisy else rows
 
 
 def make_loader(script, seed):

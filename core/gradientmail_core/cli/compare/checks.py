@@ -1,54 +1,68 @@
 """Judges the records of the shared run by that of the stock run."""
 
 import math
-import os
 import re
-from bisect import bisect_left
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 from itertools import zip_longest
-from statistics import stdev
 from typing import Final
 
-from gradientmail_core.cli.compare.record import Event, Record, find_all
-from gradientmail_core.cli.compare.row import Row
+from gradientmail_core.cli.compare.file_checks import check_best, check_files
+from gradientmail_core.cli.compare.gradients import check_gradients
+from gradientmail_core.cli.compare.loss_checks import check_loss, check_scores
+from gradientmail_core.cli.compare.record import Event, Record, Runs, are_close, count_samples, find_all
+from gradientmail_core.cli.compare.row import OWN_COUNTER, REPORT, STOPPED, Row
 
-TOLERANCE: Final = 1e-5
-"""Relative. Rates and scores may have passed through fp32."""
-CLEAR_GAIN, LEAST_GAIN = 6.0, 0.25
-"""If the stock loss falls by six standard errors, the shared one must fall a quarter as far. Less is no lag."""
 RATE_FACTOR: Final = 1.25
 """A shared counter may be off by a few steps, which changes the sum of a short schedule by less than this."""
 COUNTED_AFTER_KILL: Final = 3
 """Until a kill is noticed, the schedule also counts the steps that the machine had claimed: about this many."""
 LEAST_AVERAGED: Final = 0.9
 """An average that lacks the steps of one other machine gets about half of its updates."""
-
-REPORT: Final = "Don't share this script yet, and report this to GradientMail with the result of --json."
-OWN_COUNTER: Final = "Go by the trainer's step or loader.position, not by a counter of your own."
-STOPPED: Final = ("Early stopping has ended a run, which depends on its scores.", "Turn it off for the comparison.")
+DISTINCT_SPREAD: Final = 3.0
+"""Times its square root. If samples are drawn at random, the number of distinct ones varies by less."""
 
 
-def judge(stock: Record, shared: Sequence[Record]) -> list[Row]:
-    """Return the rows of the comparison. A row is left out if neither run has anything for it."""
-    rows: list[Row | None] = [exits := _check_exits(shared)]
-    if exits.verdict == "agrees":
-        rows.append(trainings := _check_trainings(stock, shared))
-        if trainings.verdict == "agrees":
-            for end in stock.find("end"):
-                own, *others = (_select_training(one, end.training) for one in (stock, *shared))
-                suffix = f", training {end.training}" * (len(stock.find("end")) > 1)
-                found = (check(own, others) for check in _OF_EACH_TRAINING)
-                rows += [replace(row, name=row.name + suffix) for row in found if row]
-            rows += [_check_best(stock, shared), _check_files(stock, shared), _check_sharing(shared)]
-    return [row for row in rows if row]
+def judge(moving: Runs, still: Runs | str) -> list[Row]:
+    """Return the rows of the comparison. If there are no ``still`` runs, that says why."""
+    rows = check_ends(moving)
+    if rows[-1].reason:
+        return [*rows, Row.skip("all other rows", "the run has failed")]
+    if isinstance(still, Runs) and (failure := check_ends(still)[-1]).reason:
+        still = f"{failure.reason} {failure.remedy}"
+    if isinstance(still, str):
+        rows.append(Row("gradients", "", "").doubt("The run with still weights didn't finish.", still))
+    moving = moving.align()
+    trainings = moving.split()
+    held = still.align().split() if isinstance(still, Runs) else []
+    for number, (runs, still_runs) in enumerate(zip_longest(trainings, held), 1):
+        suffix = f", training {number}" if len(trainings) > 1 else ""
+        rows += [replace(row, name=row.name + suffix) for row in _check_training(runs, still_runs)]
+    return [*rows, check_best(moving), check_files(moving), _check_sharing(moving.shared), _check_merges(moving.shared)]
 
 
-def _check_exits(shared: Sequence[Record]) -> Row:
-    row = Row("exit codes", "0", _join("replaced" if one.is_replaced else one.code for one in shared))
-    failed = [one for one in _find_survivors(shared) if one.code] or [one for one in shared if one.code is None]
+def check_ends(runs: Runs) -> list[Row]:
+    """Return the rows without which no other can be judged, up to the first that differs."""
+    exits = _check_exits(runs)
+    return [exits] if exits.reason else [exits, _check_trainings(runs)]
+
+
+def _check_training(moving: Runs, still: Runs | None) -> Iterator[Row]:
+    if still is not None:
+        yield check_gradients(still)
+    yield _check_steps(moving)
+    if overflows := _check_overflows(moving):
+        yield overflows
+    yield _check_samples(moving)
+    yield _check_rates(moving, still)
+    for check in (_check_evaluations, _check_average, _check_weights, check_loss, check_scores):
+        yield check(moving)
+
+
+def _check_exits(runs: Runs) -> Row:
+    row = Row("exit codes", "0", _join("replaced" if one.is_replaced else one.code for one in runs.shared))
+    failed = [one for one in runs.survivors if one.code] or [one for one in runs.shared if one.code is None]
     for one in failed:
         step = max((batch.step for batch in one.find("batch")), default=0)
         what = f"exits with {one.code}" if one.code else "hangs"
@@ -58,10 +72,10 @@ def _check_exits(shared: Sequence[Record]) -> Row:
     return row
 
 
-def _check_trainings(stock: Record, shared: Sequence[Record]) -> Row:
-    expected, *ended = ([end.training for end in one.find("end")] for one in (stock, *_find_survivors(shared)))
+def _check_trainings(runs: Runs) -> Row:
+    expected, *ended = ([end.training for end in one.find("end")] for one in (runs.stock, *runs.survivors))
     row = Row("trainings", str(len(expected)), _join(map(len, ended)))
-    for one, numbers in zip(_find_survivors(shared), ended, strict=True):
+    for one, numbers in zip(runs.survivors, ended, strict=True):
         if numbers != expected:
             return row.reject(
                 f"Machine '{one.name}' has finished other trainings.", f"Its last output:\n\n{one.output}"
@@ -78,131 +92,122 @@ def _check_sharing(shared: Sequence[Record]) -> Row:
     return row
 
 
+def _check_merges(shared: Sequence[Record]) -> Row:
+    name = "merges of two machines"
+    count = len(find_all(shared, "merge"))
+    return Row(name, "", str(count)) if count else Row.skip(name)
+
+
 # -- each training ---------------------------------------------------------------------------------------------
 
 
-def _check_steps(stock: Record, shared: Sequence[Record]) -> Row:
+def _check_steps(runs: Runs) -> Row:
     # A step that fp16 has skipped is like one of a killed machine: it may be trained again, or not.
-    expected, *made = (len(one.find("update")) + len(one.find("overflow")) for one in (stock, *shared))
+    expected, *made = (len(one.find("update")) + len(one.find("overflow")) for one in (runs.stock, *runs.shared))
     row = Row("optimizer steps", str(expected), _join(made, " + "))
-    last, ends = stock.find("end")[0].step, [one.step for one in find_all(_find_survivors(shared), "end")]
+    last, ends = runs.stock.find("end")[0].step, [one.step for one in find_all(runs.survivors, "end")]
     if not expected:
         return row.doubt("No optimizer of PyTorch or MLX was seen.", "Use one for the comparison.")
-    if sum(made) and len({*ends}) == 1 and _is_stopped(stock, shared):
+    if sum(made) and len({*ends}) == 1 and runs.is_stopped:
         is_same_stop = ends[0] == last and sum(made) >= expected  # steps after the stop are taken back
         return row if is_same_stop else row.doubt(*STOPPED, min(last, *ends))
     if {*ends} != {last}:
         remedy = "Set the length with the trainer's steps or epochs, because another stop ends only one machine."
         return row.reject(f"The machines end at step {_join(ends)}, instead of {last}.", remedy, min(last, *ends))
-    if not len(find_all(_find_survivors(shared), "update")) <= expected <= sum(made):
-        remedy = "Leave split_work on, end no loop with break, and give each training process a command of its own."
+    if not len(find_all(runs.survivors, "update")) <= expected <= sum(made):
+        remedy = "Check the conditions under which your script skips a batch or a step."
+        if any(len(one.find("update")) >= expected for one in runs.survivors):
+            remedy = "Leave split_work on, and give each training process a command of its own."
         return row.reject(f"The machines made {sum(made)} steps, instead of {expected}.", remedy)
     return row
 
 
-def _check_overflows(stock: Record, shared: Sequence[Record]) -> Row | None:
-    expected, *skipped = (len(one.find("overflow")) for one in (stock, *shared))
+def _check_overflows(runs: Runs) -> Row | None:
+    expected, *skipped = (len(one.find("overflow")) for one in (runs.stock, *runs.shared))
     if not expected and not any(skipped):
         return None
     row = Row("of those, skipped by fp16", str(expected), _join(skipped, " + "), "shown")
-    if any(one.find("overflow") and not one.find("update") for one in (stock, *shared)):
+    if any(one.find("overflow") and not one.find("update") for one in (runs.stock, *runs.shared)):
         return row.doubt("A machine has skipped all its steps.", "Compare more steps, or without fp16.")
     return row
 
 
-def _check_samples(stock: Record, shared: Sequence[Record]) -> Row:
-    learned = [_drop_skipped_batches(one) for one in _find_survivors(shared)]
-    expected, seen, kept = map(_count_samples, ([stock], shared, learned))
-    row = Row("samples", str(expected.total()), _join((_count_samples([one]).total() for one in shared), " + "))
-    batches, largest = find_all(shared, "batch"), max((len(one.samples) for one in stock.find("batch")), default=0)
-    if not largest:
-        return row.doubt("No samples were seen in the batches.", "Pass tensors, or lists or dictionaries of them.")
-    for one in batches:
-        if len(one.samples) > largest:
-            return row.reject(f"A batch has {len(one.samples)} samples, instead of {largest}.", REPORT, one.step)
-    missing, extra = expected - seen, kept - expected
-    if not missing and not extra:
-        return row
-    wrong = missing or extra
-    step = next(one.step for one in (stock.find("batch") if missing else batches) if wrong.keys() & one.samples)
-    if _is_stopped(stock, shared):
-        return row.doubt(*STOPPED, step)
-    # Lightning resumes an epoch with its first batches, so the stock run may get a full one in place of the short last.
-    filled = (largest - 1) * (stock.find("batch")[0].step > 1)
-    if kept.total() <= expected.total() <= seen.total() + filled:
-        if seen.keys() - expected.keys():
-            reason = "The number of samples is right, but their contents differ, as with augmentation or no seed."
-            return row.doubt(reason, "Seed the script, turn augmentation off, and train whole epochs.", step)
-        if not any(one.rank for one in stock.find("batch")) and _has_uneven_epochs(stock):  # not from padding
-            reason = "The number of samples is right, but even the stock run repeats other ones in each epoch."
-            return row.doubt(reason, "Compare with data that doesn't reshuffle itself or draw with replacement.", step)
-        if stock.find("cycle"):
-            reason = "An epoch ends amid a pass over a shorter loader, which has another order."
-            return row.doubt(reason, "Compare with loaders whose lengths divide that of the longest.", step)
-        epochs = max(expected.values())
-        if max(kept.values(), default=0) <= epochs and missing.total() <= epochs * len(expected) - expected.total():
-            reason = "An epoch is incomplete, and has another order."
-            return row.doubt(reason, "Train whole epochs, without drop_last.", step)
-        epochs, ranks = min(expected.values()), len({one.rank for one in stock.find("batch")})
-        is_padded = ranks > 1 and expected.total() < epochs * (len(expected) + largest * ranks)
-        if is_padded and min(seen[one] for one in expected) >= epochs:
-            reason = "The processes fill each epoch's last batch with samples, which are others in another order."
-            return row.doubt(reason, "Use a multiple of all processes' batch size as the number of samples.", step)
-    reason = f"{missing.total()} samples are missing, and {extra.total()} were trained too often."
-    return row.reject(reason, "Take all data from the loader's batch, and end no loop with break.", step)
-
-
-def _check_rates(stock: Record, shared: Sequence[Record]) -> Row | None:
-    expected, updates = defaultdict[int, list[list[float]]](list), find_all(shared, "update")
-    for one in stock.find("update"):
-        expected[one.step].append(one.rates)
-    if not expected or not updates:
-        return None
-    runs = [stock], shared, _find_survivors(shared)
-    total, seen, kept = (sum(max(one.rates) for one in find_all(run, "update")) for run in runs)
-    row = Row("learning rate", f"mean {total / len(stock.find('update')):.3g}", f"mean {seen / len(updates):.3g}")
-    # A schedule doesn't go back for the steps that are taken over from a lost machine at the very end.
-    ended = min((one.time for one in updates if one.step == max(expected)), default=math.inf)
-    # A trainer may hold its schedule in the steps that fp16 skips, and each machine skips others.
-    ahead = len(stock.find("overflow"))
-    behind = max(len(one.find("overflow")) for one in shared)
-    for one in stock.find("overflow"):
-        expected[one.step].append(one.rates)
-    for one in updates:
-        allowed = [rates for step in range(one.step - behind, one.step + ahead + 1) for rates in expected.get(step, [])]
-        allowed += expected[max(expected)] * (one.time > ended)
-        is_known = one.step in expected and one.step + ahead <= max(expected)
-        if is_known and not any(_are_close(one.rates, rates) for rates in allowed):
-            if any(cut.step <= one.step + 1 for cut in find_all([stock, *shared], "plateau")):
-                return row.doubt("ReduceLROnPlateau goes by the scores.", "Turn it off for the comparison.", one.step)
-            found, right = (_join(f"{rate:.6g}" for rate in rates) for rates in (one.rates, expected[one.step][0]))
-            return row.reject(f"The rate is {found}, instead of {right}.", OWN_COUNTER, one.step)
-    if not kept / RATE_FACTOR <= total <= seen * RATE_FACTOR and not _is_stopped(stock, shared):
-        reason = f"The rates of all steps add up to {seen:.3g}, instead of {total:.3g}."
-        highest = max(max(one.rates) for one in stock.find("update"))
-        if any(one.is_replaced for one in shared) and 0 < total - seen <= COUNTED_AFTER_KILL * highest:
-            return row.doubt(f"{reason} The killed machine's steps can explain that.", "Compare a longer schedule.")
-        if abs(total - seen) <= len(find_all([stock, *shared], "overflow")) * highest:
-            return row.doubt(f"{reason} The steps that fp16 has skipped can explain that.", "Compare more steps.")
-        return row.reject(reason, REPORT)
+def _check_samples(runs: Runs) -> Row:
+    """Unlike the still run, this one has the job's own seeds and divides streams. Both could repeat samples."""
+    expected = count_samples([runs.stock])
+    seen = count_samples(runs.shared)
+    row = Row("samples", str(expected.total()), _join((count_samples([one]).total() for one in runs.shared), " + "))
+    if not expected:
+        return Row.skip(row.name)
+    spread = DISTINCT_SPREAD * math.sqrt(len(expected))
+    more = seen.total() - expected.total()  # lost steps, or another early stop
+    reason = f"The machines have trained {len(seen)} distinct samples, instead of {len(expected)}."
+    if len(seen) < len(expected) - spread + min(more, 0):
+        return row.reject(reason, "Choose samples by their index. A generator of your own repeats on each machine.")
+    if len(seen) > len(expected) + spread + max(more, 0):
+        return row.reject(reason, "Build the same data on each machine.")
     return row
 
 
-def _check_evaluations(stock: Record, shared: Sequence[Record]) -> Row | None:
-    last = min(one.step for one in find_all([stock, *_find_survivors(shared)], "end"))
+def _check_rates(moving: Runs, still: Runs | None) -> Row:
+    expected = [max(one.rates) for one in moving.stock.find("update")]
+    seen = [max(one.rates) for one in find_all(moving.shared, "update")]
+    if not expected or not seen:
+        return Row.skip("learning rate")
+    row = Row("learning rate", f"mean {sum(expected) / len(expected):.3g}", f"mean {sum(seen) / len(seen):.3g}")
+    # Moving weights get other scores in each run, so only the still runs cut their rates at the same evaluations.
+    cut = min((one.step for one in find_all([moving.stock, *moving.shared], "plateau")), default=math.inf)
+    wrong = [one for one in _find_wrong_rates(row, moving) if (one.step or 0) + 1 < cut]
+    wrong += _find_wrong_rates(row, still) if still else []
+    if wrong or moving.is_stopped or cut < math.inf:
+        return next(iter(wrong), row)
+    kept = sum(max(one.rates) for one in find_all(moving.survivors, "update"))
+    lost = COUNTED_AFTER_KILL * sum(one.is_replaced for one in moving.shared)
+    slack = max(expected) * (lost + len(find_all([moving.stock, *moving.shared], "overflow")))
+    if not min(kept / RATE_FACTOR, kept - slack) <= sum(expected) <= max(sum(seen) * RATE_FACTOR, sum(seen) + slack):
+        return row.reject(f"The rates of all steps add up to {sum(seen):.3g}, instead of {sum(expected):.3g}.", REPORT)
+    return row
+
+
+def _find_wrong_rates(row: Row, runs: Runs) -> Iterator[Row]:
+    """Yield a row for each step whose rate, weight decay or momentum isn't the stock run's."""
+    expected = defaultdict[int, list[Event]](list)
+    for one in (*runs.stock.find("update"), *runs.stock.find("overflow")):
+        expected[one.step].append(one)
+    updates = find_all(runs.shared, "update")
+    last = max(expected, default=0)
+    # A schedule doesn't go back for the steps that are taken over from a lost machine at the very end.
+    ended = min((one.time for one in updates if one.step == last), default=math.inf)
+    # A trainer may hold its schedule in the steps that fp16 skips, and each machine skips others.
+    ahead = len(runs.stock.find("overflow"))
+    behind = max(len(one.find("overflow")) for one in runs.shared)
+    for one in (one for one in updates if one.step in expected and one.step + ahead <= last):
+        steps = [one.step, *range(one.step - behind, one.step + ahead + 1), *([last] if one.time > ended else [])]
+        allowed = [{"rate": right.rates, **right.settings} for step in steps for right in expected.get(step, [])]
+        for name, values in {"rate": one.rates, **one.settings}.items():
+            if not any(are_close(values, right.get(name, [])) for right in allowed):
+                found, right = (_join(f"{value:.6g}" for value in run) for run in (values, allowed[0].get(name, [])))
+                remedy = OWN_COUNTER
+                if one.has_scheduler and name == "rate":
+                    remedy = f"If only a stock scheduler sets it, the fault is ours. {REPORT}"
+                yield row.reject(f"The {name} is {found}, instead of {right}.", remedy, one.step)
+
+
+def _check_evaluations(runs: Runs) -> Row:
+    last = min(one.step for one in find_all([runs.stock, *runs.survivors], "end"))
     expected, made = (
-        sorted({one.step for one in find_all(run, "evaluation") if one.step <= last}) for run in ([stock], shared)
+        sorted({one.step for one in find_all(run, "evaluation") if one.step <= last})
+        for run in ([runs.stock], runs.shared)
     )
-    if _find_opening_steps(stock):  # the script evaluates at each start, so also where a machine resumes
-        made = sorted({*made} - ({step for one in shared[1:] for step in _find_opening_steps(one)} - {*expected}))
+    if _find_opening_steps(runs.stock):  # the script evaluates at each start, so also where a machine resumes
+        made = sorted({*made} - ({step for one in runs.shared[1:] for step in _find_opening_steps(one)} - {*expected}))
     row = Row("evaluations", str(len(expected)), str(len(made)))
     for right, step in zip_longest(expected, made, fillvalue=last + 2):
         if step not in (right, right + 1):  # one that is due amid accumulated batches follows their step
             reason = "An evaluation is missing." if right < step else "The stock run doesn't evaluate here."
-            return row.reject(
-                reason, "Evaluate less often, at an interval of steps that the trainer sets.", min(right, step)
-            )
-    return row if expected else None
+            remedy = "Evaluate at an interval of steps that the trainer sets, and not every few steps."
+            return row.reject(reason, remedy, min(right, step))
+    return row if expected else Row.skip(row.name)
 
 
 def _find_opening_steps(record: Record) -> list[int]:
@@ -211,220 +216,29 @@ def _find_opening_steps(record: Record) -> list[int]:
     return [one.step for one in record.find("evaluation")[:1] if one.time < begun]
 
 
-def _check_average(stock: Record, shared: Sequence[Record]) -> Row | None:
-    updates = stock.find("average")
-    row = Row("updates of the average", str(len(updates)), _join(len(one.find("average")) for one in shared))
-    for one in shared:
+def _check_average(runs: Runs) -> Row:
+    updates = runs.stock.find("average")
+    row = Row("updates of the average", str(len(updates)), _join(len(one.find("average")) for one in runs.shared))
+    for one in runs.shared:
         steps = [batch.step for batch in one.find("batch")] or [0]
         if len(one.find("average")) < LEAST_AVERAGED * sum(steps[0] < due.step < steps[-1] for due in updates):
             reason = f"The moving average of '{one.name}' lacks the steps of the others, so it lags."
             return row.reject(reason, "Update it once for each step that the counter has advanced.", steps[0])
-    return row if updates else None
+    return row if updates else Row.skip(row.name)
 
 
-def _check_weights(stock: Record, shared: Sequence[Record]) -> Row | None:
-    ends = find_all(_find_survivors(shared), "end")
+def _check_weights(runs: Runs) -> Row:
+    ends = find_all(runs.survivors, "end")
     models = {tuple(one.weights) for one in ends}
     row = Row("final weights", "", f"equal on {len(ends)} machines" if len(models) == 1 else "unequal")
     if not all(models):
         return row.doubt("The weights can't be read.", "Compare without sharding.")
-    if len(models) > 1 and stock.find("average") and "" in ends[0].best:
+    if len(models) > 1 and runs.stock.find("average") and "" in ends[0].best:
         return row.doubt("Each machine loads the best of its own averages.", "Turn it off for the comparison.")
     if len(models) > 1:
         remedy = "Check that no callback changes or unfreezes weights on one machine only."
         return row.reject("The machines end with different models.", remedy, ends[0].step)
-    return row if len(ends) > 1 else None
-
-
-def _check_loss(stock: Record, shared: Sequence[Record]) -> Row | None:
-    expected, losses = ([one.loss for one in find_all(run, "loss")] for run in ([stock], shared))
-    if (count := min(len(expected), len(losses)) // 4) < 2:
-        return None
-    first, right, found = (sum(part) / count for part in (expected[:count], expected[-count:], losses[-count:]))
-    row = Row("training loss, last quarter", f"{right:.4g}", f"{found:.4g}", "shown")
-    if not math.isfinite(first + right):
-        return row.doubt("The stock run's loss isn't finite.", "Lower the learning rate.")
-    error = math.hypot(stdev(expected[:count]), stdev(expected[-count:])) / math.sqrt(count)
-    is_clear = first - right > CLEAR_GAIN * error and not _is_stopped(stock, shared)
-    missing = LEAST_GAIN * (first - right) - (first - found) if is_clear else 0.0
-    if 0 < missing <= losses[0] - expected[0]:  # no update has been made by then
-        reason = "The shared run began with a higher loss, as when a new layer is initialized without a seed."
-        return row.doubt(reason, "Set a seed before you create the model.")
-    if not math.isfinite(found) or missing > 0:
-        return row.reject("The shared run doesn't learn as the stock run does.", "Try a lower rate, or a warm-up.")
-    return row
-
-
-def _show_score(stock: Record, shared: Sequence[Record]) -> Row | None:
-    expected, found = (
-        {name: value for one in find_all(run, "evaluation") for name, value in one.metrics.items()}
-        for run in ([stock], shared)
-    )
-    names = [name for name in expected if "loss" in name and name in found]
-    return next((Row(f"last {name}", f"{expected[name]:.4g}", f"{found[name]:.4g}", "shown") for name in names), None)
-
-
-_OF_EACH_TRAINING: Final = (
-    *(_check_steps, _check_overflows, _check_samples, _check_rates, _check_evaluations),
-    *(_check_average, _check_weights, _check_loss, _show_score),
-)
-
-# -- the disks -------------------------------------------------------------------------------------------------
-
-
-def _check_best(stock: Record, shared: Sequence[Record]) -> Row | None:
-    scored, right = find_all(shared, "evaluation"), "as scored" if stock.find("evaluation") else "final"
-    row = Row("best and saved weights", right, right)
-    wrong, claims = replace(row, shared="others"), _verify_scores(stock, stock.find("evaluation"))
-    if not all(claims.values()):
-        reason = "Even in the stock run, the best checkpoint can't be matched with an evaluation."
-        return Row(row.name, "", "").doubt(reason, "Monitor the validation loss for the comparison.")
-    # A numbered checkpoint may hold a machine's own weights. A file such as best.pt is a result.
-    results = [
-        path
-        for path, file in stock.files.items()
-        if not _is_numbered(path) and _holds(file.tensors, [*stock.find("evaluation"), *stock.find("end")])
-    ]
-    for one in _find_survivors(shared):
-        verified = _verify_scores(one, scored)
-        if claims and not verified:
-            return wrong.reject(f"Machine '{one.name}' has no best checkpoint.", REPORT)
-        for path in (path for path, is_right in verified.items() if not is_right):
-            return wrong.reject(f"On '{one.name}', {path or 'the model'} lacks the weights that got its score.", REPORT)
-        for path in sorted(one.files.keys() & results):
-            if not _holds(one.files[path].tensors, [*scored, *one.find("end")]):
-                reason = f"On '{one.name}', {path} has weights that are neither scored nor final."
-                remedy = "Let the trainer keep the best model, and save the final one after the training."
-                return wrong.reject(reason, remedy, _find_batch(one, path).step)
-    # A script may convert the final model as it saves it. PyTorch's files may also hold a machine's own optimizer.
-    for path in sorted(stock.files.keys() - results):
-        is_final = not _is_numbered(path) and stock.files[path].time > stock.find("batch")[-1].time
-        models = {one.files[path].tensors for one in _find_survivors(shared) if path in one.files}
-        if path.endswith(".safetensors") and is_final and len(models) > 1:
-            reason = f"Each machine has saved other weights in {path}, as with pruning or a moving average."
-            return Row(row.name, "", "unequal").doubt(reason, "Evaluate the file that you keep.")
-    return row if claims or results else None
-
-
-def _check_files(stock: Record, shared: Sequence[Record]) -> Row:
-    saved = {path for one in shared for path in one.files}
-    row = Row("saved files", str(len(stock.files)), str(len(saved)))
-    best = [path for end in find_all([stock, *shared], "end") for path in end.best]
-    paths = [path for path in stock.files if not any(_is_inside(path, folder) for folder in best)]
-    paths.sort(key=lambda path: stock.files[path].time)
-    late = next((one for one in shared if one.name == "late"), shared[-1])
-    before = next((one.files for one in shared if one.is_replaced and one.disk == late.disk), {})
-    joined = min(((one.training, one.step) for one in late.find("batch")), default=(0, 0))
-    for path in paths:
-        batch, is_changed = (
-            _find_batch(stock, path),
-            path in before and late.files.get(path) not in (None, before[path]),
-        )
-        if is_changed and frozenset() < before[path].tensors <= late.files[path].tensors:
-            continue  # with accumulation, Lightning saves the checkpoint that it resumes once more
-        if is_changed and _is_numbered(path) and (0, 0) < (batch.training, batch.step) < joined:
-            # A result that came after the restart gives its checkpoint the weights that were scored.
-            folder = os.path.dirname(path) if not _is_numbered(os.path.basename(path)) else path
-            tensors = {one for name, file in late.files.items() if _is_inside(name, folder) for one in file.tensors}
-            if not _holds(tensors, (one for one in find_all(shared, "evaluation") if one.step == batch.step)):
-                return row.reject(f"The replacement has written {path} again.", OWN_COUNTER, batch.step)
-    # Names with a time or a score differ between any two runs.
-    ours, theirs = ({part for path in run for part in _mask_numbers(path).split("/")} for run in (stock.files, saved))
-    mask = partial(_mask_folders, ours & theirs)
-    missing = Counter(map(mask, paths)) - Counter(map(mask, saved))
-    for path in paths:
-        if path not in saved and mask(path) in missing:
-            if _is_stopped(stock, shared):
-                return row.doubt(*STOPPED)
-            return row.reject(f"No machine has saved {path}.", OWN_COUNTER, _find_batch(stock, path).step)
-    return row
-
-
-def _verify_scores(record: Record, evaluations: Sequence[Event]) -> dict[str, bool]:
-    """Return for each best checkpoint of the last training whether an evaluation of its weights gave its score."""
-    end, verified = record.find("end")[-1], {}
-    for path, score in end.best.items():
-        saved = {one for name, file in record.files.items() if _is_inside(name, path) for one in file.tensors}
-        scored = [one for one in evaluations if any(_are_close([score], [value]) for value in one.metrics.values())]
-        verified[path] = _holds(saved if path else end.weights, scored)
-    return verified
-
-
-def _holds(tensors: Iterable[int], events: Iterable[Event]) -> bool:
-    return any(one.weights and {*one.weights}.issubset(tensors) for one in events)
-
-
-def _find_batch(record: Record, path: str) -> Event:
-    """Return the last batch before a file was written."""
-    before = [one for one in record.find("batch") if one.time <= record.files[path].time]
-    return before[-1] if before else Event(training=0, step=0)
-
-
-def _is_inside(path: str, folder: str) -> bool:
-    return f"{path}/".startswith(f"{folder}/")
-
-
-def _is_numbered(path: str) -> bool:
-    return _mask_numbers(path) != path
-
-
-def _mask_folders(common: set[str], path: str) -> str:
-    """Also mask the folders that aren't ``common`` to both runs. Loggers name theirs at random."""
-    *folders, name = _mask_numbers(path).split("/")
-    return "/".join([*(one if one in common else "#" for one in folders), name])
-
-
-def _mask_numbers(path: str) -> str:
-    return re.sub(r"[A-Za-z]*\d[A-Za-z\d]*", "#", path)
-
-
-# -- records ---------------------------------------------------------------------------------------------------
-
-
-def _select_training(record: Record, number: int) -> Record:
-    return replace(record, events=[one for one in record.events if one.training == number])
-
-
-def _find_survivors(shared: Sequence[Record]) -> list[Record]:
-    return [one for one in shared if not one.is_replaced]
-
-
-def _drop_skipped_batches(record: Record) -> Record:
-    is_skipped: dict[int, bool] = {}
-    events = []
-    for one in reversed(record.events):
-        if one.kind in ("update", "overflow"):
-            is_skipped[one.rank] = one.kind == "overflow"
-        if one.kind != "batch" or not is_skipped.get(one.rank):
-            events.append(one)
-    return replace(record, events=events[::-1])
-
-
-def _is_stopped(stock: Record, shared: Sequence[Record]) -> bool:
-    """Return whether a training has ended early in one of the runs, right after an evaluation."""
-    last = {one.training: one.step for one in stock.find("end")}
-    early = [one for one in stock.find("end") if one.is_early]
-    early += [one for one in find_all(_find_survivors(shared), "end") if one.step < last[one.training]]
-    evaluated = {(one.training, one.step) for one in stock.find("evaluation")}
-    return any((one.training, one.step) in evaluated for one in early)
-
-
-def _has_uneven_epochs(record: Record) -> bool:
-    """Return whether two epochs of the same length repeat different samples. Only Accelerate loops note epochs."""
-    starts, epochs = [one.step for one in record.find("epoch")], defaultdict[int, Counter[int]](Counter)
-    for batch in record.find("batch"):
-        epochs[bisect_left(starts, batch.step)].update(batch.samples)
-    repeats = {(one.total(), frozenset((one - Counter(one.keys())).items())) for one in epochs.values()}
-    return len(repeats) > len({length for length, _ in repeats})
-
-
-def _count_samples(records: Sequence[Record]) -> Counter[int]:
-    return Counter(sample for one in find_all(records, "batch") for sample in one.samples)
-
-
-def _are_close(found: Sequence[float], right: Sequence[float]) -> bool:
-    pairs = zip_longest(found, right, fillvalue=math.nan)
-    return all(math.isclose(one, other, rel_tol=TOLERANCE, abs_tol=1e-12) for one, other in pairs)
+    return row if len(ends) > 1 else Row.skip(row.name, "one machine ended")
 
 
 def _join(values: Iterable[object], separator: str = ", ") -> str:

@@ -27,6 +27,8 @@ LEAST_PAUSE: Final = 0.01
 """The clock of a file system is this coarse, and a file's time must show the step that wrote it."""
 PAUSE, ALL_PAUSES = 0.1, 10.0
 """Seconds in a shared step, in which a small model can be merged, and the most in a whole training."""
+STILL_PAUSE: Final = 0.03
+"""Still weights need no merge, but the other machine must get a chance to claim a step."""
 TIMED_STEPS: Final = 5
 """The first steps are slower, so the length of the stock run is estimated only after these."""
 SAVE_LESS: Final = "Or let the script keep fewer checkpoints."
@@ -38,7 +40,7 @@ class Fleet:
     """Machine ``first`` begins, with a ``partner`` or alone. After a ``share`` of a ``training``, ``late`` starts.
 
     With a ``signal``, that replaces ``first``, on the same disk if it ``keeps_disk``. If it ``has_latecomer``, one
-    more starts after the end.
+    more starts after the end. Still machines that take turns can leave gaps, which stand for a partner's steps.
     """
 
     has_partner: bool = True
@@ -47,6 +49,7 @@ class Fleet:
     share: float = 0.4
     training: int = 0
     has_latecomer: bool = False
+    leaves_gaps: bool = False
 
 
 TURNS: Final = Fleet(has_partner=False, signal="SIGTERM")
@@ -59,7 +62,7 @@ def run_stock(
     needed = frozenset[Path]()
     while True:
         disk = command.make_disk(folder / "disk", needed)
-        record = _run_alone(command, disk, timeout, show)
+        record = run_alone(command, disk, timeout, show)
         # Native code can't save over a linked file, and its error seldom says which one it was.
         more = room.choose_copies(folder, disk.find_used_originals()) if record.code and record.denial else set()
         if not more:
@@ -73,7 +76,8 @@ def run_stock(
     return replace(record, needed_copies=needed)
 
 
-def _run_alone(command: Command, disk: Disk, timeout: float, show: Show) -> Record:
+def run_alone(command: Command, disk: Disk, timeout: float, show: Show) -> Record:
+    """Run the command on one machine. Raises :class:`GradientMailError` if that takes too long."""
     started = time.monotonic()
     machine = Machine(command, disk.root.with_name("stock"), disk, is_shared=False, pause=LEAST_PAUSE)
     is_checked = False
@@ -101,7 +105,7 @@ def _require_training(record: Record) -> None:
         raise GradientMailError(
             "The command has ended, and no whole training was seen.",
             "It needs a trainer of Hugging Face, Lightning or mlx-lm, an Accelerate loop, or a loop over "
-            "session.split() that calls the model and closes the session. If it resumes a finished training, give it "
+            "session.split() that closes the session. If it resumes a finished training, give it "
             f"a new output folder. --keep keeps its output.{advice}",
         )
 
@@ -114,7 +118,8 @@ def run_shared(
         one.step for one in stock.find("batch") if one.training == stock.find("batch")[0].training + fleet.training
     ]
     nodes = (1 + fleet.has_partner, 1 + fleet.has_partner + (not fleet.signal))
-    common = {"is_shared": True, "pause": min(PAUSE, ALL_PAUSES / len({*steps})), "nodes": nodes}
+    pause = min(STILL_PAUSE if command.still_trainings else PAUSE, ALL_PAUSES / len({*steps}))
+    common = {"is_shared": True, "pause": pause, "nodes": nodes, "leaves_gaps": fleet.leaves_gaps}
     common["drops_optimizers"] = room.drops_optimizers(stock, command.keeps_files)
     patience = LEASE_TIMEOUT + 2 * (time.time() - stock.events[0].time)
     machines: list[Machine] = []
@@ -132,6 +137,7 @@ def run_shared(
             "first",
             calls_in=fleet.training,
             calls_at=steps[int(fleet.share * len(steps))],
+            counts_from_start=stock.find("begin")[fleet.training].start is None,
             is_replaced=bool(fleet.signal),
         )
         late, is_called, started = None, False, time.time()

@@ -20,8 +20,7 @@ from gradientmail_core.cli.compare.limits import count_processors
 from gradientmail_core.cli.compare.protection import DENIAL, Protection, can_enforce
 from gradientmail_core.cli.compare.record import Event, Record
 from gradientmail_core.cli.run.process import STARTUP
-from gradientmail_core.cli.run.startup.gradientmail_hooks import ORDERS
-from gradientmail_core.cli.run.startup.gradientmail_observer.recorder import EVENTS, Orders
+from gradientmail_core.cli.run.startup.gradientmail_observer.recorder import EVENTS, ORDERS, Orders
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.user_text import ENV_PREFIX
@@ -38,7 +37,7 @@ VARIABLES: Final = {
 }
 DROPPED: Final = frozenset(ENV_PREFIX + name for name in ("NODE", "ROLE", "SYNCER", "MIN_NODES"))
 """These describe the user's real machines."""
-OUTPUT_LINES: Final = 20
+OUTPUT_LINES: Final = 40
 """Enough for the end of a traceback, or for the lines that a plain loop has to add."""
 
 
@@ -55,10 +54,15 @@ class Command:
     """Further folders that it may write to."""
     keeps_files: bool = True
     """Otherwise what it has saved is deleted as soon as the comparison can do without."""
+    stand_ins: Path | None = None
+    """The folder for caches that the user lacks; by default beside that of the fleet."""
+    still_trainings: int = 0
+    """Unless this is 0, the weights are held still, and a machine is ended after so many trainings."""
 
     def make_disk(self, root: Path, needed: Collection[Path]) -> Disk:
         """Copy the directory into ``root``, which is in the folder of a fleet."""
-        caches = prepare_caches(self.environment, self.cwd, root.parent.with_name("caches"), self.caches)
+        stand_ins = self.stand_ins or root.parent.with_name("caches")
+        caches = prepare_caches(self.environment, self.cwd, stand_ins, self.caches)
         protection = Protection(root.parent, caches, is_enforced=self.start is None and can_enforce())
         return Disk(root, self.cwd, protection, " ".join(self.words), needed)
 
@@ -69,6 +73,9 @@ class Machine:
     def __init__(self, command: Command, folder: Path, disk: Disk, **orders: Any) -> None:
         self.disk, self._folder = disk, folder
         writable = [str(one) for one in disk.protection.writable]
+        self._still_trainings = command.still_trainings
+        if command.still_trainings:
+            orders |= {"is_still": True, "drops_optimizers": command.still_trainings == 1 and not command.keeps_files}
         self.orders = Orders(str(folder), str(disk.root), str(disk.original), os.getpid(), writable, **orders)
         self.events: list[Event] = []
         self._read_bytes, self._trainings = 0, Counter[int]()
@@ -106,8 +113,17 @@ class Machine:
                 self._trainings[event.rank] += event.kind == "begin"
                 event.training = self._trainings[event.rank]
                 self._read_bytes += len(line) + 1
+                if event.kind == "end":
+                    self._drop_end(event)
                 self.events.append(event)
+        if 0 < self._still_trainings <= sum(not one.rank and not one.may_continue for one in self.find("end")):
+            return 0  # the rest of the script expects a trained model
         return code
+
+    def _drop_end(self, later: Event) -> None:
+        for one in self.find("end"):
+            if (one.rank, one.training) == (later.rank, later.training):
+                self.events.remove(one)
 
     @property
     def has_ended(self) -> bool:
@@ -131,7 +147,8 @@ class Machine:
             self._process.wait()
             self._temporary.unlink(missing_ok=True)
             lines = (self._folder / "output.txt").read_text("utf-8", "replace").strip().splitlines()
-            output, files = "\n".join(lines[-OUTPUT_LINES:]), self.disk.read_saved() if code is not None else {}
+            output = "\n".join(lines[-OUTPUT_LINES:])
+            files = {} if code is None or self.orders.is_still else self.disk.read_saved()
             is_replaced = self.orders.is_replaced and bool(self.find("call"))
             denials = [line.strip() for line in lines if self.disk.protection.is_enforced and DENIAL.search(line)]
             self._record = Record(

@@ -1,10 +1,16 @@
 """What was observed of one machine."""
 
+import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TypeAlias
+from typing import Final, TypeAlias
+
+TOLERANCE: Final = 1e-5
+"""Relative. Rates and scores may have passed through fp32."""
 
 Event: TypeAlias = SimpleNamespace
 """Has ``kind``, ``rank``, ``time``, the number of its ``training``, and the values that the recorder gives its kind."""
@@ -40,7 +46,68 @@ class Record:
         """Return the events of a kind: the batches of all ranks, and otherwise those of rank 0."""
         return [one for one in self.events if one.kind == kind and (kind == "batch" or not one.rank)]
 
+    def select(self, training: int) -> "Record":
+        return replace(self, events=[one for one in self.events if one.training == training])
+
+
+@dataclass(frozen=True, slots=True)
+class Runs:
+    """A ``stock`` run, the machines that ``shared`` the same command, and perhaps a second stock run as ``control``."""
+
+    stock: Record
+    shared: Sequence[Record]
+    control: Record | None = None
+
+    @property
+    def survivors(self) -> list[Record]:
+        return [one for one in self.shared if not one.is_replaced]
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a training has ended early in one of the runs, right after an evaluation."""
+        last = {one.training: one.step for one in self.stock.find("end")}
+        early = [one for one in self.stock.find("end") if one.is_early]
+        early += [one for one in find_all(self.survivors, "end") if one.step < last[one.training]]
+        evaluated = {(one.training, one.step) for one in self.stock.find("evaluation")}
+        return any((one.training, one.step) in evaluated for one in early)
+
+    def split(self) -> list["Runs"]:
+        """Return the runs of each training."""
+        return [
+            Runs(
+                self.stock.select(end.training),
+                [one.select(end.training) for one in self.shared],
+                self.control and self.control.select(end.training),
+            )
+            for end in self.stock.find("end")
+        ]
+
+    def align(self) -> "Runs":
+        """Give an unedited loop the step numbers that the script has. Only the shared run sees where it resumes."""
+        unknown = {one.training for one in self.stock.find("begin") if one.start is None}
+        begins = [one for record in self.shared if record.name == "first" for one in record.find("begin")]
+        starts = {one.training: one.start for one in begins if one.training in unknown}
+
+        def shift(record: Record) -> Record:
+            events = [Event(**vars(one)) for one in record.events]
+            for one in events:
+                if hasattr(one, "step"):
+                    one.step += starts.get(one.training, 0)
+            return replace(record, events=events)
+
+        return Runs(shift(self.stock), self.shared, self.control and shift(self.control))
+
+
+def count_samples(records: Iterable[Record]) -> Counter[int]:
+    return Counter(sample for one in find_all(records, "batch") for sample in one.samples)
+
+
+def are_close(found: Sequence[float], right: Sequence[float]) -> bool:
+    pairs = zip_longest(found, right, fillvalue=math.nan)
+    return all(math.isclose(one, other, rel_tol=TOLERANCE, abs_tol=1e-12) for one, other in pairs)
+
 
 def find_all(records: Iterable[Record], kind: str) -> list[Event]:
     """Return the events of several machines, in the order of their steps."""
-    return sorted((one for record in records for one in record.find(kind)), key=lambda one: (one.training, one.step))
+    events = (one for record in records for one in record.find(kind))
+    return sorted(events, key=lambda one: (one.training, getattr(one, "step", 0)))

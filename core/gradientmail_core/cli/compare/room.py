@@ -71,20 +71,20 @@ def drops_optimizers(stock: Record, keeps_files: bool) -> bool:
     return not keeps_files and len(stock.find("begin")) == 1
 
 
-def find_reason_for_turns(stock: Record, folder: Path, keeps_files: bool) -> str:
-    """Return why two nodes can't run at the same time, or nothing if they can."""
+def find_reason_for_turns(stock: Record, folder: Path, keeps_files: bool, fleets: int = 1) -> str:
+    """Return why the two nodes of so many ``fleets`` can't run at the same time, or nothing if they can."""
     ends = {one.rank: one for one in stock.events if one.kind == "end"}.values()
     if stock.find("server"):
         return "Two nodes would load their weights into the same vLLM server."
-    if any(one.gpu_share > MOST_MEMORY for one in ends):
+    if any(fleets * one.gpu_share > MOST_MEMORY for one in ends):
         return "Two nodes don't fit into the GPU's memory."
-    disk = estimate_disk(stock, 2, keeps_files)
+    disk = fleets * estimate_disk(stock, 2, keeps_files)
     if disk + SPARE_BYTES > shutil.disk_usage(folder).free:
         return f"Two nodes need about {format_bytes(disk)}, which don't fit on the temporary disk. TMPDIR chooses it."
     memory = sum(one.host_bytes for one in ends)
     if not stock.find("join"):  # otherwise that was a node already
-        memory += _estimate_merge_memory(folder, _count_parameters(stock.events), 2, disk) / 2
-    if memory > MOST_MEMORY * (free := find_free_memory()):
+        memory += _estimate_merge_memory(folder, _count_parameters(stock.events), 2 * fleets, disk) / (2 * fleets)
+    if fleets * memory > MOST_MEMORY * (free := find_free_memory()):
         return f"Two nodes of about {format_bytes(memory)} each are too much for {format_bytes(free)} of free memory."
     return ""
 

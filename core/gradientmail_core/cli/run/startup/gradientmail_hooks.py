@@ -21,8 +21,6 @@ from typing import Any, NoReturn
 
 VARIABLE = "_GRADIENTMAIL_RUN"
 """Set for the command only. It names an empty directory, which the first process that joins the run removes."""
-ORDERS = "_GRADIENTMAIL_COMPARE"
-"""Set by ``gradientmail compare``: what this machine does, as JSON."""
 WITHHELD = "_GRADIENTMAIL_WITHHELD"
 """Set on a host: the names of the variables that the user's computer has kept."""
 
@@ -277,8 +275,6 @@ def install() -> None:
         hooks.edit_loops()
     if WITHHELD in os.environ:
         importlib.import_module("gradientmail_variables").install(os.environ[WITHHELD].split())
-    if ORDERS in os.environ:
-        importlib.import_module("gradientmail_observer").install(hooks, os.environ[ORDERS])
 
 
 def _seed_numpy_in(owner: object, *names: str) -> None:

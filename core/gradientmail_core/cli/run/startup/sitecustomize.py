@@ -6,7 +6,10 @@ import sys
 
 
 def _start() -> None:
-    importlib.import_module("gradientmail_hooks").install()
+    if "_GRADIENTMAIL_COMPARE" not in os.environ:
+        importlib.import_module("gradientmail_hooks").install()
+    elif "gradientmail_observer" not in sys.modules:  # it installs those hooks, except in a stock run
+        importlib.import_module("gradientmail_observer").install(os.environ["_GRADIENTMAIL_COMPARE"])
     folder = os.path.realpath(os.path.dirname(__file__))
     sys.path[:] = [entry for entry in sys.path if os.path.realpath(entry) != folder]
     own = sys.modules.pop(__name__)

@@ -1,37 +1,48 @@
 """The part of ``gradientmail compare`` that runs in each Python process of the user's command.
 
-Like the hooks beside it, it imports no framework, and works in an environment without GradientMail.
+Like the launcher's hooks, it imports no framework. A stock run works in an environment without GradientMail.
 """
 
 import functools
 import gc
 import json
 
-from .hooks import Hooks, ImportHooks
+from .hooks import ImportHooks, install_launcher
+from .loop_probes import LoopProbes
 from .old_optimizers import drop_old_optimizers
-from .probes import Probes
+from .optimizer_probes import OptimizerProbes
 from .recorder import Orders, Recorder
 from .redirects import Redirects
+from .run_probes import RunProbes
+from .step_order import StepOrder
+from .trainer_probes import TrainerProbes
 from .writes import Writes
 
 STARTUP_GC_THRESHOLD = 100_000
 """With Python's default, the garbage collector takes a sixth of the time that the frameworks need to be imported."""
 
 
-def install(hooks: Hooks, orders: str) -> None:
-    """Observe this process, and keep it from doing harm."""
+def install(text: str) -> None:
+    """Observe this process by the orders in ``text``, and keep it from doing harm."""
     threshold = gc.get_threshold()[0]
     gc.set_threshold(STARTUP_GC_THRESHOLD)
 
     def begin() -> None:
-        hooks.end_guards()
         if gc.get_threshold()[0] == STARTUP_GC_THRESHOLD:
             gc.set_threshold(threshold)
 
-    recorder = Recorder(Orders(**json.loads(orders)), begin)
-    hooks.shares = recorder.orders.is_shared
+    orders = Orders(**json.loads(text))
+    recorder = Recorder(orders, begin)
+    if orders.is_shared:
+        install_launcher()
     ImportHooks(Writes(recorder).changes).install()
     ImportHooks(Redirects(recorder).changes).install()
-    if recorder.orders.drops_optimizers and not recorder.orders.is_replaced:  # a replacement resumes from them
-        ImportHooks({"transformers.trainer": functools.partial(drop_old_optimizers, recorder.orders.disk)}).install()
-    ImportHooks(Probes(recorder).changes).install()
+    if orders.drops_optimizers and not orders.is_replaced:  # a replacement resumes from them
+        ImportHooks({"transformers.trainer": functools.partial(drop_old_optimizers, orders.disk)}).install()
+    loops = LoopProbes(recorder)
+    for probes in (TrainerProbes(recorder), loops, OptimizerProbes(recorder, loops), RunProbes(recorder)):
+        ImportHooks(probes.changes).install()
+    if orders.is_still:
+        ImportHooks(recorder.seeds.changes).install()
+        ImportHooks(recorder.weights.changes).install()
+        ImportHooks(StepOrder(recorder).changes).install()

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
+import re
 import sys
 import zlib
 from collections.abc import Mapping
 from typing import Any
 
 IGNORED_LABEL = -100
+OF_THIS_MACHINE = re.compile(r" at 0x\w+|/\S*/")
+"""Addresses and folders in the text of an object."""
 
 
 def digest_weights(model: Any) -> list[int]:
     """Return the CRC-32 of each trainable tensor. The values are in their logical order."""
-    return [zlib.crc32(_to_bytes(one)) for one in _list_trained(model) if 0 not in one.shape]
+    return [zlib.crc32(_to_bytes(one)) for one in list_trained(model) if 0 not in one.shape]
 
 
 def count_parameters(model: Any) -> int:
     """Return the number of trainable values, without those of lazy modules."""
-    return sum(math.prod(one.shape) for one in _list_trained(model) if not hasattr(one, "materialize"))
+    return sum(math.prod(one.shape) for one in list_trained(model) if not hasattr(one, "materialize"))
 
 
 def digest_samples(batch: Any) -> list[int]:
@@ -31,9 +35,9 @@ def digest_samples(batch: Any) -> list[int]:
     tensors = [one for one in leaves if getattr(one, "ndim", 0) and not getattr(one, "is_sparse", False)]
     if not tensors:  # prompts, for example
         rows = batch if isinstance(batch, list) else leaves
-        return [zlib.crc32(repr(row).encode()) for row in rows]
+        return [zlib.crc32(OF_THIS_MACHINE.sub("", repr(row)).encode()) for row in rows]
     mask: Any = batch.get("attention_mask") if isinstance(batch, Mapping) else None
-    digests = [0] * len(tensors[0])
+    digests = [0] * len(max(tensors, key=lambda one: math.prod(one.shape)))
     for tensor in tensors:
         for index, row in enumerate(tensor if len(tensor) == len(digests) else ()):
             if hasattr(mask, "bool") and hasattr(row, "bool"):
@@ -52,15 +56,18 @@ def split_batch(batch: Any, loaders: Any) -> list[Any]:
     return [] if batch is None else [batch]
 
 
-def _list_trained(model: Any) -> list[Any]:
+def list_trained(model: Any) -> list[Any]:
     if isinstance(model, dict) and hasattr(model, "trainable_parameters"):
         return _flatten(model.trainable_parameters())
-    return [one for one in getattr(model, "parameters", tuple)() if one.requires_grad]
+    find: Any = getattr(model, "parameters", None)
+    return [one for one in find() if getattr(one, "requires_grad", False)] if callable(find) else []
 
 
 def _flatten(value: Any) -> list[Any]:
     if isinstance(value, Mapping):
         value = [value[name] for name in sorted(value, key=str)]
+    elif dataclasses.is_dataclass(value):
+        value = [getattr(value, field.name, None) for field in dataclasses.fields(value)]
     return [leaf for one in value for leaf in _flatten(one)] if isinstance(value, (list, tuple)) else [value]
 
 

@@ -7,11 +7,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING or __package__ != "gradientmail_observer":
-    from ..gradientmail_hooks import Hooks, ImportHooks, _wrap, wrapped
+    from ..gradientmail_hooks import MLX_LOOP, TORCH_LOOP, ImportHooks, _wrap, wrapped
+    from ..gradientmail_hooks import install as install_launcher
 else:
-    from gradientmail_hooks import Hooks, ImportHooks, _wrap, wrapped
+    from gradientmail_hooks import MLX_LOOP, TORCH_LOOP, ImportHooks, _wrap, wrapped
+    from gradientmail_hooks import install as install_launcher
 
-__all__ = ["Hooks", "ImportHooks", "around", "wrapped"]
+__all__ = ["MLX_LOOP", "TORCH_LOOP", "ImportHooks", "around", "install_launcher", "wrapped"]
 
 
 def around(owner: object, name: str) -> Callable[[Callable[..., Any]], None]:

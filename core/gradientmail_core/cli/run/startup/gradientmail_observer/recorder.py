@@ -6,13 +6,17 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
 from .digests import count_parameters, digest_samples, digest_weights, split_batch
 from .peak_memory import PeakMemory
+from .seeds import Seeds
+from .still_weights import StillWeights
 
+ORDERS = "_GRADIENTMAIL_COMPARE"
+"""The variable with a machine's :class:`Orders`, as JSON."""
 EVENTS = "events.jsonl"
 CALLED, JOINED, STEPPED = "called", "joined", "stepped"
 """Files that appear in the fleet's folder as the late machine gets on."""
@@ -39,11 +43,17 @@ class Orders(NamedTuple):
     """``min_nodes`` before and after the late machine is called."""
     calls_at: int = 0
     """The step at which this machine has the late one started."""
+    counts_from_start: bool = False
+    """Whether that counts from the step at which a loop has resumed."""
     calls_in: int = 0
     """The trainings that its process ends before that."""
     is_replaced: bool = False
     is_late: bool = False
     drops_optimizers: bool = False
+    is_still: bool = False
+    """Whether the weights are held still, and the gradients are recorded."""
+    leaves_gaps: bool = False
+    """Whether it leaves some steps out, as if a partner had trained them."""
 
 
 class Recorder:
@@ -53,6 +63,14 @@ class Recorder:
         self.orders, self.fleet, self._on_begin = orders, Path(orders.folder).parent, on_begin
         self.model: Any = None
         self.memory = PeakMemory()
+        self.seeds = Seeds(orders.is_still)
+        self.weights = StillWeights(orders.is_still)
+        self.may_step = False
+        """Whether something has begun that a run can share."""
+        self.shift = 0
+        """How far the job's counter is ahead of the step whose batches are trained."""
+        self._counts_losses = True
+        self._start = 0
         self.find_step: Callable[[], int] = int
         self._paused_at = self._ended = 0
         self._file = os.open(Path(orders.folder, EVENTS), os.O_WRONLY | os.O_APPEND)
@@ -67,46 +85,74 @@ class Recorder:
         self.note("stop", reason=reason)
         os._exit(1)  # the script could catch an exception
 
-    def begin(self, model: object, find_step: Callable[[], int]) -> None:
-        """``find_step`` returns the number of the step in progress, as the script sees it."""
+    def begin(self, model: object, find_step: Callable[[], int], start: int | None = 0) -> None:
+        """``find_step`` returns the number of the step in progress. A loop has resumed at ``start``, if known."""
         import fcntl
 
         fcntl.flock(self._file, fcntl.LOCK_SH)  # shows that this process runs, even if its parent has ended
         self.model, self.find_step = model, find_step
         self._on_begin()
-        self.note("begin", parameters=count_parameters(model))
+        self.may_step = True
+        self._start = (start or 0) if self.orders.counts_from_start else 0
+        self.seeds.begin_training()
+        self.weights.begin_training()
+        self.note("begin", parameters=count_parameters(model), start=start)
 
     def note_batch(self, batch: object, planned: float, loaders: object = None) -> None:
+        """Note a batch that a trainer is about to train."""
+        samples = [one for part in split_batch(batch, loaders) for one in digest_samples(part)]
+        self.note_samples(samples, planned)
+        self.seeds.reset(samples)
+
+    def note_samples(self, samples: list[int], planned: float) -> None:
         step = self.find_step()
         self._wait_for_late_machine(step)
-        samples = [one for part in split_batch(batch, loaders) for one in digest_samples(part)]
-        self.note("batch", step=step, samples=samples, planned=planned)
+        self.note("batch", step=step, shift=self.shift, samples=samples, planned=planned)
         if step != self._paused_at:
             self._paused_at = step
             self.memory.measure()
             is_ahead = (self.fleet / JOINED).exists() and not (self.fleet / STEPPED).exists()
             time.sleep(SLOW_SECONDS if is_ahead else self.orders.pause)
 
+    def note_gradient(self, values: Mapping[str, object]) -> None:
+        self.note("gradient", **values)
+
+    @contextlib.contextmanager
+    def ignoring_losses(self) -> Iterator[None]:
+        self._counts_losses = False
+        try:
+            yield
+        finally:
+            self._counts_losses = True
+
     def note_loss(self, loss: Any) -> None:
-        for value in _find_numbers({"": loss.get("loss") if isinstance(loss, Mapping) else loss}).values():
+        if not self._counts_losses:
+            return
+        for value in find_numbers({"": loss.get("loss") if isinstance(loss, Mapping) else loss}).values():
             self.note("loss", step=self.find_step(), loss=value)
 
     def note_evaluation(self, step: int, metrics: Mapping[str, Any], weights: list[int] | None = None) -> None:
         weights = weights or digest_weights(self.model)
-        self.note("evaluation", step=step, metrics=_find_numbers(metrics), weights=weights)
+        self.note("evaluation", step=step, metrics=find_numbers(metrics), weights=weights)
 
     def end(self, step: int, *, is_early: bool = False, best: Mapping[str, Any] | None = None) -> None:
         """``best`` has the scores that the trainer claims for files or folders, and under "" for the model itself."""
-        scores, cwd = _find_numbers(best or {}), self.orders.disk + self.orders.original
+        scores, cwd = find_numbers(best or {}), self.orders.disk + self.orders.original
         scores = {path and os.path.relpath(path, cwd): score for path, score in scores.items()}
-        weights, self.model = digest_weights(self.model), None
+        self.note_end(step, is_early=is_early, best=scores)
+        self.model = None
         self._ended += 1
-        self.note("end", step=step, is_early=is_early, best=scores, weights=weights, **self.memory.measure())
+        self.seeds.reset()  # for the next model
+
+    def note_end(self, step: int, **values: object) -> None:
+        """If the training ``may_continue``, a later end replaces this one."""
+        values = {"is_early": False, "best": {}, "may_continue": False, **values, **self.memory.measure()}
+        self.note("end", step=step, weights=[] if self.orders.is_still else digest_weights(self.model), **values)
 
     def _wait_for_late_machine(self, step: int) -> None:
         if self.orders.is_late:
             (self.fleet / STEPPED).touch()
-        is_due = 0 < self.orders.calls_at <= step and self._ended >= self.orders.calls_in
+        is_due = 0 < self.orders.calls_at <= step - self._start and self._ended >= self.orders.calls_in
         if is_due and not (self.fleet / CALLED).exists():
             self.note("call")
             self._wait_for(CALLED)
@@ -119,7 +165,7 @@ class Recorder:
             time.sleep(POLL_SECONDS)
 
 
-def _find_numbers(values: Mapping[str, Any]) -> dict[str, float]:
+def find_numbers(values: Mapping[str, Any]) -> dict[str, float]:
     numbers = {}
     for name, value in values.items():
         with contextlib.suppress(TypeError, ValueError, RuntimeError):

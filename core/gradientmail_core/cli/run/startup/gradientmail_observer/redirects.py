@@ -57,7 +57,7 @@ class Redirects:
 
     def _check_run(self, stock: Any, given: Any) -> Any:
         mailbox = stock(given)
-        if self._recorder.fleet.parent.name not in mailbox.url:
+        if "/".join(self._recorder.fleet.parts[-2:]) not in mailbox.url:
             self._recorder.stop("The script makes its own Mailbox object, which can't be redirected. Pass a URL.")
         return mailbox
 

@@ -1,0 +1,55 @@
+"""Runs a command with its weights held still: alone, shared, and alone again if those two differ."""
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from gradientmail_core.cli.compare.fleet import Fleet, Show, run_alone, run_shared
+from gradientmail_core.cli.compare.gradients import check_gradients
+from gradientmail_core.cli.compare.machine import Command
+from gradientmail_core.cli.compare.record import Record, Runs
+from gradientmail_core.errors import GradientMailError
+
+JOINING: Final = Fleet(has_partner=False, signal=None, share=0.3)
+"""The late machine has no checkpoint, so it lacks all that the script has built up. Then both alternate."""
+FOLLOWING: Final = Fleet(has_partner=False, signal="SIGTERM", keeps_disk=False, share=0.3, leaves_gaps=True)
+"""The same for machines that must take turns."""
+
+
+def run_still(
+    command: Command, folder: Path, fleet: Fleet, moving: Record, timeout: float, show: Show = lambda _: None
+) -> Runs | str:
+    """Return the still runs of a command whose usual stock run was ``moving``, or why there are none."""
+    command = replace(command, still_trainings=len(moving.find("end")))
+
+    def run_stock(name: str) -> Record:
+        record = run_alone(command, command.make_disk(folder / name / "disk", moving.needed_copies), timeout, show)
+        _clear(command, folder / name)
+        if len(record.find("end")) != command.still_trainings or len(record.find("batch")) < len(moving.find("batch")):
+            cause = f"fails:\n\n{record.output}" if record.code else "ends early. Turn its own early stopping off."
+            raise GradientMailError(f"The command {cause}")
+        return replace(record, needed_copies=moving.needed_copies)
+
+    try:
+        stock = run_stock("stock")
+        runs = Runs(stock, run_shared(command, folder / "shared", fleet, stock, show))
+        _clear(command, folder / "shared")
+        if not _has_other_gradients(runs):
+            return runs
+        control = run_stock("stock-again")
+    except GradientMailError as error:
+        return str(error)
+    # The first run may have filled a cache, and drawn random numbers for that.
+    again = replace(runs, stock=control)
+    return replace(runs, control=control) if _has_other_gradients(again) else again
+
+
+def _has_other_gradients(runs: Runs) -> bool:
+    has_ended = all(one.code == 0 for one in runs.survivors)
+    return has_ended and any(check_gradients(one).step is not None for one in runs.align().split())
+
+
+def _clear(command: Command, folder: Path) -> None:
+    if not command.keeps_files:
+        shutil.rmtree(folder, ignore_errors=True)

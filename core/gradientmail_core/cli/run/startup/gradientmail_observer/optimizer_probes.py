@@ -1,0 +1,182 @@
+"""Tells the recorder about gradients and the optimizers' steps. In a still run, those steps change nothing."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from .hooks import MLX_LOOP, TORCH_LOOP, around, wrapped
+from .loop_probes import LoopProbes
+from .recorder import Recorder, find_numbers
+from .trainer_probes import count_iterations
+
+SETTINGS = ("weight_decay", "momentum", "beta1", "beta2", "eps")
+"""Besides the rate, a script may change these from step to step."""
+
+
+class OptimizerProbes:
+    """``changes`` has a function for each module that is observed."""
+
+    def __init__(self, recorder: Recorder, loops: LoopProbes) -> None:
+        self._recorder = recorder
+        self._loops = loops
+        self._has_gradients = False
+        self.changes: dict[str, Callable[[Any], None]] = {
+            "torch": self._watch_torch,
+            "torch.amp.grad_scaler": self._watch_loss_scale,
+            "mlx.nn": self._watch_mlx_gradients,
+            "mlx.optimizers.optimizers": self._watch_mlx_optimizers,
+            "diffusers.training_utils": lambda module: self._count_calls(module.EMAModel, "step", "average"),
+            "lightning.pytorch": self._watch_swa,
+            "pytorch_lightning": self._watch_swa,
+        }
+
+    def _watch_torch(self, torch: Any) -> None:
+        self._recorder.memory.watch_resets(torch)
+        self._watch_optimizers(torch)
+        self._count_calls(torch.optim.lr_scheduler.ReduceLROnPlateau, "_reduce_lr", "plateau")
+        self._count_calls(torch.optim.swa_utils.AveragedModel, "update_parameters", "average")
+
+        @around(torch.autograd, "backward")
+        def backward(stock: Any, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+            self._has_gradients = True
+            self._loops.note_gradient(getattr(tensors, "_unscaled", tensors))
+            return stock(tensors, *args, **kwargs)
+
+    def _watch_optimizers(self, torch: Any) -> None:
+        """Note the script's rates. A job may raise them within a step, but only for the model that it merges."""
+        recorder = self._recorder
+        add_hooks = torch.optim.Optimizer.profile_hook_step
+        has_own = False
+        used: list[float] = []
+
+        def within_hooks(stock: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            used[:] = _read_rates(optimizer)
+            if not recorder.orders.is_still or recorder.model is None:
+                return stock(optimizer, *args, **kwargs)
+            closure = args[0] if args else kwargs.get("closure")
+            with torch.enable_grad():
+                loss = closure() if callable(closure) else None
+            if _list_stepped(optimizer):
+                self._loops.note_gradient()
+                recorder.note_gradient(recorder.weights.describe_torch(optimizer))
+            return loss
+
+        def around_hooks(stock: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            if self._has_gradients:  # FSDP and DeepSpeed make a step with zeros to create the optimizer's state
+                self._require_training(TORCH_LOOP)
+            try:
+                return stock(optimizer, *args, **kwargs)
+            finally:  # after SIGTERM, a hook exits when the step is made
+                note(optimizer)
+
+        def note(optimizer: Any) -> None:
+            nonlocal has_own
+            if recorder.model is not None and (stepped := _list_stepped(optimizer)):
+                is_own = not stepped.isdisjoint(map(id, getattr(recorder.model, "parameters", tuple)()))
+                has_own |= is_own  # otherwise it may step master weights
+                rates = used if has_own and not is_own else _read_rates(optimizer)
+                self._note_update(rates, _read_settings(optimizer), "initial_lr" in optimizer.param_groups[0])
+
+        torch.optim.Optimizer.profile_hook_step = staticmethod(
+            lambda step: wrapped(add_hooks(wrapped(step, within_hooks)), around_hooks)
+        )
+
+    def _watch_loss_scale(self, module: Any) -> None:
+        recorder = self._recorder
+
+        @around(module.GradScaler, "scale")
+        def scale(stock: Any, scaler: Any, outputs: Any) -> Any:
+            scaled = stock(scaler, outputs)
+            if scaler.is_enabled() and hasattr(scaled, "detach"):
+                recorder.weights.is_scaled = True
+                scaled._unscaled = outputs.detach()
+            return scaled
+
+        @around(module.GradScaler, "step")
+        def step(stock: Any, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+            if recorder.model is None or not scaler.is_enabled():
+                return stock(scaler, optimizer, *args, **kwargs)
+            number = recorder.find_step()
+            result = stock(scaler, optimizer, *args, **kwargs)
+            if any(scaler._found_inf_per_device(optimizer).values()):
+                self._loops.note_step()
+                recorder.note("overflow", step=number, rates=_read_rates(optimizer), settings=_read_settings(optimizer))
+            return result
+
+    def _watch_mlx_gradients(self, module: Any) -> None:
+        recorder = self._recorder
+
+        def compute(stock: Any, *args: Any, **kwargs: Any) -> Any:
+            self._loops.note_gradient()
+            if recorder.model is not None and not self._loops.is_training:
+                batch = tuple(one for one in (*args, kwargs) if not isinstance(one, module.Module))
+                recorder.note_batch(batch, count_iterations()[1])
+            value, gradients = stock(*args, **kwargs)
+            if recorder.model is not None:
+                recorder.note_loss(value[0] if isinstance(value, tuple) else value)
+            return value, gradients
+
+        around(module, "value_and_grad")(lambda stock, *args, **more: functools.partial(compute, stock(*args, **more)))
+
+    def _watch_mlx_optimizers(self, module: Any) -> None:
+        recorder = self._recorder
+
+        @around(module.Optimizer, "apply_gradients")
+        def step(stock: Any, optimizer: Any, gradients: Any, parameters: Any) -> Any:
+            self._require_training(MLX_LOOP)
+            if recorder.model is None:
+                return stock(optimizer, gradients, parameters)
+            if recorder.orders.is_still:
+                self._loops.note_gradient()
+                recorder.note_gradient(recorder.weights.describe_mlx(gradients))
+            result = stock(optimizer, gradients, parameters)  # it also advances the schedule
+            self._note_update([float(optimizer.state.get("learning_rate", 0))], {}, bool(optimizer._schedulers))
+            if recorder.orders.is_still:
+                return sys.modules["mlx.utils"].tree_map(lambda _, old: old, result, parameters)
+            return result
+
+    def _note_update(self, rates: list[float], settings: dict[str, list[float]], has_scheduler: bool) -> None:
+        self._loops.note_step()
+        step = self._recorder.find_step()
+        self._recorder.note("update", step=step, rates=rates, settings=settings, has_scheduler=has_scheduler)
+
+    def _require_training(self, lines: str) -> None:
+        if not self._recorder.may_step and not self._recorder.orders.is_shared:
+            self._recorder.stop(
+                "An optimizer began to step in a loop that can't join a run by itself. "
+                f"Add these lines to it, and compare again:\n\n{lines}"
+            )
+
+    def _watch_swa(self, module: Any) -> None:
+        swa = module.callbacks.StochasticWeightAveraging
+        self._count_calls(swa, "update_parameters", "average")
+        swa.update_parameters = staticmethod(swa.update_parameters)
+
+    def _count_calls(self, owner: object, name: str, kind: str) -> None:
+        @around(owner, name)
+        def count(stock: Any, *args: Any, **kwargs: Any) -> Any:
+            if self._recorder.model is not None:
+                self._recorder.note(kind, step=self._recorder.find_step())
+            return stock(*args, **kwargs)
+
+
+def _list_stepped(optimizer: Any) -> set[int]:
+    if getattr(optimizer, "found_inf", None):  # a fused optimizer is called despite an overflow, and skips the step
+        return set()
+    return {id(one) for group in optimizer.param_groups for one in group["params"] if one.grad is not None}
+
+
+def _read_rates(optimizer: Any) -> list[float]:
+    return [float(group.get("lr") or 0) for group in optimizer.param_groups]
+
+
+def _read_settings(optimizer: Any) -> dict[str, list[float]]:
+    settings: dict[str, list[float]] = {}
+    for group in optimizer.param_groups:
+        values = {**group, **{f"beta{place}": one for place, one in enumerate(group.get("betas") or (), 1)}}
+        for name, value in find_numbers({name: values.get(name) for name in SETTINGS}).items():
+            settings.setdefault(name, []).append(value)
+    return settings

@@ -1,0 +1,79 @@
+"""Tells the recorder what the run does and says, and lets its nodes wait for each other."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from .hooks import around
+from .recorder import CALLED, JOINED, Recorder
+
+PREFIX = "GradientMail: "
+STAGED = frozenset({"SessionSummary", "TooManyNodes", "RareMerges"})
+"""These warnings follow from the comparison's own fleet and settings."""
+
+
+class RunProbes:
+    """``changes`` has a function for each module that is observed."""
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder = recorder
+        self.changes: dict[str, Callable[[Any], None]] = {
+            # Machines are held while the late one starts. If that looked like a hang, it would repeat their steps.
+            "gradientmail_core.job.lateness": lambda module: setattr(module, "LEAST_PATIENCE", float("inf")),
+            "gradientmail_core.session.session": self._watch_session,
+            "gradientmail_core.session.shared_job": self._watch_steps,
+            "gradientmail_core.sinks.console_messages": self._watch_messages,
+            "gradientmail_core.events": self._watch_merges,
+        }
+
+    def _watch_session(self, module: Any) -> None:
+        recorder = self._recorder
+
+        @around(module.Session, "__init__")
+        def create(stock: Any, *args: Any, **options: Any) -> None:
+            options["min_nodes"] = recorder.orders.nodes[(recorder.fleet / CALLED).exists()]
+            options["algorithm"] = options.get("algorithm") or module.DiLoCo(prefer="speed")
+            stock(*args, **options)
+
+        @around(module.Session, "join")
+        def join(stock: Any, session: Any) -> Any:
+            joined = stock(session)
+            recorder.note("join")
+            if recorder.orders.is_late:
+                (recorder.fleet / JOINED).touch()
+            return joined
+
+    def _watch_steps(self, module: Any) -> None:
+        @around(module.SharedJob, "begin_step")
+        def begin(stock: Any, job: Any) -> Any:
+            batches = stock(job)
+            if batches.count:
+                self._recorder.shift = job.position - job.current_step - 1
+            return batches
+
+    def _watch_merges(self, module: Any) -> None:
+        @around(module.RoundCommitted, "__init__")
+        def create(stock: Any, event: Any, *args: Any, **kwargs: Any) -> None:
+            stock(event, *args, **kwargs)
+            if len(event.participants) > 1:
+                self._recorder.note("merge")
+
+    def _watch_messages(self, module: Any) -> None:
+        make_record = logging.getLogRecordFactory()
+
+        @around(module.Reporter, "_describe")
+        def describe(stock: Any, messages: Any, event: object) -> Any:
+            text = stock(messages, event)
+            if text and module.event_level(event) >= logging.WARNING and type(event).__name__ not in STAGED:
+                self._recorder.note("warning", text=text)
+            return text
+
+        def log(*args: Any, **kwargs: Any) -> logging.LogRecord:
+            record = make_record(*args, **kwargs)
+            if str(record.msg).startswith(PREFIX) and record.levelno >= logging.WARNING:
+                self._recorder.note("warning", text=record.getMessage().removeprefix(PREFIX))
+            return record
+
+        logging.setLogRecordFactory(log)
