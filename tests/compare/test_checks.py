@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from gradientmail_core.cli.compare.checks import judge
-from gradientmail_core.cli.compare.record import Event, Record, SavedFile
+from gradientmail_core.cli.compare.checks import judge as judge_runs
+from gradientmail_core.cli.compare.record import Event, Record, Runs, SavedFile
 
 DIFFERS, UNJUDGED = "differs", "can't judge"
 
@@ -15,13 +15,20 @@ def make_record(name, steps, **more):
     events, files = [], {"final.pt": SavedFile(9, frozenset([8]))}
     for step in steps:
         values = {"samples": [step], "rates": [1 / step], "loss": 5 - step // 5 * 4, "metrics": {"loss": 1 / step}}
-        kinds = ["batch", "loss", "update"] + ["evaluation"] * (step % 2 == 0)
+        values |= {"shift": 0, "settings": {"momentum": [0.9]}, "has_scheduler": False}
+        values |= {"sketch": [step, 1], "unclipped": 1, "has_moved": False, "is_rough": False}
+        kinds = ["batch", "loss", "gradient", "update"] + ["evaluation"] * (step % 2 == 0)
         events += [
             Event(kind=kind, rank=0, training=1, time=step, step=step, weights=[step], **values) for kind in kinds
         ]
         files |= {f"step-{step}.pt": SavedFile(step)} if step % 2 == 0 else {}
     events.append(Event(kind="end", rank=0, training=1, step=8, is_early=False, best={"final.pt": 1 / 8}, weights=[8]))
     return Record(name, events, files=files, **more)
+
+
+def judge(stock, shared):
+    """The same records stand for the moving and the still runs."""
+    return judge_runs(Runs(stock, shared), Runs(stock, shared))
 
 
 def find_faults(late):
@@ -43,14 +50,17 @@ def test_lost_steps_may_be_repeated(late):
 @pytest.mark.parametrize(
     ("kind", "step", "change", "row", "expected"),
     [
-        ("batch", 6, {"samples": [1]}, "samples", (DIFFERS, 6)),
-        ("batch", 4, {"samples": [1]}, "samples", (DIFFERS, 1)),
-        ("batch", 6, {"samples": [6, 2]}, "samples", (DIFFERS, 6)),
-        ("batch", 6, {"samples": [99]}, "samples", (UNJUDGED, 6)),
+        ("gradient", 6, {"sketch": [6, 1.01]}, "gradients", (DIFFERS, 6)),
+        ("gradient", 4, {"sketch": [float("nan"), 1]}, "gradients", (DIFFERS, 4)),
+        ("gradient", 6, {"unclipped": 2}, "gradients", (DIFFERS, 6)),
+        ("gradient", 6, {"kind": "other"}, "gradients", (DIFFERS, 6)),
+        ("update", 7, {"settings": {"momentum": [0.8]}}, "learning rate", (DIFFERS, 7)),
+        ("evaluation", 6, {"metrics": {"loss": float("nan")}}, "last loss", (DIFFERS, None)),
+        ("evaluation", 8, {"metrics": {"loss": 54, "score": 1 / 8}}, "last loss", (UNJUDGED, None)),
         ("update", 7, {"rates": [1 / 8]}, "learning rate", (DIFFERS, 7)),
         ("evaluation", 6, {"kind": "other"}, "evaluations", (DIFFERS, 6)),
         ("evaluation", 8, {"weights": [7]}, "best and saved weights", (DIFFERS, None)),
-        ("loss", 8, {"loss": 9}, "training loss, last quarter", (DIFFERS, None)),
+        ("loss", 8, {"loss": 9}, "training loss, last quarter", (UNJUDGED, None)),
         ("loss", 8, {"loss": float("nan")}, "training loss, last quarter", (DIFFERS, None)),
         ("end", 8, {"weights": [7]}, "final weights", (DIFFERS, 8)),
         ("end", 8, {"step": 7}, "optimizer steps", (DIFFERS, 7)),
@@ -62,23 +72,27 @@ def test_wrong_event_is_found(late, kind, step, change, row, expected):
     assert find_faults(late) == {row: expected}
 
 
-@pytest.mark.parametrize(("trained", "verdict"), [([1, 2] * 3, DIFFERS), ([1, 2, 3] * 2, UNJUDGED)])
-def test_drop_last_may_leave_out_the_same_sample_twice(trained, verdict):
-    records = [make_record(name, range(1, 7)) for name in ("stock", "late")]
-    for record, samples in zip(records, ([1, 2, 3, 1, 2, 4], trained), strict=True):
-        for batch, sample in zip(record.find("batch"), samples, strict=True):
-            batch.samples = [sample]
+@pytest.mark.parametrize(("distinct", "verdict"), [(100, DIFFERS), (190, "agrees"), (400, DIFFERS)])
+def test_machines_have_as_many_distinct_samples(distinct, verdict):
+    records = [make_record(name, range(1, 9)) for name in ("stock", "late")]
+    for record, count in zip(records, (200, distinct), strict=True):
+        for batch in record.find("batch"):
+            batch.samples = [(50 * batch.step + one) % count for one in range(50)]
     assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]
 
 
-@pytest.mark.parametrize(("drawn", "verdict"), [([1, 1, 2, 2, 3, 3], UNJUDGED), ([1, 1, 2, 2, 1, 1], DIFFERS)])
-def test_dataset_that_reshuffles_itself_is_not_judged(drawn, verdict):
-    records = [make_record(name, range(1, 7)) for name in ("stock", "late")]
-    for record, samples in zip(records, (drawn, [1, 1, 1, 1, 1, 2]), strict=True):
-        record.events.extend(Event(kind="epoch", rank=0, training=1, step=step) for step in (0, 3))
-        for batch, sample in zip(record.find("batch"), samples, strict=True):
-            batch.samples = [sample]
-    assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]
+def test_rows_without_evidence_say_so():
+    stock, late = (make_record(name, range(1, 9)) for name in ("stock", "late"))
+    untried = [row.name for row in judge(stock, [late]) if row.verdict == "not tried"]
+    assert untried == ["updates of the average", "final weights", "merges of two machines"]
+    assert [row.verdict for row in judge(stock, [replace(late, code=1)])] == [DIFFERS, "not tried"]
+
+
+def test_failure_with_still_weights_is_no_agreement():
+    stock, late = (make_record(name, range(1, 9)) for name in ("stock", "late"))
+    for still in ("It has failed.", Runs(stock, [replace(late, code=1)])):
+        rows = judge_runs(Runs(stock, [late]), still)
+        assert {row.name: row.verdict for row in rows if row.reason} == {"gradients": UNJUDGED}
 
 
 def test_file_on_another_disk_is_not_overwritten(late):
@@ -91,10 +105,10 @@ def test_counter_that_runs_ahead_is_found():
     assert [row.verdict for row in rows if row.name == "learning rate"] == [DIFFERS]
 
 
-def test_schedule_of_a_few_steps_is_not_judged_after_a_kill():
+def test_schedule_may_count_the_claims_of_a_killed_machine():
     shared = [make_record("first", [2], is_replaced=True), make_record("late", [4, 6, 8, 8, 8, 8, 8])]
     rows = judge(make_record("stock", range(1, 9)), shared)
-    assert [row.verdict for row in rows if row.name == "learning rate"] == [UNJUDGED]
+    assert [row.verdict for row in rows if row.name == "learning rate"] == ["agrees"]
 
 
 @pytest.mark.parametrize(("weights", "verdicts"), [(20, []), (21, [UNJUDGED])])
@@ -116,15 +130,6 @@ def test_machine_that_fails_or_hangs_is_found(late, code):
     assert find_faults(replace(late, code=code)) == {"exit codes": (DIFFERS, 8)}
 
 
-@pytest.mark.parametrize(("first", "verdict"), [(1, DIFFERS), (5, UNJUDGED)])
-def test_only_a_resumed_epoch_may_lack_its_short_batch(first, verdict):
-    records = [make_record(name, range(first, first + 4)) for name in ("stock", "late")]
-    for record, rest in zip(records, ([1, 2], [5]), strict=True):
-        for batch, samples in zip(record.find("batch"), (rest, [1, 2], [3, 4], [5]), strict=True):
-            batch.samples = samples
-    assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]
-
-
 def test_earlier_checkpoint_may_only_get_the_weights_scored_at_its_step(late):
     late.files["step-2.pt"] = SavedFile(5, frozenset([2]))
     assert find_faults(late) == {}
@@ -132,22 +137,11 @@ def test_earlier_checkpoint_may_only_get_the_weights_scored_at_its_step(late):
     assert find_faults(late) == {"saved files": (DIFFERS, 2)}
 
 
-@pytest.mark.parametrize(("ranks", "verdict"), [(1, DIFFERS), (2, UNJUDGED)])
-def test_only_several_processes_pad_an_epoch(ranks, verdict):
-    records = [make_record(name, range(1, 9)) for name in ("stock", "late")]
-    for record, padding in zip(records, ([1, 2], [3, 3]), strict=True):
-        for batch, sample in zip(record.find("batch"), [1, 2, 3] * 2 + padding, strict=True):
-            batch.samples, batch.rank = [sample], batch.step % ranks
-    assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]
-
-
-@pytest.mark.parametrize(("slope", "verdict"), [(1, UNJUDGED), (0, DIFFERS)])
-def test_higher_start_explains_only_a_loss_that_falls(slope, verdict):
-    shared = [make_record("partner", [1, 3, 5, 7]), make_record("first", [2, 4, 6, 8])]
-    for event in (one for record in shared for one in record.find("loss")):
-        event.loss = 10 + slope * (event.loss - 5)
-    rows = judge(make_record("stock", range(1, 9)), shared)
-    assert {row.name: row.verdict for row in rows}["training loss, last quarter"] == verdict
+def test_much_higher_loss_is_found_although_the_stock_loss_is_flat():
+    stock, late = (make_record(name, range(1, 9)) for name in ("stock", "late"))
+    for right, found in zip(stock.find("loss"), late.find("loss"), strict=True):
+        right.loss, found.loss = 1.2 + right.step % 2, 54
+    assert [row.name for row in judge(stock, [late]) if row.reason] == ["training loss, last quarter"]
 
 
 def make_fp16_record(name, steps):
@@ -165,7 +159,7 @@ def make_fp16_record(name, steps):
         ([5, 5, 6, 7, 8], 94, []),
         ([5, 6, 7, 8], 95, []),
         ([5, 6, 7, 8], 98, ["learning rate"]),
-        ([5, 5, 6, 6, 7, 8], 95, ["samples"]),
+        ([5, 5, 6, 6, 7, 8], 95, ["gradients"]),
     ],
 )
 def test_only_steps_that_fp16_has_skipped_may_be_repeated_or_shift_the_schedule(steps, rate, faults):

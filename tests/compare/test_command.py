@@ -135,14 +135,37 @@ def test_ctrl_c_leaves_no_process_and_no_folder(tmp_path):
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("batch", "code", "verdict"),
-    [("batch", 0, "agrees"), ("next(own)", 1, "differs"), ("torch.tensor([random.random()] * 4)", 3, "can't judge")],
+    [("batch", 0, "agrees"), ("next(own)", 1, "differs"), ("batch * os.urandom(1)[0] / 255", 3, "can't judge")],
 )
 def test_verdict_is_in_the_exit_code_the_table_and_the_file(tmp_path, batch, code, verdict):
-    program = LOOP.replace("(batch)", f"({batch})").replace("with ", "import random; own = iter(data)\nwith ")
+    program = LOOP.replace("(batch)", f"({batch})").replace("with ", "import os; own = iter(data)\nwith ")
     (output,) = finish(start(program, "--take-turns", f"--json={tmp_path}/rows.json"), code=code)
     result = json.loads((tmp_path / "rows.json").read_text())
-    assert result["verdict"] == verdict == next(row["verdict"] for row in result["rows"] if row["name"] == "samples")
-    assert any(line.startswith("samples ") and verdict in line for line in output.splitlines())
+    assert result["verdict"] == verdict == next(row["verdict"] for row in result["rows"] if row["name"] == "gradients")
+    assert any(line.startswith("gradients ") and verdict in line for line in output.splitlines())
+    assert output.endswith("no merge was tested.\n") == (code != 1)
+
+
+def test_stock_run_has_no_patch_of_the_launcher(project, tmp_path):
+    program = f"{LOOP}import random; print(type(random.sample), random.Random(0).random() != random.random())"
+    assert "<class 'method'> True" in run_stock(fork_command(program, project), tmp_path / "stock", 200).output
+
+
+def test_loop_without_our_lines_gets_them(project, tmp_path):
+    program = LOOP.partition("with ")[0] + "model(data[0]).sum().backward(); optimizer.step()"
+    with pytest.raises(GradientMailError, match=r"\+from gradientmail_core import Session"):
+        run_stock(fork_command(program, project), tmp_path / "stock", 200)
+
+
+def test_warnings_of_the_run_are_recorded(project, tmp_path):
+    program = LOOP.replace("with ", "plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)\nwith ")
+    [warning] = run_stock(fork_command(program, project), tmp_path / "stock", 200).find("warning")
+    assert "ReduceLROnPlateau" in warning.text
+
+
+def test_neighbor_is_copied_on_demand_without_a_guard(project, tmp_path):
+    record = run_stock(fork_command("open('../data', 'r+').write('y')" + LOOP, project), tmp_path / "stock", 200)
+    assert record.needed_copies == {project.parent / "data"}
 
 
 @pytest.mark.soak

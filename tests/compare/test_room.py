@@ -12,7 +12,8 @@ from gradientmail_core.cli.compare import limits, room
 from gradientmail_core.cli.compare.checks import judge
 from gradientmail_core.cli.compare.fleet import TURNS, run_shared, run_stock
 from gradientmail_core.cli.compare.machine import Command
-from gradientmail_core.cli.compare.record import Event, Record, SavedFile
+from gradientmail_core.cli.compare.record import Event, Record, Runs, SavedFile
+from gradientmail_core.cli.compare.still_runs import FOLLOWING, run_still
 from gradientmail_core.cli.run.startup.gradientmail_observer.peak_memory import PeakMemory
 from gradientmail_core.errors import GradientMailError
 from tests.compare.test_command import LOOP
@@ -113,7 +114,9 @@ def test_only_files_that_are_still_needed_take_space(tmp_path):
     stock = run_stock(command, tmp_path / "stock", 200)
     assert not (tmp_path / "stock").exists()
 
-    rows = judge(stock, run_shared(command, tmp_path / "shared", TURNS, stock))
+    moving = Runs(stock, run_shared(command, tmp_path / "shared", TURNS, stock))
+    rows = judge(moving, run_still(command, tmp_path / "still", FOLLOWING, stock, 200))
+    assert [path.name for path in (tmp_path / "still").iterdir()] == ["caches"]
     sizes = [path.stat().st_size for path in tmp_path.rglob("optimizer.pt")]
     assert sizes.count(0) == len(sizes) - 1 > 1
     assert not [row for row in rows if row.reason]

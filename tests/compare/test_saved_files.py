@@ -2,8 +2,8 @@
 
 import pytest
 
-from gradientmail_core.cli.compare.checks import _check_files
-from gradientmail_core.cli.compare.record import Record, SavedFile
+from gradientmail_core.cli.compare.file_checks import check_files
+from gradientmail_core.cli.compare.record import Record, Runs, SavedFile
 
 
 @pytest.mark.parametrize(
@@ -17,4 +17,4 @@ from gradientmail_core.cli.compare.record import Record, SavedFile
 )
 def test_folder_with_a_random_name_is_no_difference(path, verdict):
     stock, shared = (Record("", [], files={one: SavedFile(0)}) for one in ("logs/ivjssegk/last.ckpt", path))
-    assert _check_files(stock, [shared]).verdict == verdict
+    assert check_files(Runs(stock, [shared])).verdict == verdict

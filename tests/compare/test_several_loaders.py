@@ -3,7 +3,7 @@
 import pytest
 
 from gradientmail_core.cli.compare.checks import judge
-from gradientmail_core.cli.compare.fleet import Fleet, run_shared, run_stock
+from gradientmail_core.cli.compare.comparison import compare
 from tests.generated.examples import fork_command
 
 PROGRAM = """
@@ -20,10 +20,8 @@ Script("lightning", combined="max_size_cycle").run()
 def test_all_loaders_count_and_a_partial_pass_is_no_difference(tmp_path):
     (folder := tmp_path.resolve() / "project").mkdir()
     command = fork_command(PROGRAM, folder)
-    stock = run_stock(command, folder.with_name("stock"), timeout=300)
-    rows = judge(stock, run_shared(command, folder.with_name("shared"), Fleet(False, "SIGTERM"), stock))
+    runs = compare(command, folder.parent, 300, takes_turns=True)
+    rows = judge(runs.moving, runs.still)
 
-    assert [len(one.samples) for one in stock.find("batch")] == 30 * [8]
-    [row] = [row for row in rows if row.reason]
-    assert (row.name, row.verdict) == ("samples", "can't judge")
-    assert "shorter loader" in row.reason
+    assert [len(one.samples) for one in runs.moving.stock.find("batch")] == 30 * [8]
+    assert not [row for row in rows if row.reason]

@@ -62,6 +62,7 @@ def make_trainer(script, model, out, **options):
     def get_model() -> Module:
         return model
 
+    get_model.__qualname__ += out[-1]  # the parser makes a class of this name, and refuses to do so twice
     defaults = options | {"default_root_dir": out}
     return LightningCLI(get_model, trainer_defaults=defaults, seed_everything_default=False, args=[], run=False).trainer
 

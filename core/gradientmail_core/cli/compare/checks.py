@@ -22,6 +22,8 @@ LEAST_AVERAGED: Final = 0.9
 """An average that lacks the steps of one other machine gets about half of its updates."""
 DISTINCT_SPREAD: Final = 3.0
 """Times its square root. If samples are drawn at random, the number of distinct ones varies by less."""
+TWIN_SHARE: Final = 0.1
+"""Machines that draw alike repeat about a third of the batches. Chance and fp16 repeat a few."""
 
 
 def judge(moving: Runs, still: Runs | str) -> list[Row]:
@@ -39,7 +41,10 @@ def judge(moving: Runs, still: Runs | str) -> list[Row]:
     for number, (runs, still_runs) in enumerate(zip_longest(trainings, held), 1):
         suffix = f", training {number}" if len(trainings) > 1 else ""
         rows += [replace(row, name=row.name + suffix) for row in _check_training(runs, still_runs)]
-    return [*rows, check_best(moving), check_files(moving), _check_sharing(moving.shared), _check_merges(moving.shared)]
+    sharing = _check_sharing(moving.shared)
+    if isinstance(still, Runs) and (still_sharing := _check_sharing(still.shared)).reason:
+        sharing = still_sharing
+    return [*rows, check_best(moving), check_files(moving), sharing, _check_merges(moving.shared)]
 
 
 def check_ends(runs: Runs) -> list[Row]:
@@ -56,8 +61,10 @@ def _check_training(moving: Runs, still: Runs | None) -> Iterator[Row]:
         yield overflows
     yield _check_samples(moving)
     yield _check_rates(moving, still)
-    for check in (_check_evaluations, _check_average, _check_weights, check_loss, check_scores):
+    for check in (_check_evaluations, _check_average, _check_weights):
         yield check(moving)
+    yield check_loss(moving, still)
+    yield check_scores(moving)
 
 
 def _check_exits(runs: Runs) -> Row:
@@ -142,11 +149,19 @@ def _check_samples(runs: Runs) -> Row:
     spread = DISTINCT_SPREAD * math.sqrt(len(expected))
     more = seen.total() - expected.total()  # lost steps, or another early stop
     reason = f"The machines have trained {len(seen)} distinct samples, instead of {len(expected)}."
-    if len(seen) < len(expected) - spread + min(more, 0):
+    lacking = len(expected) + min(more, 0) - len(seen)
+    # In a small dataset, equal draws on two machines show more clearly in whole batches.
+    twins = _count_repeated_batches(runs.survivors) - 2 * _count_repeated_batches([runs.stock])
+    if lacking > spread or (lacking > 0 and twins > TWIN_SHARE * len(runs.stock.find("batch"))):
         return row.reject(reason, "Choose samples by their index. A generator of your own repeats on each machine.")
     if len(seen) > len(expected) + spread + max(more, 0):
         return row.reject(reason, "Build the same data on each machine.")
     return row
+
+
+def _count_repeated_batches(records: Sequence[Record]) -> int:
+    batches = [tuple(one.samples) for one in find_all(records, "batch")]
+    return len(batches) - len(set(batches))
 
 
 def _check_rates(moving: Runs, still: Runs | None) -> Row:

@@ -1,4 +1,4 @@
-"""``gradientmail compare -- COMMAND``: its flags, its progress and its table."""
+"""``gradientmail compare -- COMMAND``: its flags and its table."""
 
 import os
 import re
@@ -6,11 +6,8 @@ import shlex
 import shutil
 import signal
 import tempfile
-import threading
-import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Final
@@ -18,14 +15,12 @@ from typing import Annotated, Final
 from cyclopts import Parameter
 from rich.table import Table
 
-from gradientmail_core.cli.compare.checks import check_ends, judge
-from gradientmail_core.cli.compare.fleet import SAVE_LESS, TURNS, Fleet, Show, run_shared, run_stock
+from gradientmail_core.cli.compare.checks import judge
+from gradientmail_core.cli.compare.comparison import compare
 from gradientmail_core.cli.compare.machine import Command
 from gradientmail_core.cli.compare.protection import WRITE_ELSEWHERE, describe_denials, describe_protection
-from gradientmail_core.cli.compare.record import Record, Runs, find_all
-from gradientmail_core.cli.compare.room import estimate_disk, find_reason_for_turns, require_disk
+from gradientmail_core.cli.compare.record import Record, find_all
 from gradientmail_core.cli.compare.row import Row
-from gradientmail_core.cli.compare.still_runs import FOLLOWING, JOINING, run_still
 from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.run.process import find_program
 from gradientmail_core.cli.shared_options import Duration, JsonFile
@@ -44,8 +39,6 @@ RESULTS: Final = {
 """Exit code, color and last line, from the worst verdict to the best."""
 TOOK_TURNS: Final = "The nodes took turns, so no merge was tested."
 UNMERGED: Final = "No merge had updates of two nodes, so merging wasn't tested."
-LOG_SECONDS: Final = 15.0
-"""Between two lines of progress, without a terminal."""
 
 
 def compare_command(
@@ -88,62 +81,24 @@ def compare_command(
         else:
             stack.callback(shutil.rmtree, folder, ignore_errors=True)
         given = Command(words, Path.cwd(), os.environ, caches=caches, keeps_files=keep, stand_ins=folder / "caches")
-        with _showing("1/3 Running the command as it is.") as show:
-            stock = run_stock(given, folder / "stock", timeout, show, console.print)
-        require_disk(folder, estimate_disk(stock, 1, keep), "The shared run", SAVE_LESS)
-        if is_lone_node := bool(stock.find("join")):
-            console.print("The script joins a run by itself, so a node that is alone stands for the stock run.")
-        if reason := find_reason_for_turns(stock, folder, keep):
-            console.print(reason)
-            take_turns = True
-        moving, still = _share(given, folder, stock, timeout, takes_turns=take_turns)
-    rows = judge(moving, still)
+        comparison = compare(given, folder, timeout, takes_turns=take_turns)
+    moving = comparison.moving
+    rows = judge(moving, comparison.still)
     verdict = next(one for one in RESULTS if any(row.verdict == one for row in rows))
     code, color, sentence = RESULTS[verdict]
     _print_rows(rows)
-    if denials := next(filter(None, map(describe_denials, [*moving.shared, stock])), ""):
+    if denials := next(filter(None, map(describe_denials, [*moving.shared, moving.stock])), ""):
         console.print(f"\n{denials} So that wasn't compared. {WRITE_ELSEWHERE}", style="yellow")
     if warnings := _list_warnings(moving.shared):
         console.print("\nThe shared run has warned:", *(f"* {one}" for one in warnings), sep="\n", style="yellow")
     if code != 1 and not find_all(moving.shared, "merge"):
-        sentence += f" {TOOK_TURNS if take_turns else UNMERGED}"
+        sentence += f" {TOOK_TURNS if comparison.took_turns else UNMERGED}"
     console.print(f"\n{sentence}", style=color)
     if json is not None:
-        result = {"verdict": verdict, "took_turns": take_turns, "stock_is_lone_node": is_lone_node}
+        is_lone_node = bool(moving.stock.find("join"))
+        result = {"verdict": verdict, "took_turns": comparison.took_turns, "stock_is_lone_node": is_lone_node}
         write_json(json, result | {"rows": [asdict(row) for row in rows], "warnings": warnings})
     return code
-
-
-def _share(
-    command: Command, folder: Path, stock: Record, timeout: float, *, takes_turns: bool
-) -> tuple[Runs, Runs | str]:
-    """Return the moving and the still runs. Both mostly wait for imports, so they run side by side if they fit."""
-    is_over = threading.Event()
-    displays: list[Show] = []
-
-    def follow(text: str) -> None:
-        if is_over.is_set():
-            raise CancelledError
-        for show in displays:
-            show(text)
-
-    def hold_still() -> Runs | str:
-        return run_still(command, folder / "still", FOLLOWING if takes_turns else JOINING, stock, timeout, follow)
-
-    with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
-        stack.callback(is_over.set)
-        is_crowded = takes_turns or find_reason_for_turns(stock, folder, command.keeps_files, fleets=2)
-        still = None if is_crowded else thread.submit(hold_still)
-        how = "They take turns, so merges aren't tried." if takes_turns else "One is killed and replaced."
-        with _showing(f"2/3 Sharing it between two nodes. {how}") as show:
-            moving = Runs(stock, run_shared(command, folder / "shared", TURNS if takes_turns else Fleet(), stock, show))
-        if check_ends(moving)[-1].reason:
-            return moving, ""
-        if not command.keeps_files:
-            shutil.rmtree(folder / "shared", ignore_errors=True)
-        with _showing("3/3 Repeating both with the weights held still, to compare each step's gradient.") as show:
-            displays.append(show)
-            return moving, still.result() if still else hold_still()
 
 
 def _list_warnings(shared: Sequence[Record]) -> list[str]:
@@ -159,21 +114,6 @@ def _check_cache(given: Path) -> Path:
     if Path.cwd().is_relative_to(folder):
         raise ConfigurationError(f"--cache {given} would leave your project unprotected.", "Name only the cache.")
     return folder
-
-
-@contextmanager
-def _showing(title: str) -> Iterator[Show]:
-    console.print(title)
-    printed_at = time.monotonic()
-
-    def log(text: str) -> None:
-        nonlocal printed_at
-        if time.monotonic() > printed_at + LOG_SECONDS:
-            printed_at = time.monotonic()
-            console.print(f"    {text}")
-
-    with console.status("") as status:
-        yield status.update if console.is_terminal else log
 
 
 def _print_rows(rows: Sequence[Row]) -> None:

@@ -23,6 +23,7 @@ class Disk:
         self.protection = protection
         self.cwd = copy.locate(original)
         self.copied_bytes = copy.copied_bytes
+        self.find_absent = copy.find_absent
         self._links = copy.links
         self._copied = set(_list_files(root))
         self._saved: dict[tuple[Path, float], SavedFile] = {}

@@ -65,9 +65,12 @@ def run_stock(
         record = run_alone(command, disk, timeout, show)
         # Native code can't save over a linked file, and its error seldom says which one it was.
         more = room.choose_copies(folder, disk.find_used_originals()) if record.code and record.denial else set()
-        if not more:
+        if more:
+            tell("A write was denied, so it runs again with copies of the large files that it has used.")
+        elif record.code and (more := disk.find_absent(record.output)):
+            tell(f"It runs again with a copy of {', '.join(map(str, sorted(more)))}.")
+        else:
             break
-        tell("A write was denied, so it runs again with copies of the large files that it has used.")
         needed |= more
         shutil.rmtree(folder)
     if not command.keeps_files:

@@ -76,7 +76,8 @@ def list_steps(record: Record) -> list[Step]:
             steps[-1] = replace(steps[-1], gradients=(*steps[-1].gradients, event))
         elif event.kind == "overflow" and steps:
             steps[-1] = replace(steps[-1], has_overflow=True)
-    return steps
+    is_cut = record.is_replaced and steps and not steps[-1].gradients
+    return steps[:-1] if is_cut else steps
 
 
 def measure_distance(found: Step, right: Step | None) -> float:
@@ -119,9 +120,12 @@ def _explain(row: Row, wrong: Sequence[Step], stock: dict[int, Step], runs: Runs
                 GO_BY_STEP,
                 one.number,
             )
-    if _is_reordered(count_samples([runs.stock]), count_samples(runs.survivors)):
-        reason = "The batches have another order, because the data remembers how often this machine has shuffled it."
-        return row.doubt(reason, "Shuffle a fresh copy in each epoch, as shuffle=True does.", first.number)
+    has_sizes = all(len(one.samples) == len(stock[one.number].samples) for one in wrong)
+    if has_sizes and _is_reordered(count_samples([runs.stock]), count_samples(runs.survivors)):
+        reason = "The batches have another order, so the sampler or dataset remembers its earlier epochs."
+        return row.doubt(
+            reason, "Draw each order from a fresh copy, and take the epoch from set_epoch().", first.number
+        )
     return row.reject(
         f"Machine '{first.machine}' gets another batch than the stock run. So the dataset, sampler or collator uses "
         "something that differs between machines, such as a count of its calls.",
@@ -153,6 +157,6 @@ def _check_coverage(row: Row, expected: Sequence[Step], shared: Sequence[Step], 
     if (empty := sum(not one.is_telling for one in expected)) > LEAST_PROVEN * len(expected):
         reason = f"At the initial weights, {empty} gradients are all zero or not finite, which proves nothing."
         return row.doubt(reason, "Begin with a model that has a gradient, such as a checkpoint of this training.")
-    if proven < LEAST_PROVEN * len(expected) or not any(one.machine == "late" and one.is_telling for one in trained):
+    if proven < LEAST_PROVEN * len(expected):
         return row.doubt("Too few steps could be compared.", "Give the training about 60 steps.")
     return row

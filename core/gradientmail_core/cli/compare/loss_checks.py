@@ -10,7 +10,7 @@ from gradientmail_core.cli.compare.record import Record, Runs, find_all
 from gradientmail_core.cli.compare.row import Row
 
 LEAST_GAIN: Final = 0.25
-"""Merges delay a short run. But its loss must fall this share of the way that the stock run's falls."""
+"""Merges delay a short run. But it must make this share of the stock run's gain over the untrained model."""
 STANDARD_ERRORS: Final = 5.0
 """The runs end with other batches. Chance hardly ever moves two means of their losses apart by so many."""
 LEAST_EXCESS: Final = 0.1
@@ -21,7 +21,7 @@ SCORE_FACTOR: Final = 2.0
 LOWER_RATE: Final = "Try a lower rate, or a warm-up."
 
 
-def check_loss(runs: Runs) -> Row:
+def check_loss(runs: Runs, still: Runs | None) -> Row:
     name = "training loss, last quarter"
     expected = [one.loss for one in runs.stock.find("loss")]
     losses = [one.loss for one in find_all(runs.shared, "loss")]
@@ -35,7 +35,8 @@ def check_loss(runs: Runs) -> Row:
         return row.doubt("Even the stock run's loss isn't finite.", "Mend that first.")
     if not math.isfinite(found):
         return row.reject("The shared run's loss isn't finite.", LOWER_RATE)
-    lag = (1 - LEAST_GAIN) * max(first - right, 0)
+    untrained = [one.loss for one in still.stock.find("loss")[: len(expected)]] if still else []
+    lag = (1 - LEAST_GAIN) * (max(right, first, sum(untrained[-count:] or expected[:count]) / count) - right)
     noise = max(STANDARD_ERRORS * stdev(expected[-count:]) / math.sqrt(count), LEAST_EXCESS * abs(right))
     if found > right + lag + noise:
         return row.doubt("The shared run's loss is much higher.", f"Compare more steps. {LOWER_RATE}")

@@ -36,6 +36,7 @@ class ProjectCopy:
         self._files: list[tuple[int, Path, Path]] = []
         self._entries = 0
         self.copied_bytes = 0
+        self._absent: list[Path] = []
         self.links: dict[Path, Path] = {}
 
     def locate(self, path: Path) -> Path:
@@ -44,20 +45,30 @@ class ProjectCopy:
     def make(self, command: str, needed: Collection[Path]) -> None:
         """The ``needed`` files are copied whatever their size."""
         self.locate(self._original).parent.mkdir(parents=True)
-        self._add_neighbors(command)
+        self._add_neighbors(command, needed)
         while self._waiting:
             self._add(*self._waiting.popleft())
         self._copy_files(needed)
 
-    def _add_neighbors(self, command: str) -> None:
+    def find_absent(self, text: str) -> set[Path]:
+        """Return the neighbors of the folder that this copy lacks, and that ``text`` names."""
+        return {path for path in self._absent if self._is_named(path, text)}
+
+    def _is_named(self, path: Path, text: str) -> bool:
+        names = (os.path.relpath(path, self._original), str(self.locate(path)))
+        return any(re.search(rf"(?<!\.\./){re.escape(name)}(?![\w.-])", text) for name in names)
+
+    def _add_neighbors(self, command: str, needed: Collection[Path]) -> None:
         """Let paths such as ``../data`` work."""
         for own, parent in itertools.pairwise([self._original, *self._original.parents]):
             with suppress(PermissionError):
                 for path in set(parent.iterdir()) - {own}:
                     if self._protection.may_link(Path(os.path.realpath(path))):
                         self.locate(path).symlink_to(path)
-                    elif re.search(rf"(?<!\./){re.escape(os.path.relpath(path, self._original))}(?![\w.-])", command):
+                    elif path in needed or self._is_named(path, command):
                         self._waiting.append((path, self.locate(path)))
+                    else:
+                        self._absent.append(path)
 
     def _add(self, path: Path, target: Path) -> None:
         source = Path(os.path.realpath(path)) if os.path.islink(path) else path

@@ -54,7 +54,8 @@ def describe_protection() -> str:
     if not can_enforce():
         return (
             "This system can't guard your files: that needs Landlock, in Linux 5.19 or later. Each run gets a full "
-            "copy of this folder, and of the ../ paths that the command names. Python's writes elsewhere are denied.\n"
+            "copy of this folder, and of the ../ paths that the command or its errors name. Python's writes elsewhere "
+            "are denied.\n"
             "Not protected: what shell commands and native libraries write to absolute paths, and your script's own "
             "uploads."
         )

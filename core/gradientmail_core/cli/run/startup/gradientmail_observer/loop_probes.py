@@ -70,7 +70,8 @@ class LoopProbes:
         self._recorder.begin(model, lambda: loop.position, start)
 
     def _end(self, *, is_early: bool = False) -> None:
-        self._recorder.end(self._loop.position, is_early=is_early)
+        is_unfinished = self._loop.position < self._loop.steps and not is_early  # as after an exception
+        self._recorder.end(self._loop.position, is_early=is_early, may_continue=is_unfinished)
         self._loop = None
         self._model = None
 
@@ -115,7 +116,7 @@ class LoopProbes:
                 return stock(accelerator, *args, **options)
 
     def _count_unshared_step(self, accelerator: Any) -> None:
-        if self._loop is not None and not isinstance(self._loop, UnsharedLoop):
+        if self.is_training and not hasattr(self._loop, "has_stepped"):  # the script has our lines
             return
         optimizer = accelerator._optimizers[-1]
         if not self.is_training or self._loop.optimizer() is not optimizer:

@@ -135,11 +135,11 @@ class Recorder:
         weights = weights or digest_weights(self.model)
         self.note("evaluation", step=step, metrics=find_numbers(metrics), weights=weights)
 
-    def end(self, step: int, *, is_early: bool = False, best: Mapping[str, Any] | None = None) -> None:
+    def end(self, step: int, best: Mapping[str, Any] | None = None, **values: bool) -> None:
         """``best`` has the scores that the trainer claims for files or folders, and under "" for the model itself."""
         scores, cwd = find_numbers(best or {}), self.orders.disk + self.orders.original
         scores = {path and os.path.relpath(path, cwd): score for path, score in scores.items()}
-        self.note_end(step, is_early=is_early, best=scores)
+        self.note_end(step, best=scores, **values)
         self.model = None
         self._ended += 1
         self.seeds.reset()  # for the next model

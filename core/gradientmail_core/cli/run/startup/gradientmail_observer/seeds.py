@@ -24,6 +24,7 @@ class Seeds:
         self._is_active = is_active
         self._seeded_classes: set[type] = set()
         self._has_begun = False
+        self._generators: dict[int, tuple[object, list[Any]]] = {}
         self.changes: dict[str, Callable[[Any], None]] = {
             "random": lambda module: module.seed(0),
             "numpy.random": self._seed_numpy,
@@ -46,7 +47,7 @@ class Seeds:
 
     def iterate(self, begin: Callable[[], Any], owner: object = None) -> Iterator[Any]:
         """Return the iterator from ``begin``, with random numbers of its own."""
-        state = _make_state(None, _states().find_own_generators(owner))
+        state = _make_state(None, self._find_generators(owner))
         with state:
             items = iter(begin())
 
@@ -70,6 +71,13 @@ class Seeds:
         self._seeded_classes.add(kind)
         with contextlib.suppress(TypeError, AttributeError):  # a list, for example
             around(kind, "__iter__")(lambda stock, data: self.iterate(lambda: stock(data), data))
+
+    def _find_generators(self, owner: object) -> list[Any]:
+        if type(owner).__module__ == "torch.utils.data.sampler":  # it doesn't use those of its dataset
+            owner = getattr(owner, "generator", None)
+        if id(owner) not in self._generators:
+            self._generators[id(owner)] = (owner, _states().find_own_generators(owner))
+        return self._generators[id(owner)][1]
 
     def _seed_calls(self, owner: object, name: str) -> None:
         @around(owner, name)
@@ -107,12 +115,14 @@ class Seeds:
             self.seed_passes(loader.batch_sampler)
 
         @around(data.dataloader._DatasetKind, "create_fetcher")
-        def create_fetcher(stock: Any, kind: int, dataset: object, *args: Any) -> Any:
+        def create_fetcher(
+            stock: Any, kind: int, dataset: object, has_batches: bool, collate: object, *args: Any
+        ) -> Any:
             self._has_begun = True
-            own = _states().find_own_generators((dataset, *args))
+            own = self._find_generators(dataset) + self._find_generators(collate)
             stream = _make_state(getattr(data.get_worker_info(), "id", 0), own)
             with stream:
-                fetcher = stock(kind, dataset, *args)
+                fetcher = stock(kind, dataset, has_batches, collate, *args)
 
             @around(fetcher, "fetch")
             def fetch(stock: Any, indices: object) -> Any:

@@ -32,10 +32,14 @@ class StepOrder:
         }
 
     def _steer(self, module: Any) -> None:
+        @around(module.JobShare, "next_work")
+        async def find_work(stock: Any, share: Any) -> Any:
+            if self._recorder.orders.leaves_gaps and share.upcoming:
+                await self._leave_gap(share)
+            return await stock(share)
+
         @around(module.JobShare, "_choose_position")
         async def choose(stock: Any, share: Any) -> Any:
-            if self._recorder.orders.leaves_gaps:
-                await self._leave_gap(share)
             share._estimate = share.upcoming[0]
             share._is_founder = False
             share.stride = 1

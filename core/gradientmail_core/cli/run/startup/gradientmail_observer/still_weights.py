@@ -77,11 +77,20 @@ class StillWeights:
         }
 
     def _watch_clipping(self, torch: Any) -> None:
-        @around(torch.nn.utils, "clip_grad_norm_")  # it would hide a wrong factor on the loss
-        def clip(stock: Any, *args: Any, **kwargs: Any) -> Any:
+        """Note the norm before clipping, which would hide a wrong factor on the loss."""
+
+        def measure(stock: Any, *args: Any, **kwargs: Any) -> Any:
             norm = stock(*args, **kwargs)
             self._unclipped = float(_to_dense(norm))
             return norm
+
+        def clip(stock: Any, parameters: object, max_norm: float, total_norm: Any, *args: Any, **kwargs: Any) -> Any:
+            self._unclipped = float(_to_dense(total_norm))
+            return stock(parameters, max_norm, total_norm, *args, **kwargs)
+
+        around(torch.nn.utils, "clip_grad_norm_")(measure)
+        if hasattr(torch.nn.utils, "clip_grads_with_norm_"):  # since PyTorch 2.6
+            around(torch.nn.utils, "clip_grads_with_norm_")(clip)
 
 
 def sketch(gradients: Iterable[tuple[int, Any]]) -> list[float]:

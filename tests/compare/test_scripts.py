@@ -1,0 +1,54 @@
+"""The comparison passes no script that is shared wrongly, and all sound ones."""
+
+import pytest
+
+from gradientmail_core.cli.compare.checks import judge
+from gradientmail_core.cli.compare.comparison import compare
+from tests.compare.scripts import SOUND, UNJUDGED, WRONG
+from tests.generated.examples import fork_command
+
+IN_CI = {"counter in compute_loss, hidden by clipping", "noise without a seed in accelerate", "two stock runs"}
+
+
+def each(scripts):
+    cases = [name if name in IN_CI else pytest.param(name, marks=pytest.mark.soak) for name in scripts]
+    return pytest.mark.parametrize("name", cases)
+
+
+def find_faults(script, folder, takes_turns=False):
+    (project := folder.resolve() / "project").mkdir()
+    (project / "train.py").write_text(script)
+    command = fork_command("sys.path.insert(0, os.getcwd()); import train", project)
+    runs = compare(command, project.parent, 300, takes_turns=takes_turns)
+    rows = judge(runs.moving, runs.still)
+    faults = [row for row in rows if row.reason]
+    print(*faults or rows[2:3], sep="\n")
+    return faults
+
+
+@each(WRONG)
+def test_wrong_script_is_found(name, tmp_path):
+    assert {row.name for row in find_faults(WRONG[name], tmp_path)} & {"gradients", "samples", "learning rate"}
+
+
+@each(SOUND)
+def test_sound_script_agrees(name, tmp_path):
+    assert find_faults(SOUND[name], tmp_path) == []
+
+
+@each(UNJUDGED)
+def test_doubt_names_its_cause(name, tmp_path):
+    [row] = find_faults(UNJUDGED[name], tmp_path)
+    assert (row.name, row.verdict) == ("gradients", "can't judge")
+    assert name in row.reason
+
+
+def test_machines_that_take_turns_miss_steps_too(tmp_path):
+    [row] = find_faults(WRONG["state that begins late"], tmp_path, takes_turns=True)
+    assert (row.name, row.verdict, row.step) == ("gradients", "differs", 23)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", [name for name in SOUND if "ramp" in name])
+def test_sound_script_agrees_in_turns(name, tmp_path):
+    assert find_faults(SOUND[name], tmp_path, takes_turns=True) == []
