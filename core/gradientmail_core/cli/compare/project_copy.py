@@ -55,6 +55,8 @@ class ProjectCopy:
         return {path for path in self._absent if self._is_named(path, text)}
 
     def _is_named(self, path: Path, text: str) -> bool:
+        if path.name not in text:
+            return False
         names = (os.path.relpath(path, self._original), str(self.locate(path)))
         return any(re.search(rf"(?<!\.\./){re.escape(name)}(?![\w.-])", text) for name in names)
 
