@@ -72,7 +72,7 @@ OFFICIAL_SCRIPTS: Final = (
     _diffusion("text_to_image/train_text_to_image_lora", "sd", "--train_data_dir $inputs/captioned"),
     _diffusion("text_to_image/train_text_to_image", "sd", "--train_data_dir $inputs/captioned --use_ema"),
     # Its dataset reshuffles itself after an epoch has begun, so even the stock run repeats and omits images.
-    _kohya("train_network", "--train_data_dir $inputs/kohya/images --save_every_n_epochs 1", unjudged="samples"),
+    _kohya("train_network", "--train_data_dir $inputs/kohya/images --save_every_n_epochs 1", unjudged="gradients"),
     _kohya(
         "train_network_singles",  # a dataset of one image has only one order
         "--dataset_config $inputs/kohya/singles.json --cache_latents --gradient_checkpointing "
@@ -113,7 +113,6 @@ OFFICIAL_SCRIPTS: Final = (
         f"{_TRAINER} --model_name_or_path $inputs/resnet --dataset_name $inputs/digits --learning_rate 1e-4 "
         "--remove_unused_columns false",
         _METRICS,
-        unjudged="samples",  # they are augmented
     ),
     _script(
         f"{_TRANSFORMERS}/speech-recognition/run_speech_recognition_seq2seq",

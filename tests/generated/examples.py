@@ -29,11 +29,8 @@ SCHEDULES["lightning"] = (*SCHEDULES["hf"], "by_epoch")
 SCHEDULES["accelerate"] = (*SCHEDULES["mlx"], "cycle")
 PINNED_SEEDS = 40
 """The tests run the seeds below this. Their scripts lack the shapes that are drawn last."""
-PARTLY_JUDGED = frozenset({2, 9, 15, 20, 25, 26, 39})
-"""The pinned seeds whose samples can't always be compared. All others must agree in each row.
-
-Early stopping ends 26. In the rest, the samples that ``drop_last`` leaves out depend on the node that draws the order.
-"""
+PARTLY_JUDGED = frozenset({26})
+"""Early stopping can end this seed's runs at different steps. All other pinned seeds must agree in each row."""
 CRASH = """
 import itertools, os, torch
 steps = itertools.count()
@@ -88,6 +85,9 @@ class Example:
         shared = run_shared(command, cwd.with_name("shared"), self.fleet, stock)
         if self.script.late_ranks:  # the Trainer saves one of these for each process
             stock = replace(stock, files={path: one for path, one in stock.files.items() if "rng_state" not in path})
+        if self.script.late_ranks:  # Lightning shuffles with another sampler if it has several processes
+            in_order = program.replace(repr(self.script), repr(replace(self.script, shuffles=False)))
+            command = fork_command(in_order, cwd, self.script.ranks, self.script.late_ranks)
         still = run_still(command, cwd.with_name("still"), replace(self.fleet, has_latecomer=False), stock, 300)
         rows = [row for row in judge(Runs(stock, shared), still) if row.reason]
         if not any(one.find("batch") for one in shared) and any("ConfigurationError" in one.output for one in shared):

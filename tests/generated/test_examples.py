@@ -117,7 +117,7 @@ def test_generated_script_keeps_its_outcome(seed):
 
 @pytest.mark.parametrize(
     ("seed", "outcome", "code"),
-    [(0, "agreed", 0), (0, "refused", 1), (0, "partly judged", 1), (2, "partly judged", 0), (99, "refused", 1)],
+    [(0, "agreed", 0), (0, "refused", 1), (0, "partly judged", 1), (26, "partly judged", 0), (99, "refused", 1)],
 )
 def test_generator_fails_for_an_unexpected_outcome(seed, outcome, code, monkeypatch):
     monkeypatch.setattr(Example, "run", lambda _: (outcome, []))
@@ -156,4 +156,4 @@ def test_fault_shrinks_to_its_cause():
 def test_plateau_needs_no_metric_from_before_another_machines_checkpoint(tmp_path):
     script = Script("lightning", schedule="plateau", evaluate=7, save=10, features=("resume",), has_checkpoint=True)
     _, rows = Example(script, Fleet(signal="SIGTERM")).compare(tmp_path)
-    assert {(row.name, row.verdict) for row in rows} <= {("samples", "can't judge")}  # the rest of a resumed epoch
+    assert {(row.name, row.verdict) for row in rows} <= {("gradients", "can't judge")}  # the rest of a resumed epoch
