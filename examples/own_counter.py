@@ -24,8 +24,9 @@ def main(mailbox: str) -> None:
     epochs = math.ceil(MAX_TRAIN_STEPS / len(images))
 
     session = gm.Session(model, mailbox=mailbox, split_work=True).attach(optimizer)  # added
-    loader = session.split(images, epochs=epochs, steps=MAX_TRAIN_STEPS)  # added; it replaces the loop's `break`
-    for epoch in range(epochs):
+    global_step = 0
+    loader = session.split(images, epochs=epochs, steps=MAX_TRAIN_STEPS, counter="global_step")  # added
+    for epoch in loader.epochs():  # instead of `range(epochs)`
         losses = []
         for (image,) in loader:
             noise = torch.randn_like(image)
@@ -34,12 +35,11 @@ def main(mailbox: str) -> None:
             optimizer.step()
             optimizer.zero_grad()
             losses.append(loss.item())
-            global_step = loader.position  # instead of `global_step += 1`
+            global_step += 1
             if global_step % CHECKPOINTING_STEPS == 0:
                 print(f"checkpoint at step {global_step}")
         if losses:
             print(f"epoch {epoch}: loss {sum(losses) / len(losses):.3f}")  # instead of `/ len(loader)`
-    session.close()  # added
     if gm.is_first("publish", mailbox=mailbox):  # added
         print(f"this machine publishes the model of step {loader.position}")
 

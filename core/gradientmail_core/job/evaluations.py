@@ -181,7 +181,8 @@ class JobEvaluations:
         doesn't insist on a newer model.
         """
         while self.claimed is None and self.find_ready(reached) is None:
-            abandoned = next(filter(self._is_abandoned, self.decisions.open_claims), None)
+            needed = (one for one in self.decisions.open_claims if one.step > self.decided_step)
+            abandoned = next(filter(self._is_abandoned, needed), None)
             step = abandoned.step if abandoned else self._choose_step(merged, until, is_waiting=is_waiting)
             if step is None or step > reached or (self._takes_turns and step > min(self.undecided, default=step)):
                 break
@@ -268,8 +269,6 @@ class JobEvaluations:
         return not self._is_slow and (capacity.own.is_resting or not has_idle_node)
 
     def _is_abandoned(self, claim: Claim) -> bool:
-        if claim.step <= self.decided_step:
-            return False
         nodes, attempt, timeouts = self._run_view.nodes, self._attempts[claim.step], self._host.timeouts
         heartbeat, waited = nodes.known.heartbeats.get(claim.node), self._host.clock.now() - attempt.seen_at
         is_known = heartbeat is not None and heartbeat.incarnation == claim.incarnation

@@ -83,6 +83,7 @@ class DistributedSession(Session):
         return self
 
     def close(self, *, within: float | None = None) -> None:
+        self._release_files()
         self._order.end()
         if self._node.has_left:
             return
@@ -90,6 +91,7 @@ class DistributedSession(Session):
         self._node.close()
 
     def abort(self, reason: str = "aborted") -> None:
+        self._release_files()
         self._order.end()
         self._node.abort(reason)
 

@@ -59,6 +59,7 @@ from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.job_timer import is_on_processor
 from gradientmail_core.session.joining import join_run
 from gradientmail_core.session.launcher_report import LauncherReport, report
+from gradientmail_core.session.loop_variables import LoopNames
 from gradientmail_core.session.loss_reader import LossReader
 from gradientmail_core.session.metrics import collect_metrics
 from gradientmail_core.session.pattern_requests import load_unit_number
@@ -74,6 +75,7 @@ from gradientmail_core.session.stages.notebook_reruns import note_optimizer, rep
 from gradientmail_core.session.stages.run_finder import Destination, Request, RunFinder, identify_loop
 from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.state import SessionState
+from gradientmail_core.session.stopping import unfinished_loops
 from gradientmail_core.session.stopping.leaving import Exit, choose_close_timeout
 from gradientmail_core.session.stopping.program_end import call_after_fork, call_at_exit
 from gradientmail_core.session.stopping.sigterm import TERMINATION, read_grace
@@ -82,6 +84,7 @@ from gradientmail_core.session.wiring import Parts, make_host
 from gradientmail_core.sinks.console_messages import Reporter
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.units import parse_seconds
+from gradientmail_core.user_text import ENV_PREFIX, read_variable
 
 T = TypeVar("T")
 
@@ -111,7 +114,7 @@ class Session:
     * ``model``: a PyTorch or MLX module, or an object with the methods of
       :class:`gradientmail_core.tensors.model.Model`.
     * ``mailbox``: the URL or path that all nodes share, such as ``s3://bucket/run``, or a :class:`Mailbox`, which
-      stays open.
+      stays open. By default ``GRADIENTMAIL_MAILBOX``, which ``gradientmail run`` sets.
     * ``split_work``: the script describes one job, and the nodes share its steps; see :meth:`split`. The same on every
       node. By default ``GRADIENTMAIL_SPLIT_WORK``, or else False: then every node makes all the steps.
     * ``algorithm``: :class:`DiLoCo` or :class:`FactoredGossip`, with the same settings on every node.
@@ -165,7 +168,7 @@ class Session:
         self,
         model: object,
         *,
-        mailbox: str | os.PathLike[str] | Mailbox,
+        mailbox: str | os.PathLike[str] | Mailbox | None = None,
         split_work: bool | None = None,
         algorithm: Algorithm | None = None,
         max_cost: float | str | None = None,
@@ -188,6 +191,11 @@ class Session:
         start_step: int | None = None,
     ) -> None:
         self._options = {name: value for name, value in locals().items() if name not in ("self", "model")}
+        if mailbox is None and not (mailbox := read_variable(ENV_PREFIX + "MAILBOX")):
+            raise ConfigurationError(
+                "The session has no mailbox.",
+                "Start the script with `gradientmail run URL -- COMMAND`, or give Session(..., mailbox=URL).",
+            )
         if start_step is not None and (type(start_step) is not int or not 0 <= start_step <= MAX_WHOLE):
             raise ConfigurationError(f"start_step is {start_step!r}.", "Use your checkpoint's optimizer steps, or 0.")
         lease_timeout = resolve_lease_timeout(lease_timeout, os.environ)
@@ -375,12 +383,15 @@ class Session:
         model then holds the newest merged parameters that this node received. If no other node can aggregate, this one
         first stays until the others have finished.
         """
+        self._release_files()
         job = self._state.job if self.is_joined else None
         if job is not None:
             job.model.restore()
         self._exit.close(check_limit("within", within))
         if job is not None:
             job.model.write_final(is_last=True)
+            if job.share.is_open and job.timer.is_over:
+                unfinished_loops.note_end(self.mailbox_url)
             if self._finder is not None and job.share.is_open and within is None and not TERMINATION.is_requested:
                 self._finder.finish()
 
@@ -389,7 +400,12 @@ class Session:
 
         If this is called because of Ctrl-C or SIGTERM, the node publishes its last steps before.
         """
+        self._release_files()
         self._exit.abort(reason, is_interrupted=isinstance(sys.exception(), KeyboardInterrupt))
+
+    def _release_files(self) -> None:
+        if (loop := self._loop()) is not None:
+            loop._files.release()
 
     # -- training ------------------------------------------------------------------------------------------
 
@@ -549,16 +565,29 @@ class Session:
         steps: int | None = None,
         accumulate: int = 1,
         args: object = None,
+        best: str | Sequence[str] = (),
+        keep: str | Sequence[str] = (),
+        counter: str | None = None,
+        every: int | None = None,
     ) -> SplitData[T]:
         """Share the training on ``data`` with the other nodes. Call it once, before your loop. Needs ``split_work``.
 
             loader = session.split(loader, epochs=3)
-            for epoch in range(3):
+            for epoch in loader.epochs():
                 for batch in loader: ...
 
         Each batch of each epoch goes to one node. ``data`` is a ``DataLoader``, a list, a range of step numbers, or a
         stream. The job ends after so many ``epochs`` or optimizer ``steps``. Without ``epochs``, one loop gets all the
         steps. ``accumulate`` is the number of batches in an optimizer step.
+
+        Three arguments name variables of the calling function, such as ``"waited history"`` or ``"self.step"``:
+
+        * ``best``: the best score so far. A machine that joins late gets it, and saves the model of that score.
+        * ``keep``: other small values that all machines should have, such as the patience.
+        * ``counter``: the count of optimizer steps. Before each step, it is set to that of all machines.
+
+        With ``best`` or ``keep``, all machines hold the same merged model between two epochs. If the loop validates
+        ``every`` so many steps instead, they hold it from that optimizer step until the next batch.
 
         ``args`` are the script's arguments. Only one machine keeps their ``push_to_hub``, and one on each disk their
         ``output_dir``.
@@ -588,6 +617,8 @@ class Session:
             note_split=lambda is_over: self._run_on_leader(lambda session: session._note_split(is_over=is_over)),
             adapter=getattr(self.model, "mirrored", self.model),
             outputs=outputs,
+            names=LoopNames.parse(keep, best, counter, every),
+            close=self.close,
         )
         self._loop = weakref.ref(loop)
         return loop

@@ -236,7 +236,7 @@ class SharedEvaluations:
         return stops
 
     def _hold_scored(self, step: int) -> bool:
-        return self._ask(lambda job: (parameters := _load(job, step)) is not None and _hold(job, parameters))
+        return self._ask(lambda job: (parameters := _load(job, step)) is not None and hold_model(job, parameters))
 
     def _read_rates(self) -> list[float]:
         return [float(group.get(name) or 0.0) for group, name in self._evaluator.list_rates()]
@@ -257,7 +257,8 @@ def _is_alone(job: SessionJob) -> bool:
     return job.call(lambda: job.evaluations.is_alone)
 
 
-def _hold(job: SessionJob, parameters: list[FlatArray] | None, *, keeps_changes: bool = False) -> bool:
+def hold_model(job: SessionJob, parameters: list[FlatArray] | None, *, keeps_changes: bool = False) -> bool:
+    """Pause with these ``parameters``; see :meth:`ScoredModel.hold`."""
     job.wait_for(job.share.end_rest())
     job.model.hold(parameters, keeps_changes=keeps_changes)
     return True
@@ -271,7 +272,7 @@ def _hold_own(job: SessionJob, step: int) -> bool:
     if job.evaluations.plan.keeps_best:
         job.rest_until(job.share.next_until_merged, job.share.publish)
         parameters = job.wait_for(job.evaluations.fetch_model())
-    return _hold(job, None if _is_alone(job) else parameters, keeps_changes=True)
+    return hold_model(job, None if _is_alone(job) else parameters, keeps_changes=True)
 
 
 def _hold_merged(job: SessionJob, step: int) -> bool:
@@ -281,6 +282,12 @@ def _hold_merged(job: SessionJob, step: int) -> bool:
         return False
     plan = evaluations.plan  # from now on, only the trainer says when it evaluates
     evaluations.plan = EvaluationPlan(keeps_best=plan.keeps_best, saves_best=plan.saves_best)
+    return hold_model(job, choose_model(job, step), keeps_changes=True)
+
+
+def choose_model(job: SessionJob, step: int) -> list[FlatArray] | None:
+    """Take part in the evaluation that all nodes make after ``step``, and return its parameters."""
+    evaluations = job.evaluations
     job.rest_until(lambda: job.share.next_until_chosen(step), job.share.publish)
     chosen, parameters = evaluations.claimed, job.wait_for(evaluations.fetch_model())
     if chosen is not None and chosen.model is not None and chosen != evaluations.claimed:
@@ -289,7 +296,7 @@ def _hold_merged(job: SessionJob, step: int) -> bool:
             "best model may differ from theirs. Evaluate less often, or leave this machine out.",
             step,
         )
-    return _hold(job, parameters, keeps_changes=True)
+    return parameters
 
 
 def _hold_claimed(job: SessionJob) -> tuple[int, bool]:
@@ -298,7 +305,7 @@ def _hold_claimed(job: SessionJob) -> tuple[int, bool]:
     assert claim is not None, "the work was to evaluate"
     parameters = job.wait_for(job.evaluations.fetch_model())
     job.publish()  # after the evaluation, its last steps would be stale
-    _hold(job, parameters)
+    hold_model(job, parameters)
     return claim.step, job.evaluations.undecided[:1] == [claim.step]
 
 

@@ -87,7 +87,7 @@ class SharedJob:
 
     def share_evaluations(self, evaluator: Evaluator, tell: Callable[[str], None] = logger.warning) -> None:
         """Take part in the job's ``evaluations``."""
-        self.evaluations = SharedEvaluations(self._ask_evaluations, evaluator, tell)
+        self.evaluations = SharedEvaluations(self.ask_between_steps, evaluator, tell)
 
     def wait_for_step(self) -> bool:
         """Return True if there is a further step, and False once the job has ended. Evaluates meanwhile."""
@@ -163,7 +163,8 @@ class SharedJob:
             drawn.add(step)
             yield step
 
-    def _ask_evaluations(self, work: Callable[[SessionJob], T], /) -> T:
+    def ask_between_steps(self, work: Callable[[SessionJob], T], /) -> T:
+        """Run ``work`` on the leader. It may rest, so the next work is chosen again."""
         self._work = self._work if self._work is Work.FINISH else None
         return self._ask(work)
 

@@ -1,11 +1,9 @@
-import sys
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from gradientmail_core.adapters.step_counters.script_loop import read_loop
 from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, TrainerSchedules, find_schedulers
 
 POSITIONS = [1, 3, 6, 6, 6, 7, 12, 19, 20]
@@ -64,7 +62,7 @@ def test_late_loop_makes_its_first_step_at_the_rate_of_the_job(name):
     expected, wrapper = [step(*stock)[0] for _ in range(20)], SimpleNamespace(scheduler=scheduler, step=scheduler.step)
 
     def split():
-        schedules = ScriptSchedules([scheduler, rare], [], read_loop(sys._getframe(), None).stepped)
+        schedules = ScriptSchedules([scheduler, rare], [], [scheduler])
         for position in (12, 12, 15):
             schedules.begin_step(position)
             yield position

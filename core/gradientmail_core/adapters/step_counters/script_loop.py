@@ -12,7 +12,7 @@ from typing import Any
 from gradientmail_core.adapters.step_counters.expression import compute
 from gradientmail_core.adapters.step_counters.loop_average import LoopAverage, find_averages
 from gradientmail_core.adapters.step_counters.source import parse_code
-from gradientmail_core.adapters.step_counters.step_condition import ConditionReader, StepCondition
+from gradientmail_core.adapters.step_counters.step_condition import STEP, ConditionReader, StepCondition
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,8 +21,6 @@ class ScriptLoop:
 
     conditions: Sequence[StepCondition] = ()
     warnings: Sequence[str] = ()
-    stepped: Sequence[object] = ()
-    """The optimizers and schedulers whose ``step`` it seems to call in each step."""
     caches: Sequence[str] = ()
     averages: Sequence[LoopAverage] = ()
     has_break: bool = False
@@ -32,6 +30,17 @@ class ScriptLoop:
         return any(one.holds(position) for one in self.conditions if not one.alternates)
 
 
+class _CounterReader(ConditionReader):
+    """Takes the ``variable`` that the loop has named as its counter for the position, too."""
+
+    variable: str | None = None
+
+    def visit(self, node: ast.AST) -> Any:
+        if isinstance(node, ast.Name | ast.Attribute) and ast.unparse(node) == self.variable:
+            return ast.Name(STEP, ast.Load())
+        return super().visit(node)
+
+
 def find_consumer(frame: FrameType | None) -> FrameType | None:
     """Return the frame of the loop that reads a generator, also through others, such as a progress bar."""
     while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
@@ -39,19 +48,24 @@ def find_consumer(frame: FrameType | None) -> FrameType | None:
     return frame
 
 
-def read_loop(frame: FrameType | None, data: object, batches: int = 0) -> ScriptLoop:
-    """Return the loop in or around ``frame`` that is asking ``data`` for one of an epoch's ``batches``."""
+def read_loop(
+    frame: FrameType | None, data: object, batches: int = 0, counter: str | None = None, kept: Sequence[str] = ()
+) -> ScriptLoop:
+    """Return the loop in or around ``frame`` that is asking ``data`` for one of an epoch's ``batches``.
+
+    The script's variable ``counter`` follows the job, and so do the ``kept`` ones.
+    """
     if (frame := find_consumer(frame)) is None:
         return ScriptLoop()
     code, values = frame.f_code, {**frame.f_globals, **frame.f_locals}
     if (tree := parse_code(code)) is None:
-        is_own = "global_step" in values and "position" not in code.co_names
+        is_own = "global_step" in values and "position" not in code.co_names and counter is None
         return ScriptLoop(warnings=[_describe_counter("global_step", code.co_name)] if is_own else [])
     loops = [one for one in ast.walk(tree) if isinstance(one, ast.For | ast.While)]
     loops = [one for one in loops if one.lineno <= frame.f_lineno <= (one.end_lineno or 0)]
     if not loops:
         return ScriptLoop()
-    file, counters = Path(code.co_filename).name, set(find_counters(loops[-1]))
+    file, counters = Path(code.co_filename).name, set(find_counters(loops[-1])) - {counter, *kept}
     decisive = {one.id: one.lineno for one in _find_deciding_names(loops[0]) if one.id in counters}
     warnings = [_describe_counter(name, f"{file}:{line}") for name, line in decisive.items()]
     for node in ast.walk(tree):
@@ -60,12 +74,14 @@ def read_loop(frame: FrameType | None, data: object, batches: int = 0) -> Script
                 if values.get(name) is data and node.lineno > loops[-1].lineno and "position" not in ast.unparse(node):
                     warnings.append(
                         f"`{ast.unparse(node)}` ({file}:{node.lineno}) divides by the batches of all machines, but "
-                        "this one sees only its share. For a mean loss, divide by the batches that the loop has seen."
+                        "this one sees only its share. For a mean loss, divide by loader.batches_seen."
                     )
-    conditions = list(ConditionReader(code, values, "position").read(loops[-1]))
-    stepped, averages = list(_find_stepped(loops[-1], values)), list(find_averages(loops[-1], values))
+    reader = _CounterReader(code, values, "position")
+    reader.variable = counter
+    conditions = list(reader.read(loops[-1]))
+    averages = list(find_averages(loops[-1], values))
     has_break = any(isinstance(one, ast.Break | ast.Return) for one in ast.walk(loops[-1]))
-    return ScriptLoop(conditions, warnings, stepped, find_caches(loops[-1], values, batches), averages, has_break)
+    return ScriptLoop(conditions, warnings, find_caches(loops[-1], values, batches), averages, has_break)
 
 
 def find_caches(loop: ast.AST, values: Mapping[str, Any], batches: int) -> list[str]:
@@ -82,17 +98,6 @@ def find_caches(loop: ast.AST, values: Mapping[str, Any], batches: int) -> list[
                         if is_constant and 0 < batches <= len(compute(one.value, values.__getitem__)):
                             found.append(ast.unparse(one))
     return found
-
-
-def _find_stepped(loop: ast.For | ast.While, values: Mapping[str, object]) -> Iterator[object]:
-    """Yield the objects that are stepped for each batch, or in the same block as another one, such as the optimizer."""
-    for block in (loop, *(one for one in ast.walk(loop) if isinstance(one, ast.If | ast.With))):
-        calls = [one.value.func for one in block.body if isinstance(one, ast.Expr) and isinstance(one.value, ast.Call)]
-        owners = [one.value for one in calls if isinstance(one, ast.Attribute) and one.attr == "step"]
-        for owner in owners if block is loop or len(owners) > 1 else ():
-            with suppress(Exception):  # it may exist only later
-                stepped = compute(owner, values.__getitem__)
-                yield vars(stepped).get("scheduler", stepped)  # Accelerate wraps it
 
 
 def find_counters(loop: ast.AST) -> Iterator[str]:
@@ -122,6 +127,6 @@ def _find_deciding_names(loop: ast.AST) -> Iterator[ast.Name]:
 def _describe_counter(name: str, place: str) -> str:
     return (
         f"The loop's own counter `{name}` ({place}) counts only this machine's steps. With several machines, an end, "
-        f"a checkpoint or a rate that depends on it comes too late. Set `{name} = loader.position` in each step, and "
-        "give split() the job's end as steps=."
+        f'a checkpoint or a rate that depends on it comes too late. Give split() counter="{name}", and the end of the '
+        f"job as steps=. For the index of a batch, set `{name} = loader.batch_index`."
     )

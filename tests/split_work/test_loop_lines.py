@@ -1,0 +1,287 @@
+"""A plain loop with the printed lines decides and saves as on one machine, also after a restart."""
+
+import copy
+import itertools
+import math
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from types import SimpleNamespace
+
+import pytest
+import torch
+from safetensors.torch import save_file
+from torch.optim.lr_scheduler import CosineAnnealingLR, ReduceLROnPlateau, StepLR
+
+from gradientmail_core import ConfigurationError, Session
+from tests.launcher.commands import finish, fork, make_environment
+
+EPOCH = 4
+SCORES = [5, 3, 4, 4, 4, 4, 1, 1]
+PATIENCE = 4
+NAMES = map("node-{}".format, itertools.count())
+STOP = 6 * EPOCH
+
+
+class Machine:
+    """Its weight falls by the learning rate in each step. It is interrupted after the step ``leaves_at``."""
+
+    def __init__(self, folder, disk="a", leaves_at=0, **options):
+        self.model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(self.model.weight)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 1.0)
+        self.disk = folder / disk
+        self.disk.mkdir(parents=True, exist_ok=True)
+        self.session = Session(
+            self.model, mailbox=folder / "run", split_work=True, sigterm=False, node=next(NAMES), **options
+        )
+        self.leaves_at = leaves_at
+        self.rates = []
+        self.seen = []
+
+    def run(self, loop, *arguments):
+        with self.session.attach(self.optimizer), suppress(InterruptedError):
+            loop(self, *arguments)
+        return self
+
+    def step(self, loader):
+        self.rates.append(self.optimizer.param_groups[0]["lr"])
+        self.model.weight.grad = torch.ones(1, 1)
+        self.optimizer.step()
+        if loader.position == self.leaves_at:
+            raise InterruptedError
+
+    def save(self, name):
+        torch.save({"weight": self.weight, "machine": id(self)}, self.disk / name)
+
+    def read_files(self):
+        return {path.name: path.read_bytes() for path in self.disk.iterdir()}
+
+    @property
+    def weight(self):
+        return self.model.weight.item()
+
+    @property
+    def best(self):
+        return torch.load(self.disk / "best.pt")["weight"]
+
+
+def by_epochs(machine, schedule="", scores=SCORES):
+    by_step = CosineAnnealingLR(machine.optimizer, 32) if schedule == "step" else None
+    by_epoch = StepLR(machine.optimizer, 2, 0.5) if schedule == "epoch" else None
+    plateau = ReduceLROnPlateau(machine.optimizer, factor=0.5, patience=1) if schedule == "plateau" else None
+    loader = machine.session.split("abcd", epochs=8, best="best", keep="stopper", counter="step")
+    best = math.inf
+    stopper = SimpleNamespace(waited=0, path=str(machine.disk))
+    step = 0
+    for epoch in loader.epochs():
+        for _ in loader:
+            machine.step(loader)
+            step += 1
+            if by_step:
+                by_step.step()
+        score = loader.agree(scores[epoch])
+        if by_epoch:
+            by_epoch.step()
+        if plateau:
+            plateau.step(score)
+        if schedule == "by hand":
+            machine.optimizer.param_groups[0]["lr"] /= 2
+        machine.seen.append((epoch, step))
+        machine.save(f"epoch-{epoch}.pt")
+        stopper.waited += 1
+        if score < best:
+            best = score
+            stopper.waited = 0
+            machine.save("best.pt")
+            machine.in_memory = copy.deepcopy(machine.model)
+        if stopper.waited == PATIENCE:
+            loader.stop()
+            break
+    assert stopper.path == str(machine.disk) and loader.is_stopped
+
+
+def by_steps(machine):
+    best = math.inf
+    waited = 0
+    step = 0
+    loader = machine.session.split("abc", steps=32, best="best", keep="waited", counter="step", every=EPOCH)
+    while step < 32:
+        for _ in loader:
+            machine.step(loader)
+            step += 1
+            if step % EPOCH == 0:
+                machine.seen.append((step // EPOCH - 1, step))
+                waited += 1
+                if SCORES[step // EPOCH - 1] < best:
+                    best = SCORES[step // EPOCH - 1]
+                    waited = 0
+                    machine.save("best.pt")
+                    machine.in_memory = copy.deepcopy(machine.model)
+                if waited == PATIENCE:
+                    loader.stop()
+
+
+@pytest.mark.parametrize("disk", ["a", "b"])
+@pytest.mark.parametrize("loop", [by_epochs, by_steps])
+def test_replacement_has_the_counters_the_patience_and_the_best_model(tmp_path, loop, disk):
+    first = Machine(tmp_path, leaves_at=13).run(loop)
+    files = first.read_files()
+    late = Machine(tmp_path, disk).run(loop)
+
+    assert late.seen == [(1, 8), (3, 16), (4, 20), (5, STOP)]
+    assert files.items() <= first.read_files().items()
+    assert [late.best, late.in_memory.weight.item(), late.weight] == pytest.approx([-8, -8, -STOP], rel=0.01)
+
+
+def test_repeated_validation_costs_no_other_one(tmp_path):
+    Machine(tmp_path, leaves_at=11).run(by_steps)
+    late = Machine(tmp_path, "b").run(by_steps)
+
+    assert [step for _, step in late.seen] == [12, 8, 16, 20, STOP]
+
+
+def test_outdated_best_file_is_replaced_and_a_missing_validation_is_made(tmp_path):
+    Machine(tmp_path, leaves_at=5).run(by_epochs)
+    Machine(tmp_path, "b", leaves_at=12).run(by_epochs)
+    back = Machine(tmp_path).run(by_epochs)
+
+    assert [epoch for epoch, _ in back.seen] == [1, 2, 3, 4, 5]
+    assert back.best == pytest.approx(-8, rel=0.01)
+
+
+@pytest.mark.parametrize("schedule", ["step", "epoch", "plateau", "by hand"])
+def test_replacement_continues_the_learning_rates(tmp_path, schedule):
+    whole = Machine(tmp_path / "whole").run(by_epochs, schedule)
+    first = Machine(tmp_path, leaves_at=17).run(by_epochs, schedule)
+    late = Machine(tmp_path).run(by_epochs, schedule)
+
+    assert first.rates + late.rates == pytest.approx(whole.rates)
+    assert late.rates[0] < 1
+
+
+def test_machines_decide_alike_with_a_random_validation(tmp_path):
+    def run(disk, scores):
+        return Machine(tmp_path, disk, min_nodes=2).run(by_epochs, "", scores)
+
+    with ThreadPoolExecutor(2) as pool:
+        a, b = pool.map(run, "ab", [[5, 3, *[9] * 6], [4, 6, *[9] * 6]])
+
+    assert (a.best, a.weight) == (b.best, b.weight)
+
+
+def test_loop_without_the_lines_overwrites_nothing(tmp_path):
+    def loop(machine):
+        loader = machine.session.split("abcd", epochs=4)
+        for epoch in range(4):
+            for _ in loader:
+                machine.step(loader)
+            machine.save(f"{epoch}.pt")
+            machine.save("best.pt")
+            save_file(machine.model.state_dict(), machine.disk / f"{epoch}.safetensors")
+            (machine.disk / f"{epoch}.txt").write_text(str(machine.weight))
+            machine.save("draft")
+            (machine.disk / "draft").replace(machine.disk / f"{epoch}.bin")
+
+    files = Machine(tmp_path, leaves_at=9).run(loop).read_files()
+    late = Machine(tmp_path).run(loop)
+    files["best.pt.before-step-9"] = files.pop("best.pt")
+
+    assert files.items() <= late.read_files().items()
+    assert len(late.read_files()) == 4 * 4 + 2
+    assert late.best == pytest.approx(-16, rel=0.01)
+
+
+@pytest.mark.parametrize(("ending", "code"), [("break", 75), ("loader.stop()", 0)])
+def test_unfinished_loop_saves_and_has_an_exit_code(tmp_path, ending, code):
+    program = f"""
+from gradientmail_core import Session
+from gradientmail_core.sim.node import ToyModel
+session = Session(ToyModel(), split_work=True).join()
+for _ in (loader := session.split(range(9))):
+    session.step()
+    {ending}
+def save():
+    file.write("saved")
+file = open("model", "w")
+save()
+"""
+    variables = make_environment(GRADIENTMAIL_MAILBOX=str(tmp_path / "run"))
+    assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path, env=variables, check=False).returncode == code
+    assert (tmp_path / "model").read_text() == "saved"
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"best": math.inf}, "takes the names of variables"),
+        ({"keep": "missing"}, "`missing`, which has no value"),
+        ({"best": "machine"}, "is no score"),
+        ({"every": 0}, "every is 0"),
+        ({"counter": "count", "accumulate": 2}, "grows by more than 1"),
+        ({"keep": "count"}, "counts its epochs itself"),
+    ],
+)
+def test_wrong_names_are_refused(tmp_path, options, message):
+    def loop(machine):
+        count = 0
+        for _ in machine.session.split("abcd", epochs=2, **options):
+            count = count + 1
+
+    with pytest.raises(ConfigurationError, match=message):
+        Machine(tmp_path).run(loop)
+
+
+WRAPPED = """
+import contextlib, os, torch
+from gradientmail_core import Session
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+loader = torch.utils.data.DataLoader(torch.ones(7 * {ranks}))
+{setup}
+best = 9
+step = 0
+loader = Session(model).attach(optimizer).split(loader, epochs=4, accumulate=2, best="best", counter="step")
+for epoch in loader.epochs(1):
+    for batch in loader:
+        with accumulate():
+            tool.backward(model(batch).sum())
+            assert getattr(tool, "sync_gradients", loader.ends_step) == loader.ends_step
+            if loader.ends_step:
+                optimizer.step()
+                optimizer.zero_grad()
+                step += 1
+    best = min(best, epoch)
+    print(f"<{{epoch}} {{step}} {{best}}>")
+    if epoch == 3 and os.path.exists("limit"):
+        break
+"""
+SETUPS = {
+    "accelerate": """
+from accelerate import Accelerator
+tool = Accelerator(cpu=True, gradient_accumulation_steps=2)
+model, optimizer, loader = tool.prepare(model, optimizer, loader)
+accumulate = lambda: tool.accumulate(model)
+""",
+    "fabric": """
+from lightning.fabric import Fabric
+tool = Fabric(accelerator="cpu")
+model, optimizer = tool.setup(model, optimizer)
+loader = tool.setup_dataloaders(loader)
+accumulate = contextlib.nullcontext
+""",
+}
+
+
+@pytest.mark.parametrize(("tool", "ranks"), [("accelerate", None), ("accelerate", 2), ("fabric", None)])
+def test_accumulating_loop_continues_after_a_time_limit_and_after_the_end(tmp_path, tool, ranks):
+    program = WRAPPED.format(setup=SETUPS[tool], ranks=ranks or 1)
+    (tmp_path / "limit").touch()
+    outputs = finish(fork(tmp_path, program, ranks=ranks))
+    (tmp_path / "limit").unlink()
+    for _ in range(2):
+        outputs += finish(fork(tmp_path, program, ranks=ranks))
+
+    epochs = [[epoch for epoch in range(1, 5) if f"<{epoch} {4 * epoch} 1>" in text] for text in outputs]
+    assert epochs == [[1, 2, 3], [1, 3, 4], [1]]
