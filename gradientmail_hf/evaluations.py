@@ -19,7 +19,8 @@ from gradientmail_core import plugin
 from gradientmail_core.plugin import Call, EvaluationPlan, Job, Monitor, Outcome, Result, copy_metrics, replacing
 from gradientmail_core.plugin.torch import TorchAccess, TorchEvaluator
 from gradientmail_hf import internals
-from gradientmail_hf.script_hooks import RESULT_HOOKS, find_listeners
+from gradientmail_hf.own_stops import deferring_own_stops
+from gradientmail_hf.script_hooks import RESULT_HOOKS, find_listeners, list_stateful
 
 
 class TrainerEvaluator(TorchEvaluator):
@@ -34,6 +35,10 @@ class TrainerEvaluator(TorchEvaluator):
         self._restored = {(logs.get("step"), name) for logs in trainer.state.log_history for name in logs}
         self._saved_step: int | None = None
         self._is_resumed = trainer.state.global_step > 0
+        self.processes = trainer.args.world_size
+
+    def list_stateful(self) -> Mapping[str, plugin.Stateful]:
+        return list_stateful(self._trainer, replays_results=self.trusts_script)
 
     def offer(self, shared: plugin.SharedEvaluations, evaluate: Callable[[], Any], *, is_start: bool) -> object:
         """The trainer wants to ``evaluate``. Return the metrics, or None if they come later."""
@@ -46,7 +51,8 @@ class TrainerEvaluator(TorchEvaluator):
             return evaluate()  # a hook has asked for this evaluation, and has swapped in the weights for it
 
         def evaluate_own() -> Outcome:
-            returned[0], outcome = self._record(step, evaluate, decides=True)
+            with deferring_own_stops(trainer, self._access.tell):
+                returned[0], outcome = self._record(step, evaluate, decides=True)
             return outcome
 
         if not shared.offer(step, evaluate_own):
@@ -132,6 +138,7 @@ class TrainerEvaluator(TorchEvaluator):
 
         def note(hook: str, args: object, state: object, control: object, *given: Any, **named: Any) -> object:
             values = given[0] if given else named.get("metrics", named.get("logs", {}))
+            self._take_first_numbers(values, is_logged=hook == "on_log")
             calls.append(Call(hook, copy_metrics(values)))
             with replacing(handler, **stock):  # what a callback logs itself, it logs on every node
                 control = stock[hook](args, state, control, *given, **named) if decides else control
@@ -146,6 +153,14 @@ class TrainerEvaluator(TorchEvaluator):
             metrics = evaluate()
         result = Result(step, copy_metrics(metrics or {}), tuple(calls), self._monitors if step else ())
         return metrics, Outcome(result, trainer.control.should_training_stop and not was_stopping)
+
+    def _take_first_numbers(self, values: dict[str, Any], *, is_logged: bool) -> None:
+        shared = self._loop.shared.evaluations
+        scores = {name: one for name, one in copy_metrics(values).items() if not name.startswith(plugin.METRIC_PREFIX)}
+        first = {} if shared is None else shared.agree(scores)
+        values.update(first)
+        if is_logged and self._trainer.state.log_history:
+            self._trainer.state.log_history[-1].update(first)
 
     def _note_best(self, result: Result, *, has_model: bool) -> None:
         state = self._trainer.state
@@ -170,6 +185,7 @@ class TrainerEvaluator(TorchEvaluator):
         trainer, control = self._trainer, self._trainer.control
         epoch = step / (self._job.epoch_steps or self._job.steps)
         with ExitStack() as stack:
+            stack.enter_context(deferring_own_stops(trainer, self._access.tell))
             stack.enter_context(replacing(trainer.state, global_step=step, epoch=epoch))
             stack.enter_context(replacing(trainer, control=TrainerControl()))
             stack.enter_context(replacing(self, is_running=True))

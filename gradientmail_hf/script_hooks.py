@@ -1,10 +1,11 @@
 """The hooks of a script with a ``Trainer``: which ones we don't know, and how they get to see the job's steps."""
 
 from collections.abc import Callable, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import Final
 
 from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainerControl
+from transformers.trainer_callback import ExportableState
 
 from gradientmail_core import ConfigurationError, plugin
 from gradientmail_core.plugin import find_conditions, overrides, replacing
@@ -48,6 +49,32 @@ def find_listeners(trainer: Trainer) -> list[TrainerCallback]:
     """Return the callbacks that can take a result without its model."""
     own = [one for one in _find_own(trainer, *RESULT_HOOKS) if not isinstance(one, EarlyStoppingCallback)]
     return [one for one in trainer.callback_handler.callbacks if one not in own]
+
+
+def list_stateful(trainer: Trainer, *, replays_results: bool) -> dict[str, plugin.Stateful]:
+    """Return the script's callbacks with an ``ExportableState``, unless the job's results bring them up to date."""
+    replayed = find_deciders(trainer) if replays_results else []
+    found: dict[str, plugin.Stateful] = {}
+    for one in _find_own(trainer, "state"):
+        if isinstance(one, ExportableState) and not isinstance(one, EarlyStoppingCallback) and one not in replayed:
+            name = type(one).__name__
+            name = f"{name} {len(found)}" if name in found else name
+            found[name] = plugin.Stateful(partial(_read_state, one), partial(_write_state, one))
+    return found
+
+
+def _read_state(callback: ExportableState) -> object:
+    return callback.state().get("attributes", {})
+
+
+def _write_state(callback: ExportableState, attributes: Mapping[str, object]) -> None:
+    for name, value in attributes.items():
+        setattr(callback, name, value)
+
+
+def find_deciders(trainer: Trainer) -> list[TrainerCallback]:
+    """Return the script's own callbacks that get the results of evaluations."""
+    return _find_own(trainer, *RESULT_HOOKS)
 
 
 def _find_own(trainer: Trainer, *hooks: str) -> list[TrainerCallback]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from gradientmail_core.plugin import Interval, replacing
 from gradientmail_core.plugin.torch import is_a
 from gradientmail_lightning import internals
+from gradientmail_lightning.own_stops import OwnStops
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -39,6 +40,7 @@ class TrainerDecisions:
         self.own_loops: object = None
         """The trainer's real counters, while it shows others."""
         self.wants_stop = False
+        self.own_stops = OwnStops(trainer, self._tell)
 
     @property
     def epoch_steps(self) -> int:
@@ -70,6 +72,7 @@ class TrainerDecisions:
         """Within this context the trainer has just made ``step``."""
         trainer = self._trainer
         with (
+            self.own_stops.deferring(),
             replacing(self, own_loops=self.own_loops or internals.save_loops(trainer)),
             internals.showing_step(trainer, step, (step - 1) // self.epoch_steps),
             replacing(trainer, should_stop=False),
@@ -84,8 +87,7 @@ class TrainerDecisions:
 
         @cache  # the script's hooks come before the first of Lightning's monitoring callbacks
         def note_own_stop() -> None:
-            """A stop by a metric holds for the job, and one by the clock only for this node."""
-            self.wants_stop |= self._trainer.should_stop and not was_stopping and has_read()
+            self.wants_stop |= self._trainer.should_stop and not was_stopping
 
         def end_epoch(callback: Any, stock: Callable[..., object], *arguments: object) -> None:
             note_own_stop()
@@ -99,7 +101,7 @@ class TrainerDecisions:
         with ExitStack() as stack:
             for one in self.callbacks:
                 stack.enter_context(replacing(one, on_train_epoch_end=partial(end_epoch, one, one.on_train_epoch_end)))
-            has_read = stack.enter_context(internals.watching_metrics(self._trainer))
+            stack.enter_context(self.own_stops.deferring())
             yield
             note_own_stop()
         for config in () if is_alone else self.find_own_plateaus():

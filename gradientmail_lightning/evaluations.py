@@ -53,6 +53,16 @@ class TrainerEvaluator(TorchEvaluator):
         self.decides_by_metrics = bool(decisions.callbacks or decisions.plateaus)
         self._validate_stock = trainer.fit_loop.epoch_loop.val_loop.run
         self._is_held_back, self._offered = False, -2
+        self.processes = trainer.world_size
+
+    def list_stateful(self) -> Mapping[str, plugin.Stateful]:
+        found = {}
+        for one in find_own(self._trainer, "state_dict"):
+            is_of_library = type(one).state_dict.__module__.startswith(("lightning.", "pytorch_lightning."))
+            is_of_machine = is_a(one, "Timer") or one in self._checkpoints
+            if is_a(one, "Callback") and not (is_of_library or is_of_machine or one in self._listeners):
+                found[one.state_key] = plugin.Stateful(one.state_dict, one.load_state_dict)
+        return found
 
     # -- the trainer's own times ---------------------------------------------------------------------------
 
@@ -95,7 +105,8 @@ class TrainerEvaluator(TorchEvaluator):
 
         def validate() -> Outcome:
             self._begin_result(step)
-            result = self.decisions.watch_stop(partial(self._record, step, decides=True))
+            with self.decisions.own_stops.deferring():
+                result = self.decisions.watch_stop(partial(self._record, step, decides=True))
             if not self._shared.is_alone:
                 self._save_by_steps()
             return Outcome(result, self.decisions.stops_at(step))
@@ -219,11 +230,24 @@ class TrainerEvaluator(TorchEvaluator):
         trainer, module, calls = self._trainer, self._trainer.lightning_module, list[Call]()
         before = dict(trainer.callback_metrics)
 
+        def list_logged() -> dict[str, Any]:
+            return {name: value for name, value in trainer.callback_metrics.items() if before.get(name) is not value}
+
+        def take_first_numbers() -> None:
+            logged = list_logged()
+            for name, value in self._shared.agree(copy_metrics(logged)).items():
+                if isinstance(logged[name], torch.Tensor):
+                    logged[name].detach().fill_(value)  # Lightning's cache of results has the same memory
+                else:
+                    trainer.callback_metrics[name] = torch.tensor(value)
+
         def log(values: Mapping[str, object]) -> bool:
+            take_first_numbers()
             calls.append(Call("log", copy_metrics(values)))
             return decides
 
         def step_plateau(index: int, stock: Callable[..., None], metrics: Any) -> None:
+            metrics = self._shared.agree({"plateau": float(metrics)}).get("plateau", metrics)
             calls.append(Call("plateau", {str(index): float(metrics)}))
             if decides:
                 stock(metrics)
@@ -237,11 +261,12 @@ class TrainerEvaluator(TorchEvaluator):
         hooks = {name: partial(watch, getattr(module, name)) for name in RESULT_HOOKS if self._find_plateaus()}
         with (
             internals.filtering_logs(trainer, log),
+            internals.before_last_hooks(trainer, take_first_numbers),
             replacing(module, **hooks),
             self.running(trainer.strategy, "validation_step"),
         ):
             self._validate_stock()
-        metrics = {name: value for name, value in trainer.callback_metrics.items() if before.get(name) is not value}
+        metrics = list_logged()
         if decides:
             self.decisions.validated = {*(self.decisions.validated or ()), *metrics}
         shown = {name: value for name, value in trainer.progress_bar_metrics.items() if name in metrics}
@@ -268,7 +293,12 @@ class TrainerEvaluator(TorchEvaluator):
 
     def _notify(self, callbacks: list[Any]) -> None:
         own = self._find_own_callbacks()
-        internals.end_validation(self._trainer, [one for one in callbacks if one not in own])
+        with ExitStack() as stack:
+            for hook in RESULT_HOOKS:
+                for one in filter(callbacks.__contains__, find_own(self._trainer, hook)):
+                    judged = self.decisions.own_stops.judging(one, hook)(getattr(one, hook))
+                    stack.enter_context(replacing(one, **{hook: judged}))
+            internals.end_validation(self._trainer, [one for one in callbacks if one not in own])
         self._save_by_steps()
 
     def _save_by_steps(self) -> None:

@@ -57,6 +57,8 @@ class TrainerEvaluator(plugin.Evaluator):
 
         def evaluate() -> Outcome:
             started_at, outcome = time.monotonic(), self.evaluate(step, decides=True)
+            metrics = {**outcome.result.metrics, **shared.agree(outcome.result.metrics)}
+            outcome = _describe(step, metrics[_LOSS.name])
             self._report(replace(outcome.result, seconds=time.monotonic() - started_at), self._callback)
             return outcome
 

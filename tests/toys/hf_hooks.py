@@ -1,7 +1,10 @@
 """The script's own callbacks for the ``Trainer``."""
 
+import time
+
 import torch
 from transformers import Trainer, TrainerCallback
+from transformers.trainer_callback import ExportableState
 
 from tests.device import DEVICE
 from tests.toys.table import Table
@@ -46,6 +49,28 @@ class OwnStopping(Hook):
 class Leaving(Hook):
     def on_step_end(self, args, state, control, **_):
         control.should_training_stop |= state.global_step >= self.toy.leaves_at
+
+
+class Notice(Hook):
+    def on_evaluate(self, args, state, control, **_):
+        control.should_training_stop |= self.toy.name == "notice"
+
+
+class Deadline(Hook):
+    def on_evaluate(self, args, state, control, metrics, **_):
+        self.scores += metrics.values()
+        control.should_training_stop |= (
+            self.toy.name == "deadline" and state.global_step > self.toy.every and time.time() > 0
+        )
+
+
+class Counting(Hook, ExportableState):
+    def on_step_end(self, args, state, control, **_):
+        self.calls += 1
+        self.node.write("count", step=state.global_step, calls=self.calls)
+
+    def state(self):
+        return {"args": {}, "attributes": {"calls": self.calls}}
 
 
 class Switch(Hook):

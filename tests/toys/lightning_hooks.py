@@ -1,5 +1,7 @@
 """The script's own callbacks for Lightning. The hooks in a callback's ``InModule`` become the module's."""
 
+import time
+
 from lightning import Callback
 
 from tests.toys.torch_hook import AWAITED_INTERVAL, AWAITED_STEPS, TorchHook
@@ -51,6 +53,29 @@ class OwnStopping(Hook):
 class Leaving(Hook):
     def on_train_batch_end(self, trainer, *_):
         trainer.should_stop |= trainer.global_step >= self.toy.leaves_at
+
+
+class Notice(Hook):
+    def on_validation_end(self, trainer, module):
+        trainer.should_stop |= self.toy.name == "notice" and not trainer.sanity_checking
+
+
+class Deadline(Hook):
+    def on_validation_end(self, trainer, module):
+        self.scores.append(trainer.callback_metrics.get("score"))
+        trainer.should_stop |= self.toy.name == "deadline" and trainer.global_step > self.toy.every and time.time() > 0
+
+
+class Counting(Hook):
+    def on_train_batch_end(self, trainer, *_):
+        self.calls += 1
+        self.node.write("count", step=trainer.global_step, calls=self.calls)
+
+    def state_dict(self):
+        return {"calls": self.calls}
+
+    def load_state_dict(self, state):
+        self.calls = state["calls"]
 
 
 class Switch(Hook):

@@ -74,7 +74,7 @@ class Node:
             os.kill(os.getpid(), signal.SIGKILL)
         if step > 0:
             time.sleep(self.toy.evaluation_seconds)
-        return {"score": 1.0 + abs(step - self.toy.best_step), "sum": weights.sum().item()}
+        return {"score": 1.0 + abs(step - self.toy.best_step) + self.toy.score_noise, "sum": weights.sum().item()}
 
     def note_result(self, step: int, score: Any, total: Any, weights: Any) -> None:
         """The script gets the metrics of an evaluation, while its model has these ``weights``."""

@@ -66,6 +66,7 @@ class Toy:
     monitor: Literal["", "score", "sum"] = ""
     mode: Literal["min", "max"] = "min"
     best_step: int = 0
+    score_noise: float = 0.0  # of this node's validations
     kept_checkpoints: int | None = None
     saves_newest: bool = False  # Lightning, beside the best ones
     loads_best: bool = False

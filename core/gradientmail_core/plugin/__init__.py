@@ -25,6 +25,7 @@ from gradientmail_core.plugin.past import Download, Past, copy_numbers
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.plugin.step_fit import StepFit
 from gradientmail_core.plugin.step_hooks import StepHooks, overrides
+from gradientmail_core.plugin.stop_causes import OWN_STOP, WatchedMetrics, watching_clock
 from gradientmail_core.plugin.tested_versions import check_internals, warn_if_untested
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
 from gradientmail_core.plugin.training import Training
@@ -36,6 +37,7 @@ from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.protocol.saved_state import Array
 from gradientmail_core.protocol.step_shape import StepShape, refuse_step
 from gradientmail_core.protocol.training_records import Identity
+from gradientmail_core.session.callback_states import Stateful
 from gradientmail_core.session.deprecated import accept_old_arguments, rename_flags
 from gradientmail_core.session.download_without_joining import CommittedModel, download_remote_checkpoint
 from gradientmail_core.session.environment_variables import (

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.protocol.decision_log import Result
+from gradientmail_core.session.callback_states import Stateful
 
 MAX_LISTED_VALUES = 10_000
 """A confusion matrix of a hundred classes. A longer array is no metric, and stays on the machine that made it."""
@@ -34,6 +35,9 @@ class Evaluator(ABC):
     """Whether the trainer is in an evaluation of the job."""
     decided_step: int | None = None
     """The step of the last result that it has got, also in an earlier stage."""
+    resumed_at: int | None = None
+    """The step of the trainer's own checkpoint, or 0."""
+    processes = 1
     has_told_cost = False
     mode = "auto"
     """The user's argument ``evaluate``."""
@@ -64,6 +68,10 @@ class Evaluator(ABC):
     def find_unknown(self) -> list[str]:
         """Return the names of the script's parts that may need each evaluation, with its model and at its step."""
         return []
+
+    def list_stateful(self) -> Mapping[str, Stateful]:
+        """Return the script's callbacks whose state a checkpoint has, without those that get all earlier results."""
+        return {}
 
     def has_moving_average(self) -> bool:
         """Return whether the model contains weights that change and aren't merged."""

@@ -19,7 +19,7 @@ from gradientmail_core.limits import MAX_WHOLE
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
 from gradientmail_core.protocol.keys import JOB
-from gradientmail_core.session.session_job import OnLeader
+from gradientmail_core.session.session_job import OnLeader, SessionJob
 
 STATE: Final = f"{JOB}state/"
 MAX_STATE_BYTES: Final = 256 << 10
@@ -57,6 +57,10 @@ class KeptState:
         differing = [name for name in own if name in first and json.dumps(first[name]) != json.dumps(own[name])]
         return {name: decode_value(first[name]) for name in differing}
 
+    def leave(self, job: SessionJob, topic: str, step: int, values: Mapping[str, object], seconds: float) -> None:
+        """On rank 0 of a node that has left its run, store ``values`` if that takes at most ``seconds``."""
+        job.ask_briefly(partial(_create, state_key(topic, step), json.dumps(self._encode(values))), seconds)
+
     def load(self, topic: str, until: int = MAX_WHOLE) -> Kept | None:
         """Return the newest values up to the step ``until``, if there are any."""
         found = self._on_leader(lambda job: job.ask(partial(_read_newest, topic, until)))
@@ -68,14 +72,15 @@ class KeptState:
             try:
                 encoded[name] = encode_value(value)
             except (ValueError, RecursionError) as error:
-                self._warn(name, str(error))
+                self.leave_out(name, str(error))
         while len(json.dumps(encoded)) > MAX_STATE_BYTES:
             largest = max(encoded, key=lambda name: len(json.dumps(encoded[name])))
             del encoded[largest]
-            self._warn(largest, f"the state would need more than {MAX_STATE_BYTES >> 10} KiB")
+            self.leave_out(largest, f"the state would need more than {MAX_STATE_BYTES >> 10} KiB")
         return encoded
 
-    def _warn(self, name: str, reason: str) -> None:
+    def leave_out(self, name: str, reason: str) -> None:
+        """Say once why a value isn't kept."""
         if name not in self._left_out:
             self._left_out.add(name)
             logger.warning(

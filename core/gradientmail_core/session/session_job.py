@@ -2,20 +2,22 @@
 
 import time
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from typing import Protocol, TypeVar
 
+from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.run import Host
-from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.errors import ConfigurationError, MailboxError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.job.harm import describe_harm
 from gradientmail_core.job.number_log import NumberLog
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.share import JobShare, Step, Work
+from gradientmail_core.job.verdict import TIMEOUT_SECONDS
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session.first_overflows import FirstOverflows
@@ -69,6 +71,8 @@ class SessionJob:
         self._learner, self.evaluations, self.call = learner, self.share.evaluations, joined.waiting.loop.call
         self.model = ScoredModel(parts, joined.waiting, self.timer, pause)
         self.numbers = NumberLog(engine.host, engine.add_background_task)
+        self.on_leave: Callable[[SessionJob, float], None] | None = None
+        """Called with the seconds that remain, when the node has published its last steps."""
         self.has_next_stage = False
         """Whether the node leaves only to continue in the next stage."""
         self.finishers: set[str] = set()
@@ -122,6 +126,11 @@ class SessionJob:
     def ask(self, request: Callable[[Host], Coroutine[object, None, T]]) -> T:
         """Make a request to the run's mailbox."""
         return self.wait_for(request(self._host))
+
+    def ask_briefly(self, request: Callable[[Host], Coroutine[object, None, object]], seconds: float) -> None:
+        """While the node leaves, make a request that the job can do without."""
+        with suppress(DeadlineExceeded, MailboxError):
+            self._waiting.loop.run(self._host.clock.within(min(seconds, TIMEOUT_SECONDS), request(self._host)))
 
     def wait_for_work(self) -> Work:
         """Rest until there is other work, and return that."""

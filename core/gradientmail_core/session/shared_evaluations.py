@@ -5,7 +5,7 @@ later. Otherwise each trainer evaluates at its usual place, with the same merged
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -15,6 +15,7 @@ from gradientmail_core.job.share import Work
 from gradientmail_core.protocol.decision_log import Call, Result, encode_entry, parse_entry
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.session.evaluator import Evaluator, Outcome
+from gradientmail_core.session.kept_state import KeptState
 from gradientmail_core.session.session_job import OnLeader, SessionJob
 from gradientmail_core.session.stopping.sigterm import TERMINATION
 from gradientmail_core.tensors.model import FlatArray
@@ -33,6 +34,7 @@ class _Held:
     rates: list[float]
     is_of_model: bool = True
     swapped: FlatArray | None = None
+    agreements: int = 0
 
 
 class SharedEvaluations:
@@ -68,6 +70,11 @@ class SharedEvaluations:
     def is_under_way(self) -> bool:
         """Whether a node has begun an evaluation, and not finished it."""
         return self._ask(lambda job: bool(job.evaluations.decisions.open_claims))
+
+    @property
+    def last_step(self) -> int:
+        """The step of the last result that the script has got."""
+        return self._evaluator.decided_step or 0
 
     def begins_after(self, step: int) -> bool:
         """Return whether the run's evaluations follow ``step``, as when the job began with a checkpoint of it."""
@@ -128,6 +135,19 @@ class SharedEvaluations:
                 "(gradientmail run --evaluate once)."
             )
         return True
+
+    def agree(self, metrics: Mapping[str, object]) -> dict[str, float]:
+        """If all nodes score the held model, return the numbers of the first one that differ from ``metrics``.
+
+        A random validation gives each node other numbers, so the script must get these instead.
+        """
+        held = self._held
+        if held is None or held.result.step != self._merged_step or not self._ask(lambda _: held.is_of_model):
+            return {}
+        self._held = replace(held, agreements=held.agreements + 1)
+        numbers = {name: one for name, one in metrics.items() if isinstance(one, float)}
+        first = KeptState(self._ask).agree(f"score-{held.agreements + 1}", held.result.step, numbers)
+        return {name: one for name, one in first.items() if isinstance(one, float)}
 
     def note_first_batch(self) -> None:
         """Call this when an evaluation begins to compute. A hook may have swapped in a moving average by then."""

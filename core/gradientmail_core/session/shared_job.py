@@ -12,6 +12,7 @@ from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.share import Step, Work
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+from gradientmail_core.session.callback_states import CallbackStates
 from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.job_data import JobData
 from gradientmail_core.session.kept_state import KeptState
@@ -61,6 +62,9 @@ class SharedJob:
         on_leader(lambda leader: setattr(self, "step_rates", leader.step_rates))  # rank 0 shares its session's
         self._on_leader, self.source = on_leader, source
         self.state = KeptState(on_leader)
+        self._callbacks: CallbackStates | None = None
+        self._resumed_at = position
+        self._saves = [one for one in (*(saving or Saving()).intervals, Interval(job.epoch_steps)) if one.every > 0]
         self._upcoming: Sequence[int] = ()
         self._work: Work | None = None
         self.evaluations: SharedEvaluations | None = None
@@ -86,11 +90,36 @@ class SharedJob:
         return self.position < (self._reached if self.stop_step is None else min(self._reached, self.stop_step))
 
     def share_evaluations(self, evaluator: Evaluator, tell: Callable[[str], None] = logger.warning) -> None:
-        """Take part in the job's ``evaluations``."""
+        """Take part in the job's ``evaluations``, and let the run keep the state of the script's callbacks."""
         self.evaluations = SharedEvaluations(self.ask_between_steps, evaluator, tell)
+        if stateful := evaluator.list_stateful():
+            self._callbacks = CallbackStates(self.state, stateful)
+            if not self.has_trained:
+                if evaluator.resumed_at is None:  # in a later stage, the trainer's counter has moved
+                    evaluator.resumed_at = self._resumed_at
+                # Lightning's hooks see the step in which a signal comes, although the job doesn't get it.
+                self._callbacks.restore(evaluator.resumed_at, self.stop_step or self.position + 1)
+            if evaluator.processes == 1:  # reading a state may need all of them
+                self._on_leader(lambda leader: setattr(leader, "on_leave", self._store_last_states))
+
+    def _store_states(self) -> None:
+        """Store the callbacks' states after the node's first step, and after each evaluation, checkpoint and epoch."""
+        callbacks = self._callbacks
+        if callbacks is None or self.evaluations is None or not self.has_trained:
+            return
+        last = max([self.evaluations.last_step, *(one.last_until(self.position) for one in self._saves)])
+        is_due = callbacks.stored_step is None or callbacks.stored_step < min(last, self.position)
+        if is_due and self.position < self.job.steps:  # the hooks of the last step run after the wait for the end
+            callbacks.store(self.position)
+
+    def _store_last_states(self, leader: SessionJob, seconds: float) -> None:
+        if self._callbacks is not None and self.has_trained:
+            self._callbacks.store_last(leader, self.position, seconds)
 
     def wait_for_step(self) -> bool:
         """Return True if there is a further step, and False once the job has ended. Evaluates meanwhile."""
+        if self._work is not Work.FINISH:
+            self._store_states()
         while (work := self.wait_for_work()) in (Work.EVALUATE, Work.DECIDE):
             assert self.evaluations is not None, "such work needs a plan"
             self.evaluations.carry_out(work)

@@ -228,6 +228,8 @@ class Exit:
                 if self._state.job is not None:
                     self._state.joined.waiting.loop.run(self._state.job.timer.agree_on_verdict())
                     check = check_job(self._parts, self._state.job, self._state.joined.waiting)
+            if (job := self._state.job) is not None and job.on_leave is not None:
+                job.on_leave(job, leaving.seconds_left(self._clock.now()))
         except BaseException as error:
             self._session.abort(f"{type(error).__name__} while closing")
             raise
