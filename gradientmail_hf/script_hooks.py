@@ -56,7 +56,7 @@ def list_stateful(trainer: Trainer, *, replays_results: bool) -> dict[str, plugi
     replayed = find_deciders(trainer) if replays_results else []
     found: dict[str, plugin.Stateful] = {}
     for one in _find_own(trainer, "state"):
-        if isinstance(one, ExportableState) and not isinstance(one, EarlyStoppingCallback) and one not in replayed:
+        if not isinstance(one, EarlyStoppingCallback) and isinstance(one, ExportableState) and one not in replayed:
             name = type(one).__name__
             name = f"{name} {len(found)}" if name in found else name
             found[name] = plugin.Stateful(partial(_read_state, one), partial(_write_state, one))

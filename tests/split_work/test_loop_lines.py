@@ -142,6 +142,15 @@ def test_repeated_validation_costs_no_other_one(tmp_path):
     assert [step for _, step in late.seen] == [12, 8, 16, 20, STOP]
 
 
+def test_machine_that_finds_the_job_over_gets_a_batch_and_both_models(tmp_path):
+    program = "import os, pathlib; from tests.split_work.test_loop_lines import *; "
+    program += "late = Machine(pathlib.Path(), str(os.getpid())).run(by_epochs); "
+    program += "print(len(late.rates), round(late.best), round(late.weight), 'at the end')"
+
+    for steps in (STOP, 1):
+        assert f"{steps} -8 -24 at the end" in finish(fork(tmp_path, program))[0]
+
+
 def test_outdated_best_file_is_replaced_and_a_missing_validation_is_made(tmp_path):
     Machine(tmp_path, leaves_at=5).run(by_epochs)
     Machine(tmp_path, "b", leaves_at=12).run(by_epochs)

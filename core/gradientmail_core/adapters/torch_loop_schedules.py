@@ -1,7 +1,8 @@
 """The learning rates of a plain loop, which a late machine gets from those before it."""
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor
@@ -27,6 +28,7 @@ class LoopSchedules(ScriptSchedules):
         self.plateaus = [one for one in self._all if isinstance(one, ReduceLROnPlateau)]
         self._groups = list({id(group): group for one in optimizers for group in one.param_groups}.values())
         self._length = steps
+        self._first = [SavedSchedule(one) for one in self._all]
         self._skipped_epochs = 0
         self._remembered: tuple[list[SavedSchedule], list[float]] = ([], [])
 
@@ -84,6 +86,18 @@ class LoopSchedules(ScriptSchedules):
         for saved in schedules:
             saved.restore()
         self._write_rates(rates)
+
+    @contextmanager
+    def idling(self) -> Iterator[None]:
+        """Within this context the rates are 0, and even a scheduler that has ended can make a step."""
+        outer = self._remembered
+        self.remember()
+        for saved in self._first:
+            saved.restore()
+        self._write_rates([0.0] * len(self._groups))
+        yield
+        self.go_back()
+        self._remembered = outer
 
     def _read_rates(self) -> list[float]:
         return [float(group.get("lr") or 0.0) for group in self._groups]

@@ -6,6 +6,8 @@ itself saves the model, in a file or a variable.
 
 import copy
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -154,6 +156,14 @@ class LoopState:
         self._changed = self._note_changes(step)
         if self._ask(lambda _: bool(self._changed - usual)):
             self._shared.state.agree(STEPS, step, self._describe())
+
+    @contextmanager
+    def idling(self) -> Iterator[None]:
+        """A step within this context leaves the model and the learning rates as they are."""
+        self._ask(lambda job: hold_model(job, job.model.split(job.model.read_all())))
+        with nullcontext() if self._schedules is None else self._schedules.idling():
+            yield
+        self._ask(lambda job: job.model.restore())
 
     def stop(self, step: int) -> None:
         """End the job after ``step``. A held model stays as it is."""

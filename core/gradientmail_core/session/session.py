@@ -429,6 +429,8 @@ class Session:
             if state.is_forked_copy:
                 raise make_fork_error()
             raise SessionClosed("step() outside a joined session.", "Use it between join() and close().")
+        if self._is_idling():
+            return False
         if self._pause_depth:
             raise SessionClosed("step() while the session is paused.", "Train outside pause() and global_model().")
         learner, waiting = joined.learner, joined.waiting
@@ -468,6 +470,9 @@ class Session:
         if TERMINATION.is_requested and not (job and job.share.follows):  # a trainer's hooks see the step first
             self.close()
         return self._tell_loop() or changed
+
+    def _is_idling(self) -> bool:
+        return (loop := self._loop()) is not None and loop._is_idling
 
     def _tell_loop(self) -> bool:
         return self.is_joined and (loop := self._loop()) is not None and loop._note_step()

@@ -5,6 +5,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from contextlib import ExitStack
 from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
@@ -123,6 +124,8 @@ class SplitData(Generic[T]):
         self._has_epochs = False
         """Whether the loop takes them from :meth:`epochs`."""
         self._is_between_epochs = False
+        self._is_idling = False
+        self._idling = ExitStack()
         self._rereads = False
         self._is_closed = False
         self._state: LoopState | None = None
@@ -314,7 +317,27 @@ class SplitData(Generic[T]):
         self._batches_seen = 0
         yield from self._read_epoch(state)
         if self._has_epochs and not self._is_closed:
+            if not self._batches_seen and not self._names.every:
+                yield from self._idle(state)
             self._end_batches(state)
+
+    def _idle(self, state: LoopState) -> Iterator[T]:
+        """After the job's end, yield a step that doesn't count. A script divides by its batches, and prints a loss."""
+        self._idling.enter_context(state.idling())
+        self._is_idling = True
+        self._counter.show((self._epoch - 1) * self._epoch_steps)
+        batches = list(itertools.islice(self._data, self._accumulate))
+        for place, batch in enumerate(batches):
+            self._begin_batch(place, is_last=place + 1 == len(batches))
+            yield batch
+        self._counter.show(self._epoch_end)
+
+    def _begin_batch(self, index: int, *, is_last: bool) -> None:
+        self._index = index
+        self._is_last_batch = is_last
+        self._batches_seen += 1
+        for one in self._accelerators:  # it counts batches, but an epoch's short step may come anywhere
+            one.step = self._accumulate - 1 if is_last else 0
 
     @property
     def _epoch_end(self) -> int:
@@ -347,6 +370,10 @@ class SplitData(Generic[T]):
         self._files.release()
 
     def _end_batches(self, state: LoopState) -> None:
+        if self._is_closed:
+            return
+        self._idling.close()
+        self._is_idling = False
         self._is_between_epochs = True
         decides = self._names.kept or (self._schedules is not None and self._schedules.plateaus)
         if decides and not self._names.every and self._evaluator is None:
@@ -400,10 +427,7 @@ class SplitData(Generic[T]):
             try:
                 first = shared.current_step % (shared.job.epoch_steps or self.steps) * self._accumulate
                 for place, batch in enumerate(self._unfinished):
-                    self._index, self._is_last_batch = first + place, place + 1 == step.count
-                    self._batches_seen += 1
-                    for one in self._accelerators:  # it counts batches, but an epoch's short step may come anywhere
-                        one.step = self._accumulate - 1 if self._is_last_batch else 0
+                    self._begin_batch(first + place, is_last=place + 1 == step.count)
                     with shared.data.noise:
                         yield cast(T, batch)
                     if self._is_closed:
