@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from gradientmail_core.plugin import TERMINATION, check_internals, do_nothing, replacing
+from gradientmail_core.plugin import TERMINATION, WatchedMetrics, check_internals, do_nothing, replacing
 from gradientmail_core.plugin.torch import is_a
 
 if TYPE_CHECKING:
@@ -295,6 +295,18 @@ def filtering_logs(trainer: "Trainer", may_log: Callable[[Mapping[str, object]],
         yield
 
 
+def before_last_hooks(trainer: "Trainer", function: Callable[[], None]) -> AbstractContextManager[None]:
+    """Within this context, a validation calls ``function`` between its batches and ``on_validation_epoch_end``."""
+    loop = trainer.fit_loop.epoch_loop.val_loop
+    stock = loop._on_evaluation_epoch_end
+
+    def end() -> None:
+        function()
+        stock()
+
+    return replacing(loop, _on_evaluation_epoch_end=end)
+
+
 def log_metrics(trainer: "Trainer", metrics: dict[str, Any]) -> None:
     """Pass the metrics of a whole validation to the loggers."""
     trainer.logged_metrics.update(metrics)
@@ -331,22 +343,11 @@ def without_ranking(callback: object) -> AbstractContextManager[None]:
     return replacing(callback, _save_topk_checkpoint=do_nothing)
 
 
-class _WatchedMetrics(dict[str, Any]):
-    is_read = False
-
-    def __getitem__(self, name: str) -> Any:
-        self.is_read = True
-        return super().__getitem__(name)
-
-    def get(self, name: str, default: Any = None) -> Any:
-        return self[name] if name in self else default  # noqa: SIM401
-
-
 @contextmanager
 def watching_metrics(trainer: "Trainer") -> Iterator[Callable[[], bool]]:
     """Gives a function that returns whether a metric was read within this context."""
     connector, names = trainer._logger_connector, ("_callback_metrics", "_logged_metrics", "_progress_bar_metrics")
-    watched = {name: _WatchedMetrics(getattr(connector, name)) for name in names}
+    watched = {name: WatchedMetrics(getattr(connector, name)) for name in names}
     with replacing(connector, **watched):
         yield lambda: any(one.is_read for one in watched.values())
     for name, metrics in watched.items():

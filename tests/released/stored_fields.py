@@ -33,6 +33,7 @@ from gradientmail_core.protocol.model_files import (
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import canonical_json
+from gradientmail_core.session.kept_state import state_key
 from gradientmail_core.session.once import Once
 from gradientmail_core.session.shared_evaluations import RATES, SWAPPED
 from gradientmail_core.tensors.codecs import get_codec
@@ -279,6 +280,7 @@ def write_format_10():
 
 def write_format_11():
     yield from ("fence.fence_11", f"assignment has format {records.JOB_FORMAT}", f"key {model_files_key('RUN')}")
+    yield f"key {state_key('topic', 1)}"
     files = ModelFiles({name: {} for name in FILE_NAMES})
     yield from list_fields("model", json.loads(zlib.decompress(files.encode())))
     yield from (f"snapshot.{name}" for name in json.loads(replace(SNAPSHOT, unmoved=0.5).encode()))

@@ -24,30 +24,42 @@ VARIABLE = "_GRADIENTMAIL_RUN"
 WITHHELD = "_GRADIENTMAIL_WITHHELD"
 """Set on a host: the names of the variables that the user's computer has kept."""
 
-TORCH_LOOP = """\
-+import os
+_LOOP_CHOICES = """
+ # Only if your loop has it (the names are those of your variables, in the function that calls split):
+ #   a best score           split(..., best="best_loss")
+ #   early stopping         split(..., keep="waited"), and loader.stop() before its break
+ #   a step counter         split(..., counter="global_step")
+ #   a last step, a while   split(..., steps=1000); without epochs, one `for batch in loader` gets all steps
+ #   no loader              for _ in ...split(range(1000), counter="step")
+ #   accumulation           split(..., accumulate=4), and step under `if loader.ends_step:`
+ #   validation by steps    split(..., every=500)
+ #   a random validation    loss = loader.agree(validate(model))
+ #   a mean loss            total / loader.batches_seen
+ #   epochs from 1          loader.epochs(1)
+"""
+TORCH_LOOP = f"""\
 +from gradientmail_core import Session
 
-+session = Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"], split_work=True).attach(optimizer)
-+data = session.split(data, epochs=1)  # as many as your loop has
- for batch in data:
-     loss(model, batch).backward()
-     optimizer.step()
-     optimizer.zero_grad()
-+session.close()  # merges the last steps
- torch.save(model.state_dict(), "model.pt")
-"""
-MLX_LOOP = """\
-+import os
+ # right before the loop, after prepare() or setup():
++loader = Session(model, split_work=True).attach(optimizer).split(loader, epochs=epochs)
+-for epoch in range(epochs):
++for epoch in loader.epochs():
+     for batch in loader:
+         loss(model, batch).backward()
+         optimizer.step()
+         optimizer.zero_grad()
+{_LOOP_CHOICES}"""
+MLX_LOOP = f"""\
 +from gradientmail_core import Session
 
-+session = Session(model, mailbox=os.environ["GRADIENTMAIL_MAILBOX"], split_work=True).join()
-+data = session.split(data, epochs=1)  # as many as your loop has
- for batch in data:
-     optimizer.update(model, gradients(model, batch))
-+    session.step()
-+session.close()  # merges the last steps
-"""
++session = Session(model, split_work=True).join()
++loader = session.split(loader, epochs=epochs)
+-for epoch in range(epochs):
++for epoch in loader.epochs():
+     for batch in loader:
+         optimizer.update(model, gradients(model, batch))
++        session.step()
+{_LOOP_CHOICES}"""
 
 
 class ImportHooks:
