@@ -35,6 +35,7 @@ class HfAccess(TorchAccess):
     """
 
     checkpoint: TrainerCheckpoint | None
+    sets_seed = True
 
     def __init__(
         self,
@@ -77,12 +78,19 @@ class HfAccess(TorchAccess):
     def identify(self) -> plugin.Identity:
         trainer, args = self._trainer, self._trainer.args
         length = f"{args.max_steps} steps" if args.max_steps > 0 else f"{args.num_train_epochs:g} epochs"
-        schedule = plugin.select_values({name: getattr(args, name, None) for name in _SCHEDULE[1:]})
-        settings = {"trainer": type(trainer).__name__, "length": length, "schedule": [*schedule.values()]}
+        settings: dict[str, object] = {"trainer": type(trainer).__name__, "length": length}
+        # transformers 5 has one argument for both kinds of warm-up. The default of optim depends on PyTorch's version.
+        warm_up = args.warmup_steps or getattr(args, "warmup_ratio", 0)
+        settings |= plugin.select_values({"scheduler": args.lr_scheduler_type, "warm-up": warm_up})
+        arguments = {name: one for name, one in vars(args).items() if name not in ("warmup_steps", "warmup_ratio")}
+        arguments["optim"] = str(getattr(args.optim, "value", args.optim)).removesuffix("_fused")
         batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
-        own = self.make_identity(settings, vars(args), trainer.train_dataset, trainer.eval_dataset, batch)
+        own = self.make_identity(settings, arguments, trainer.train_dataset, trainer.eval_dataset, batch)
         base = PurePath(str(getattr(self.module, "name_or_path", ""))).name
         return replace(own, circumstances={**own.circumstances, "base model": base})
+
+    def find_data(self) -> object:
+        return self.parts["train_dataloader"]
 
     def make_past(self) -> TrainerPast:
         return TrainerPast(self._trainer)

@@ -117,6 +117,7 @@ def train(
             loop=True,
             comm_group=mx.distributed.init(),
         )
+        access.data = train_dataset
         access.identity = _identify(model, optimizer, args, train_dataset, val_dataset)
         access.job = job = TrainerJob(training, args, access.schedules, train_dataset, open_batches)
         args = replace(args, iters=args.iters - args.iters % args.grad_accumulation_steps)
@@ -200,6 +201,7 @@ class MlxAccess(plugin.TrainerAccess):
 
     restores_later_stages = True
     identity = plugin.Identity()
+    data: object = None
 
     def __init__(
         self, adapter: MlxModel, optimizer: Optimizer, args: stock.TrainingArgs, options: plugin.TrainerOptions
@@ -230,6 +232,9 @@ class MlxAccess(plugin.TrainerAccess):
 
     def identify(self) -> plugin.Identity:
         return self.identity
+
+    def find_data(self) -> object:
+        return self.data
 
     def make_job(self) -> TrainerJob:
         assert self.job is not None

@@ -32,6 +32,10 @@ MAX_LINES: Final = 8  # more differences say nothing new about their cause
 
 _ROUNDING: Final = {"bfloat16": 2.0**-8, "float16": 2.0**-11, "float32": 2.0**-24, "float64": 0.0}
 """The largest relative error of rounding to each dtype."""
+_COMPUTING_ERROR: Final = 1e-4
+"""As a share of a tensor's largest value. PiSSA's SVD differs by about a hundredth of that with other threads."""
+_MAX_FLIPS: Final = 2
+"""In 16 bits, such an error moves few of the stored values to the next number. Fine-tuning moves most."""
 _SCALE_ROUNDING: Final = 0.02
 """Scales that are quantized themselves, to 8 bits, are off by up to about 1 %."""
 
@@ -93,8 +97,10 @@ def check_same_fingerprint(manifest: Manifest, frozen: str | None, url: str) -> 
         )
 
 
-async def check_same_model(host: Host, manifest: Manifest, own: JoiningModel, fingerprint: str | None) -> None:
-    """Raise :class:`RunMismatch` if the node's model differs from the run's, and warn of other differences."""
+async def compare_models(
+    host: Host, manifest: Manifest, own: JoiningModel, fingerprint: str | None
+) -> list[Difference]:
+    """Return how the node's description differs from the run's."""
     body = await bounded_get(host.mailbox, description_key(manifest.run), MAX_DESCRIPTION_BYTES)
     run = parse_description(body) if body else None
     differences = list(compare_settings(own.description, run)) if run is not None else []
@@ -105,6 +111,12 @@ async def check_same_model(host: Host, manifest: Manifest, own: JoiningModel, fi
         else:
             cause = "Load the same base model on every node, in the same dtype and with the same quantization."
             differences.append(Difference("the frozen parameters have other names or values", cause, is_fatal=True))
+    return differences
+
+
+async def check_same_model(host: Host, manifest: Manifest, own: JoiningModel, fingerprint: str | None) -> None:
+    """Raise :class:`RunMismatch` if the node's model differs from the run's, and warn of other differences."""
+    differences = await compare_models(host, manifest, own, fingerprint)
     fatal = [difference for difference in differences if difference.is_fatal]
     if fatal and not own.joins_anyway:
         raise RunMismatch(
@@ -164,7 +176,7 @@ def compare_frozen(own: JoiningModel, run: Description) -> Iterator[Difference]:
                 yield Difference(f"frozen {name}: only in {place}", cause, is_fatal=True)
             continue
         values = _compare_values(here, there)
-        if values is None or (own.is_resumed and kinds != {"base"}):
+        if values is None or _is_recomputed(name, here, there) or (own.is_resumed and kinds != {"base"}):
             continue
         # A checkpoint with adapters has no base model, so it can't have changed that.
         is_restored = own.is_resumed and not _has_adapters(own.description.model)
@@ -192,6 +204,19 @@ def compare_scales(own: Description, run: Description) -> Iterator[Difference]:
 
 def _has_adapters(model: Mapping[str, object]) -> bool:
     return any(name.endswith("adapters") for name in model)
+
+
+def _is_recomputed(name: str, here: FrozenTensor, there: FrozenTensor) -> bool:
+    """Return whether two machines have computed the same tensor, each with its own rounding errors."""
+    if (here.shape, here.dtype, len(here.values)) != (there.shape, there.dtype, len(there.values)):
+        return False
+    if here.dtype not in _ROUNDING or not here.values:
+        return False
+    if here.values == there.values:  # a few others differ, which may also be the random row of an added token
+        return ".base_layer." in name and "embed" not in name and "lm_head" not in name
+    error = _COMPUTING_ERROR * max(map(abs, here.values))
+    flips = [pair for pair in zip(here.values, there.values, strict=True) if not abs(pair[0] - pair[1]) <= error]
+    return len(flips) <= _MAX_FLIPS and all(math.isclose(*pair, rel_tol=2 * _ROUNDING[here.dtype]) for pair in flips)
 
 
 def _compare_values(here: FrozenTensor, there: FrozenTensor) -> str | None:

@@ -7,6 +7,7 @@ needs a framework is in ``plugin.torch`` and ``plugin.mlx``.
 from gradientmail_core.adapters.data_loading.batch_source import Ranks
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource, fingerprint
 from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
+from gradientmail_core.adapters.description.initial_weights import Samples
 from gradientmail_core.adapters.step_counters.epoch_loop import EpochLoop, read_epochs
 from gradientmail_core.adapters.step_counters.missed_steps import MissedSteps, find_last_periods, find_switches
 from gradientmail_core.adapters.step_counters.step_condition import find_conditions
@@ -57,8 +58,8 @@ from gradientmail_core.session.once import Once
 from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval
 from gradientmail_core.session.script_outputs import HEAD_START_SECONDS, ScriptOutputs
 from gradientmail_core.session.shared_evaluations import SharedEvaluations
-from gradientmail_core.session.stages.earlier_trainings import Recipe, Samples
-from gradientmail_core.session.stages.same_training import select_values
+from gradientmail_core.session.stages.earlier_trainings import Recipe
+from gradientmail_core.session.stages.machine_options import select_values
 from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.stopping.sigterm import TERMINATION
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode

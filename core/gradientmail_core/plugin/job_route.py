@@ -2,17 +2,20 @@
 
 import json
 import tempfile
+from collections.abc import Callable
 from dataclasses import astuple, replace
 from functools import partial
 from pathlib import Path
 
 import numpy as np
 
+from gradientmail_core.errors import GradientMailError
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import TrainerAccess
 from gradientmail_core.protocol.training_records import MAX_WEIGHTS, Beginning, parse_decisions
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.session import Session
+from gradientmail_core.session.stages.evidence import add_data, add_evidence
 from gradientmail_core.session.stages.run_finder import Destination, Request, RunFinder
 from gradientmail_core.session.stages.stage import Stage
 
@@ -25,6 +28,7 @@ class JobRoute:
         place = options.mailbox, options.fixed_name, options._secret
         self.finder = RunFinder(*place, options.lease_timeout, trainer.tell, encrypt=options._encrypt)
         self.destination = Destination(options.stages.current)
+        self._compares_data = options.own_order
         self._request: Request | None = None
         self._step, self._has_restored = trainer.count_steps()[0], False
 
@@ -52,8 +56,10 @@ class JobRoute:
         own = replace(own, processes=processes.size, step=step, is_resumed=own.is_resumed or step > 0, weights=values)
         run = saved.get("run") if isinstance(saved, dict) else None
         decisions = json.dumps(self._past.describe()) if step else ""
-        tensors = processes.model.schema.inside_model().digest
-        return Request(own, self._stages.current, self._stages.is_next, run, decisions, tensors=tensors)
+        own = add_evidence(own, processes.model, trusts_seed=not self._trainer.sets_seed)
+        if self._compares_data:
+            own = add_data(own, self._trainer.find_data())
+        return Request(own, self._stages.current, processes.model, self._stages.is_next, run, decisions)
 
     def count_earlier(self, position: int) -> int:
         """Return the steps before the run, for a trainer at ``position``."""
@@ -68,10 +74,22 @@ class JobRoute:
             self.finder.confirm()
             if first and self._request and first.step and self._request.decisions == first.decisions:
                 for number, find in enumerate(self._past.list_files()):
-                    with session.pause(), session._get_job().timer.waiting(), tempfile.TemporaryDirectory() as folder:
-                        self.finder.upload(first.stage, number, partial(find, Path(folder, "model")))
+                    with session.pause(), session._get_job().timer.waiting():
+                        self._upload(first.stage, number, find)
 
         node.run_on_leader(confirm)
+
+    def _upload(self, stage: int, number: int, find: Callable[[Path], Path]) -> None:
+        try:
+            with tempfile.TemporaryDirectory() as folder:
+                self.finder.upload(stage, number, partial(find, Path(folder, "model")))
+        except GradientMailError:
+            raise
+        except Exception as error:  # safetensors has an error of its own for a full disk
+            self._trainer.tell(
+                f"the best model from before the checkpoint can't be uploaded ({error}). If it stays the best, take "
+                "the result from this machine."
+            )
 
     def restore_best(self, node: NodeSession) -> None:
         """At the end, get the models from before the checkpoint that are still the best. Safe to call twice."""

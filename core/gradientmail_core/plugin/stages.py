@@ -2,9 +2,10 @@
 
 import os
 
+from gradientmail_core.adapters.description.initial_weights import Samples
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.stages.earlier_trainings import EarlierTrainings, Recipe, Samples
+from gradientmail_core.session.stages.earlier_trainings import EarlierTrainings, Recipe
 from gradientmail_core.session.stages.stage import EXTENDING, STARTING_OVER, Stage
 
 

@@ -1,5 +1,6 @@
 """What the core offers to plugins for PyTorch."""
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -51,6 +52,7 @@ from gradientmail_core.adapters.data_loading.torch_sampler_seeding import (
     shift_batches,
     with_own_sampler,
 )
+from gradientmail_core.adapters.description.initial_weights import Samples
 from gradientmail_core.adapters.description.torch_description import describe_held_out, describe_learning_rates
 from gradientmail_core.adapters.description.torch_fingerprint import fingerprint, sample_weights
 from gradientmail_core.adapters.file_claims import Claim, claim_file, is_lockable, taking_turns
@@ -89,8 +91,7 @@ from gradientmail_core.protocol.step_shape import StepShape
 from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.shared_job import SharedJob
-from gradientmail_core.session.stages.earlier_trainings import Samples
-from gradientmail_core.session.stages.same_training import select_values
+from gradientmail_core.session.stages.machine_options import select_values
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS
 
 
@@ -128,8 +129,10 @@ class TorchAccess(TrainerAccess):
         defaults = [read_defaults(one) for one in self._optimizers]
         rates = [one.get("lr") for one in defaults]
         own = {"model": type(self.module).__name__, "learning_rate": rates or None, **settings}
-        details = select_values({**(defaults[0] if defaults else {}), **arguments, "lr": None})
-        circumstances = {"batch size": batch, "layers": digest(repr(self.module))[:16]}
+        details = select_values({**(defaults[0] if defaults else {}), **arguments})
+        details.pop("lr", None)
+        layers = re.sub(r" at 0x\w+", "", repr(self.module))  # the address of a function
+        circumstances = {"batch size": batch, "layers": digest(layers)[:16]}
         if self._optimizers:
             details["optimizer"] = type(self._optimizers[0]).__name__
         if own["learning_rate"] and not self.count_steps()[0]:

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
 from gradientmail_core.adapters.data_loading.batch_source import BatchSource
+from gradientmail_core.adapters.description.initial_weights import Samples
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.plugin.past import Past
@@ -16,7 +17,6 @@ from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.remote_checkpoint import Checkpointable
 from gradientmail_core.session.shared_job import SharedJob
-from gradientmail_core.session.stages.earlier_trainings import Samples
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +87,8 @@ class TrainerAccess(ABC):
     restores_later_stages = False
     """Whether a restart would restore ``checkpoint`` although its stage isn't the first."""
     handles_sigterm = False
+    sets_seed = False
+    """Whether the trainer seeds the generators itself, after the script has made its model."""
 
     @abstractmethod
     def open_stage(self) -> NodeProcesses:
@@ -115,6 +117,10 @@ class TrainerAccess(ABC):
     def identify(self) -> Identity:
         """Return the settings, details and circumstances that tell this job from others. Only rank 0 is asked."""
         return Identity()
+
+    def find_data(self) -> object:
+        """Return the loader or the dataset that tells this job from others. Only rank 0 is asked."""
+        return None
 
     def make_past(self) -> Past:
         """Return what a job needs to continue this trainer's checkpoint on other machines."""

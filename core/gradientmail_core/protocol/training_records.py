@@ -24,7 +24,59 @@ REPLACED: Final = f"{JOB}replaced"
 MAX_STAGE: Final = 900_000
 """The name of a folder has six digits for it, and further stages need room."""
 MAX_WEIGHTS: Final = 64
+MAX_TENSORS: Final = 48
+"""Enough to meet one of the few kinds of layers into which an adapter was merged."""
 _TAG: Final = re.compile(r"([0-9a-f]{8})?\Z")
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    """A command without what belongs to its machine. Texts and files are digests.
+
+    Attributes:
+        options: Its flags, and the entries of its configuration files.
+        inputs: The files that it names, and its arguments without a name.
+        code: The script, and the modules of its project.
+        batch: The product of its options for the batch size and the accumulation.
+    """
+
+    options: Mapping[str, str] = field(default_factory=dict)
+    inputs: Mapping[str, str] = field(default_factory=dict)
+    code: Mapping[str, str] = field(default_factory=dict)
+    batch: str = "1"
+
+
+@dataclass(frozen=True, slots=True)
+class Weights:
+    """Initial values of some trained ``tensors``.
+
+    By their ``origin``, they were "loaded", look "trained", were "seeded", or were "added" to a frozen model.
+    """
+
+    tensors: Mapping[str, tuple[float, ...]] = field(default_factory=dict)
+    origin: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Data:
+    """Digests of the ``fields`` of many samples, of their common ``prompt``, and of the ``openings`` after it."""
+
+    fields: Mapping[str, str] = field(default_factory=dict)
+    prompt: str = ""
+    openings: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """What ``gradientmail run`` knows besides. ``machine`` is a digest of the GPUs and the libraries' versions.
+
+    There is no ``data`` before a loop has shown it, or if each machine has its own.
+    """
+
+    command: Command = Command()
+    weights: Weights = Weights()
+    data: Data | None = None
+    machine: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +91,7 @@ class Identity:
         step: The step of its checkpoint.
         is_resumed: Whether it has a checkpoint. Some have no step.
         weights: A few values of a trained tensor.
+        evidence: None without ``gradientmail run``, and up to format 10.
     """
 
     settings: Mapping[str, str] = field(default_factory=dict)
@@ -49,6 +102,7 @@ class Identity:
     step: int = 0
     is_resumed: bool = False
     weights: tuple[float, ...] = ()
+    evidence: Evidence | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,12 +121,16 @@ class Beginning:
 
 @dataclass(frozen=True, slots=True)
 class TrainingRecord:
-    """Describes the ``training`` with this nonce, which its command has begun ``after`` another one, or first."""
+    """Describes the ``training`` with this nonce, which its command has begun ``after`` another one, or first.
+
+    It was begun ``instead_of`` a training that differs.
+    """
 
     training: str
     after: str | None
     identity: Identity
     beginning: Beginning
+    instead_of: str | None = None
 
 
 def training_key(number: int) -> str:
@@ -99,18 +157,40 @@ def parse_training(body: bytes | str) -> TrainingRecord | Rejected:
             own.count("processes"),
             own.count("step"),
             own.flag("is_resumed"),
-            tuple(Fields({"weight": one}).number("weight") for one in own.items("weights", MAX_WEIGHTS)),
+            _parse_weights(own, "weights"),
+            _parse_evidence(own) if fields.mapping("identity").get("evidence") else None,
         )
         place = first.count("stage", MAX_STAGE), first.text("tag", _TAG)
         decisions = first.text("decisions", longest=MAX_RECORD_BYTES)
         beginning = Beginning(*place, first.count("step"), first.flag("is_resumed"), decisions)
-        return TrainingRecord(fields.text("training", HEX), fields.optional_text("after", HEX), identity, beginning)
+        after = fields.optional_text("after", HEX)
+        instead_of = fields.optional_text("instead_of", HEX) if "instead_of" in fields else None
+        return TrainingRecord(fields.text("training", HEX), after, identity, beginning, instead_of)
 
     return parse_or_reject(parse)
 
 
+def _parse_evidence(identity: Fields) -> Evidence:
+    fields = identity.object("evidence")
+    part = fields.object("command")
+    options, inputs, code = (_parse_texts(part, name) for name in ("options", "inputs", "code"))
+    command = Command(options, inputs, code, part.text("batch"))
+    part = fields.object("weights")
+    tensors = {name: _parse_weights(part.object("tensors"), name) for name in part.mapping("tensors")}
+    weights = Weights(tensors, part.text("origin"))
+    data = None
+    if identity.mapping("evidence").get("data") is not None:
+        part = fields.object("data")
+        data = Data(_parse_texts(part, "fields"), part.text("prompt"), part.text("openings"))
+    return Evidence(command, weights, data, fields.text("machine"))
+
+
+def _parse_weights(fields: Fields, name: str) -> tuple[float, ...]:
+    return tuple(Fields({"weight": one}).number("weight") for one in fields.items(name, MAX_WEIGHTS))
+
+
 def _parse_texts(fields: Fields, name: str) -> dict[str, str]:
-    return {key: fields.object(name).text(key) for key in fields.mapping(name)}
+    return {key: fields.object(name).text(key, longest=MAX_RECORD_BYTES) for key in fields.mapping(name)}
 
 
 def parse_decisions(beginning: Beginning) -> Mapping[str, object]:

@@ -50,6 +50,7 @@ _ENV_ARGUMENTS: Final = (
     "preemption_file",
     "split_work",
     "join_anyway",
+    "continue_previous",
     "min_nodes",
     "encrypt",
     "evaluate",
@@ -64,6 +65,7 @@ SHARED_VARIABLES: Final = tuple(
     for name in (*_ENV_FIELDS, "syncer", "min_nodes", "evaluate", "own_order", "buffers", "follow_run")
 )
 """What a further machine should set as this one does."""
+CONTINUE_PREVIOUS: Final = "GRADIENTMAIL_CONTINUE_PREVIOUS"
 LAUNCHED: Final = "_GRADIENTMAIL_RUN"
 """Set in the processes under ``gradientmail run``."""
 
@@ -233,7 +235,7 @@ def _is_used(variable: str, text: str, setting: str, used: object) -> bool:
     match setting:
         case "mailbox" | "threads" | "secret" | "preemption_file" | "join_anyway" | "encrypt" | "evaluate":
             return True
-        case "own_order" | "buffers" | "follow_run" | "lease_timeout" | "traffic_price":
+        case "own_order" | "buffers" | "follow_run" | "lease_timeout" | "traffic_price" | "continue_previous":
             return True
         case "grace":  # an argument of the program replaces it
             return used is None

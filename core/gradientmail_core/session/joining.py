@@ -19,7 +19,7 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, parse_live_key
-from gradientmail_core.session.environment_variables import LAUNCHED, read_switch
+from gradientmail_core.session.environment_variables import CONTINUE_PREVIOUS, LAUNCHED, read_switch
 from gradientmail_core.session.pattern_requests import SessionPatterns
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.stages.arrival import Arrival
@@ -105,7 +105,8 @@ def describe_joining(model: object, node: str, *, is_resumed: bool) -> JoiningMo
     """Return the description of ``model``, which is empty for a class of the user's own."""
     found = getattr(model, "description", None)
     description = found if isinstance(found, Description) else Description()
-    return JoiningModel(replace(description, node=node), is_resumed, read_switch(JOIN_ANYWAY, os.environ))
+    joins_anyway = read_switch(JOIN_ANYWAY, os.environ) or read_switch(CONTINUE_PREVIOUS, os.environ)
+    return JoiningModel(replace(description, node=node), is_resumed, joins_anyway)
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +120,8 @@ class EarlierNodes:
     names: tuple[str, ...]
     idle_seconds: float | None
     is_training: bool
+    pulse: frozenset[tuple[str, int]] = frozenset()
+    """The names of those that may, with the numbers of their newest heartbeats."""
 
 
 async def find_earlier_nodes(host: Host) -> EarlierNodes:
@@ -129,12 +132,13 @@ async def find_earlier_nodes(host: Host) -> EarlierNodes:
         if isinstance(key, HeartbeatKey) and (key.node not in newest or key.number > newest[key.node][0].number):
             newest[key.node] = key, None if entry.modified is None else max(now - entry.modified, 0.0)
     # A syncer may outlive the training.
-    is_training = any(
-        key.node != host.node and key.state not in ("x", "s") and (age is None or age < host.timeouts.lease)
+    pulse = frozenset(
+        (key.node, key.number)
         for key, age in newest.values()
+        if key.node != host.node and key.state not in ("x", "s") and (age is None or age < host.timeouts.lease)
     )
     ages = [age for _, age in newest.values() if age is not None]
-    return EarlierNodes(tuple(sorted(newest)), min(ages, default=None), is_training)
+    return EarlierNodes(tuple(sorted(newest)), min(ages, default=None), bool(pulse), pulse)
 
 
 async def _report_old_run(host: Host, earlier: EarlierNodes, step: int) -> None:

@@ -43,6 +43,16 @@ def test_other_base_is_refused_with_both_values(tmp_path, algorithm, dtype):
         join(tmp_path, network(dtype, change=0.02), algorithm=algorithm)
 
 
+def test_computed_base_may_differ_by_rounding_but_not_by_one_row(tmp_path):
+    join(tmp_path, network())
+    join(tmp_path, network(change=1e-6))
+    resized = network()
+    resized.base[-1] = 0
+    for other in (resized, network(change=1e-3)):
+        with pytest.raises(RunMismatch, match="frozen base"):
+            join(tmp_path, other)
+
+
 def test_missing_tensor_is_named(tmp_path):
     join(tmp_path, network())
     with pytest.raises(RunMismatch, match="frozen base: only in the run"):

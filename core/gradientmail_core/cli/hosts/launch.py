@@ -44,7 +44,7 @@ def launch(settings: Settings) -> int:
         tell(f"The running training adds {join_names(settings.hosts)}. Its terminal shows how that goes.")
         return 0
     if store.is_private:
-        tell(f"The run is kept in {DEFAULT_MAILBOX}. To start over, as after a change of model or data, delete that.")
+        tell(f"The run is kept in {DEFAULT_MAILBOX}. Another model, other data or settings begin a new one there.")
     return Launch(settings, store, inbox).run()
 
 

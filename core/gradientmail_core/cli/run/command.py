@@ -22,6 +22,7 @@ from gradientmail_core.mailbox.urls import clean_address, find_profile_variables
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.session.environment_variables import (
+    CONTINUE_PREVIOUS,
     algorithm_from_env,
     read_switch,
     resolve_lease_timeout,
@@ -55,6 +56,7 @@ def share_command(
     each_gpu: bool = False,
     leave_if_spare: bool = False,
     when_done: Annotated[str | None, Parameter(metavar="COMMAND")] = None,
+    continue_previous: bool = False,
     min_nodes: Positive | None = None,
     node: Annotated[str | None, Parameter(metavar="NAME")] = None,
     max_cost: Annotated[str | None, Parameter(metavar="DOLLARS")] = None,
@@ -98,6 +100,7 @@ def share_command(
         leave_if_spare: Let a machine leave if the job doesn't need it. With --on, this computer stays.
         when_done: Run this, such as 'sudo poweroff', when the machine is no longer needed and the result is safe.
             With --on, it runs on the hosts only.
+        continue_previous: Continue the stored training, although the model, the data or the settings differ.
         min_nodes: Wait for so many machines before the first step. Others can join at any time.
         node: This machine's name in the run. By default the host name and a random suffix.
         max_cost: Most dollars for each machine's traffic and requests, such as 20/day.
@@ -134,7 +137,11 @@ def share_command(
     shared |= {"buffers": buffers, "syncer": syncer, "lease_timeout": lease_timeout}
     own = {"mailbox": mailbox, "node": node, "role": role, "grace": grace, "secret": secret}
     settings = {**shared, **own, "split_work": int(split_work), "encrypt": 1 if encrypt else None}
-    settings |= {"own_order": own_order, "follow_run": follow_run}
+    settings |= {
+        "own_order": own_order,
+        "follow_run": follow_run,
+        "continue_previous": 1 if continue_previous else None,
+    }
     environment = os.environ | {
         ENV_PREFIX + name.upper(): str(one) for name, one in settings.items() if one is not None
     }
@@ -155,6 +162,9 @@ def share_command(
     flags = [word for name, one in given.items() for word in (f"--{name.replace('_', '-')}", one)]
     flags += ["--encrypt"] * encrypt + ["--no-split-work"] * (not split_work)
     others = {name: one for name, one in environment.items() if name.removeprefix(ENV_PREFIX).lower() not in given}
+    if continue_previous:
+        flags.append("--continue-previous")
+        del others[CONTINUE_PREVIOUS]
     others |= find_profile_variables(mailbox, others)
     _tell(describe_next_machine(["gradientmail", "run", mailbox, *flags, "--", *words], others))
     return _supervise(launched) if leave_if_spare or when_done else become(program, words, environment)

@@ -3,6 +3,9 @@
 Cross-validation, sweeps and notebooks train several models at one mailbox, often each with a new callback or strategy.
 So the trainings are remembered for the whole process. Nodes with different fixed names are different nodes.
 
+This concerns scripts with our own line, and runs without ``split_work``. For a job under ``gradientmail run``,
+:mod:`same_training` decides.
+
 One new model is no accident: raising ``max_steps`` and changing nothing else is how a finished run is continued.
 
 Integrations begin a new stage for a new model. A plain loop is stopped: joining has replaced its weights with the
@@ -12,14 +15,12 @@ run's. A program may also join only to read the merged model, so the error comes
 import os
 import sys
 import weakref
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
 
-from gradientmail_core.adapters import framework_of
+from gradientmail_core.adapters.description.initial_weights import Samples, sample_module
 from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.engine.same_model import JOIN_ANYWAY
 from gradientmail_core.errors import ConfigurationError
@@ -30,9 +31,6 @@ from gradientmail_core.session.environment_variables import LAUNCHED, read_switc
 from gradientmail_core.session.stages.notebook_reruns import find_module
 from gradientmail_core.session.stages.stage import FinishedTraining, Stage
 from gradientmail_core.tensors.model import Model
-
-Samples: TypeAlias = Mapping[str, NDArray[np.float64]]
-"""A few values of each trained tensor, by name."""
 
 RESET_DISTANCE: Final = 0.99
 """Weights are new if they are as far from a training's result as its start was. Its checkpoints are nearer."""
@@ -232,16 +230,6 @@ class NewModelGuard:
 
     def _sample(self) -> Samples:
         adapter = getattr(self._model, "mirrored", self._model)
-        module = find_module(adapter)
-        if module is None or self._node is not None or self._model in _EXEMPT:
+        if self._node is not None or self._model in _EXEMPT:
             return {}
-        # The core has to work without these frameworks.
-        if framework_of(adapter) == "torch":
-            from gradientmail_core.adapters.description import torch_fingerprint
-
-            return torch_fingerprint.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
-        if framework_of(adapter) == "mlx":
-            from gradientmail_core.adapters import mlx_parameter_selection
-
-            return mlx_parameter_selection.sample_weights(module)  # type: ignore[arg-type]  # the adapter's own
-        return {}
+        return sample_module(adapter, find_module(adapter))

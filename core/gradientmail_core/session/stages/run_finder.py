@@ -3,6 +3,7 @@
 import itertools
 import math
 import os
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
@@ -11,7 +12,7 @@ from typing import Final
 
 from gradientmail_core.engine.min_nodes import FURTHER_WAIT_SECONDS
 from gradientmail_core.engine.run_lookup import find_run
-from gradientmail_core.engine.same_model import JOIN_ANYWAY
+from gradientmail_core.engine.same_model import JOIN_ANYWAY, compare_models, has_same_tensors
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import join_names
 from gradientmail_core.mailbox import Mailbox
@@ -19,13 +20,22 @@ from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.polling import LISTING
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.kept_records import FORK_NODE
-from gradientmail_core.protocol.training_records import REPLACED, Beginning, Identity, TrainingRecord, best_key
-from gradientmail_core.session.environment_variables import LAUNCHED, read_switch
+from gradientmail_core.protocol.training_records import (
+    REPLACED,
+    Beginning,
+    Evidence,
+    Identity,
+    TrainingRecord,
+    best_key,
+)
+from gradientmail_core.session.environment_variables import CONTINUE_PREVIOUS, LAUNCHED, read_switch
+from gradientmail_core.session.joining import describe_joining
 from gradientmail_core.session.launcher_report import report
-from gradientmail_core.session.stages.command_history import Visit, digest_command, read_visits, rewind, write_visits
+from gradientmail_core.session.stages.command_history import Visit, read_visits, rewind, write_visits
 from gradientmail_core.session.stages.earlier_trainings import name_mailbox
-from gradientmail_core.session.stages.same_training import KnownTrainings, compare_rest, compare_settings, select_values
+from gradientmail_core.session.stages.same_training import COMMAND, DATA, Comparison
 from gradientmail_core.session.stages.stage import Stage, StoredStage
+from gradientmail_core.session.stages.training_choice import TrainingChoice
 from gradientmail_core.session.stages.training_log import TrainingLog, open_log
 from gradientmail_core.tensors.model import Model
 
@@ -43,12 +53,11 @@ class Request:
 
     identity: Identity
     stage: Stage
+    model: Model
     is_further: bool | None = None
     saved_run: object = None
     decisions: str = ""
     can_move: bool = True
-    tensors: str = ""
-    """The digest of those that it trains."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,29 +94,84 @@ class RunFinder:
         self._visits: list[Visit] = []
         self._differences: list[str] = []
         self._is_unrecorded = False
+        self._found: TrainingRecord | None = None
+        self._created: TrainingRecord | None = None
 
     def find(self, request: Request) -> Destination:
         """Return where to train."""
-        request = replace(request, identity=replace(request.identity, command=digest_command()))
+        report(arguments=sys.argv[1:])  # they may explain a refusal
         with self._open() as log:
             log.read()
             if log.first_run is not None and not log.first_run.manifest.splits_work:
                 return Destination(request.stage)
-            while (record := self._choose(log, request)) is None:
+            self._visits = self._list_passed(log, request)
+            return self._find(log, request)
+
+    @property
+    def has_found(self) -> bool:
+        """Whether the training was stored before this machine came."""
+        return self._found is not None
+
+    def complete(self, request: Request) -> bool:
+        """Return whether a loop that has now shown its data is in the right run. If not, call :meth:`find_again`."""
+        record = replace(self._visits.pop().record, identity=request.identity)
+        if self._found is not None:
+            with self._open() as log:
                 log.read()
-            self._visit(record)
-            self._is_unrecorded = log.first_run is not None and not log.records
-            if self._is_unrecorded:  # a fork, or an older job: its own checks decide
-                return Destination(request.stage, may_pass=self._is_launched)
-            return self._enter(log, request, record)
+                found = self._look_up(self._make_choice(log, request))
+            if found is None or found.training != record.training:
+                return False
+            self._found = found
+        self._visit(record)
+        return True
+
+    def find_again(self, request: Request) -> Destination:
+        """Return where a loop trains, after it has left the wrong run."""
+        with self._open() as log:
+            log.read()
+            return self._find(log, request)
+
+    def _find(self, log: TrainingLog, request: Request) -> Destination:
+        while (record := self._choose(log, request)) is None:
+            log.read()
+        self._visit(record)
+        self._is_unrecorded = log.first_run is not None and not log.records
+        if self._is_unrecorded:  # a fork, or an older job: its own checks decide
+            return Destination(request.stage, may_pass=self._is_launched)
+        return self._enter(log, request, record)
 
     def confirm(self) -> None:
-        """Note that the run has accepted the session. If it had no record, it gets this node's."""
+        """Note that the run has accepted the session. Store its record, unless one says the same."""
         if self._is_unrecorded:
             with self._open() as log:
                 log.append(record := self._visits.pop().record)
                 log.read()
                 self._visit(replace(record, training=(log.records or [record])[0].training))
+        elif self._is_launched and (stored := self._found or self._created) is not None:
+            self._add_description(stored, self._visits[-1].record.identity)
+
+    def _add_description(self, stored: TrainingRecord, own: Identity) -> None:
+        """A restart must find the training by this command, too, also after its end."""
+        other = stored.identity
+        comparison = Comparison(own, other)
+        if differences := comparison.find_differences():
+            self._tell(f"this machine continues the stored training, but differs in: {join_names(differences)}.")
+            report(warning=f"Its training differs from the run's in: {join_names(differences)}.")
+        elif edits := comparison.find_edits():
+            self._tell(
+                f"this command continues the stored training in spite of a change in: {join_names(edits)}. No other "
+                "model, data or settings were found. To train from the start, use another mailbox."
+            )
+        elif other.evidence is not None and own.settings.keys() <= other.settings.keys() and not _is_insisting():
+            return
+        if own.is_resumed and own.evidence is not None:  # a checkpoint doesn't show the base model
+            evidence = replace(own.evidence, weights=(other.evidence or Evidence()).weights)
+            own = replace(own, step=other.step, is_resumed=other.is_resumed, weights=other.weights, evidence=evidence)
+        record = replace(stored, identity=own, instead_of=None if _is_insisting() else stored.instead_of)
+        with self._open() as log:
+            log.read()
+            while not log.append(replace(record, beginning=log.find_beginning(record.training))):
+                log.read()
 
     def follow(self, request: Request) -> Destination:
         """Return where the training continues, after its run was replaced."""
@@ -136,60 +200,109 @@ class RunFinder:
     def _after(self) -> str | None:
         return self._visits[-1].record.training if self._visits else None
 
-    def _look_up(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
-        own, stored = request.identity, {one.training for one in log.records}
+    def _list_passed(self, log: TrainingLog, request: Request) -> list[Visit]:
+        own = request.identity
+        stored = {one.training for one in log.records}
         visits = [one for one in read_visits(self._key) if one.record.training in stored]  # it may have been emptied
         if self._is_launched:
-            visits = rewind(visits, own, os.getpid())
-        elif visits and not request.is_further:
+            return rewind(visits, own, os.getpid())
+        if visits and not request.is_further:
             last = visits[-1].record.identity
-            is_same = last.circumstances.get("data") == own.circumstances.get("data")
-            is_same = is_same and not compare_settings(own, last, may_extend=True)
+            is_same = last.circumstances.get(DATA) == own.circumstances.get(DATA)
+            is_same = is_same and not Comparison(own, last).compare_settings(may_extend=True)
             if not visits[-1].has_ended or (is_same and request.is_further is not None):
                 visits.pop()
-        self._visits, passed = visits, {one.record.training for one in visits}
-        known = KnownTrainings(log.records, log.find_progress, self._is_launched)
-        found = known.find_same(own, self._after, passed, joins_anyway=read_switch(JOIN_ANYWAY, os.environ))
-        if found is None:
-            rivals = [one for one in log.records if one.after == self._after and one.training not in passed]
-            self._differences = known.find_differences(own, rivals[-1]) if rivals else []
-        else:
-            self._differences = compare_settings(own, found.identity) + compare_rest(own, found.identity)
-        return found
+        return visits
+
+    def _make_choice(self, log: TrainingLog, request: Request) -> TrainingChoice:
+        passed = {one.record.training for one in self._visits}
+        has_other_model = partial(_has_other_model, log, request)
+        return TrainingChoice(log.records, log.find_progress, request.identity, self._after, passed, has_other_model)
+
+    def _look_up(self, choice: TrainingChoice) -> TrainingRecord | None:
+        if read_switch(CONTINUE_PREVIOUS, os.environ):
+            return choice.find_previous()
+        if read_switch(JOIN_ANYWAY, os.environ):
+            return choice.find_same() or choice.find_rival()
+        return choice.find_same() or (None if self._is_launched else choice.find_unfinished())
+
+    def _wait_for_rival(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
+        """Return the training to join; None if a new one may begin. A killed machine seems to train for a lease."""
+        clock = log.host.clock
+        started_at = clock.now()
+        first: dict[str, int] | None = None
+        while True:
+            choice = self._make_choice(log, request)
+            if (found := self._look_up(choice)) is not None:
+                return found
+            if (rival := choice.find_rival()) is None or not choice.is_active(rival):
+                return None
+            chain = choice.follow(rival)
+            pulse = dict(itertools.chain.from_iterable(one.pulse for one in chain))
+            names = join_names(choice.find_differences(rival))
+            if first is None:
+                self._tell(f"a training that differs in {names} may still have machines. Waiting for a sign of them.")
+            first = pulse | (first or {})
+            waited = clock.now() - started_at
+            is_late = waited > log.host.timeouts.lease
+            if is_late and not pulse and all(one.is_empty for one in chain if one.is_active):
+                return None  # its first machine never got to the run
+            if is_late or any(number > first[node] for node, number in pulse.items()):
+                if choice.is_left_to_run(rival):
+                    return rival
+                raise RunMismatch(
+                    f"The machines at {log.host.mailbox.url} share a training that differs from this one in: {names}.",
+                    "Start the same command on every machine. For another training, stop them, or use another mailbox. "
+                    "To join them anyway, add --continue-previous after `gradientmail run`.",
+                )
+            log.run(clock.sleep(LISTING.pause(waited, log.host.timeouts.heartbeat_interval)))
+            log.read()
 
     def _choose(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
         """Return this node's record of its training; None if another node has appended one meanwhile."""
-        own, found = request.identity, self._look_up(log, request)
-        if found is not None:
-            record = replace(found, identity=own, beginning=log.find_beginning(found.training))
-            if not (names := compare_settings(own, found.identity)):
+        self._found = found = self._wait_for_rival(log, request)
+        if found is None:
+            self._created = self._begin(log, request)
+            return self._created
+        record = replace(found, identity=request.identity, beginning=log.find_beginning(found.training))
+        comparison = Comparison(request.identity, found.identity)
+        names = comparison.compare_settings()
+        self._differences = names + comparison.compare_rest()
+        if self._is_launched or not names:
+            return record
+        is_followed = any(one.after == found.training for one in log.records)
+        if is_followed and COMMAND in self._differences and not _is_insisting():
+            raise RunMismatch(
+                f"The machines at {log.host.mailbox.url} share a training that differs from this one in: "
+                f"{join_names(names)}.",
+                "Start the same command on every machine. For another training, use another mailbox.",
+            )
+        if log.find_progress(found.training).is_active:
+            self._tell(f"this machine joins the training that is under way, but differs in: {join_names(names)}.")
+            if log.find_stages(record.beginning):
                 return record
-            is_followed = any(one.after == found.training for one in log.records)
-            is_other = (is_followed and "command" in self._differences) or (self._is_launched and "trainer" in names)
-            if is_other and not read_switch(JOIN_ANYWAY, os.environ):
-                raise RunMismatch(
-                    f"The machines at {log.host.mailbox.url} share a training that differs from this one in: "
-                    f"{join_names(names)}.",
-                    "Start the same command on every machine. For another training, use another mailbox.",
-                )
-            if log.find_progress(found.training).is_active:
-                self._tell(f"this machine joins the training that is under way, but differs in: {join_names(names)}.")
-                report(warning=f"Its training differs from the run's in: {join_names(names)}.")
-                if log.find_stages(record.beginning):
-                    return record
-            return record if log.append(record) else None  # a restart finds it by these settings, too
-        record = TrainingRecord(log.host.new_nonce(), self._after, own, Beginning())
+        return record if log.append(record) else None  # a restart finds it by these settings, too
+
+    def _begin(self, log: TrainingLog, request: Request) -> TrainingRecord | None:
+        record = TrainingRecord(log.host.new_nonce(), self._after, request.identity, Beginning())
         if log.first_run is not None and not log.records:
             return record
         if self._is_older_stage(log, request):
             return record if log.append(record := replace(record, beginning=Beginning(request.stage.number))) else None
+        choice = self._make_choice(log, request)
+        text = "this is another training, so it gets a run of its own in the same mailbox."
+        if (rival := choice.find_rival()) is not None:
+            text += f" It differs from the previous one in: {join_names(choice.find_differences(rival))}."
+            if self._is_launched and not log.find_progress(rival.training).is_empty:
+                record = replace(record, instead_of=rival.training)
+                text += (
+                    " That one is kept. To continue it instead, run its command again, or add --continue-previous "
+                    "after `gradientmail run`."
+                )
         record = replace(record, beginning=log.make_beginning(_begin_with(request)))
         if not log.append(record):
             return None
         if record.beginning.stage:
-            text = "this is another training, so it gets a run of its own in the same mailbox."
-            if self._differences:
-                text += f" It differs from the last one in: {join_names(self._differences)}."
             self._tell(text)
         return record
 
@@ -225,7 +338,7 @@ class RunFinder:
         for old in itertools.chain.from_iterable(log.find_stages(one) for one in replaced):
             log.run(old.host.mailbox.put(REPLACED, b"1"))
         # A checkpoint doesn't say which layers are frozen. The first stage leads a script to those that it lacks.
-        later = (one for one in stages[:-1] if request.identity.is_resumed and _merges(log, one, request.tensors))
+        later = (one for one in stages[:-1] if request.identity.is_resumed and _merges(log, one, request.model))
         stage = next((Stage(one.number, request.stage.first_step, first.tag) for one in later), None)
         is_passed = any(one.beginning.stage > first.stage for one in log.records)
         if request.identity.step < first.step:
@@ -273,26 +386,36 @@ class RunFinder:
         return body is not None
 
 
-def _merges(log: TrainingLog, stage: StoredStage, tensors: str) -> bool:
+def _is_insisting() -> bool:
+    return read_switch(CONTINUE_PREVIOUS, os.environ) or read_switch(JOIN_ANYWAY, os.environ)
+
+
+def _has_other_model(log: TrainingLog, request: Request, record: TrainingRecord) -> bool:
+    """Ask the checks that the run would make at the join."""
+    model = request.model
+    stages = log.find_stages(log.find_beginning(record.training))
+    for stage in reversed(stages):
+        if (found := log.run(find_run(stage.host))) is None:
+            return False
+        if has_same_tensors(found.manifest, model.schema) or _merges(log, stage, model):
+            own = describe_joining(model, "", is_resumed=request.identity.is_resumed)
+            differences = log.run(compare_models(stage.host, found.manifest, own, model.frozen_fingerprint))
+            refusals = [one for one in differences if one.is_fatal]
+            if log.find_progress(record.training).is_empty:
+                return bool(refusals)
+            return Comparison(request.identity, record.identity).is_other_model(refusals, len(own.description.frozen))
+    return bool(stages)
+
+
+def _merges(log: TrainingLog, stage: StoredStage, model: Model) -> bool:
     found = log.run(find_run(stage.host))
-    return found is not None and manifest_schema(found.manifest).inside_model().digest == tensors
+    return (
+        found is not None
+        and manifest_schema(found.manifest).inside_model().digest == model.schema.inside_model().digest
+    )
 
 
 def _begin_with(request: Request) -> Beginning:
     own = request.identity
     is_resumed = own.is_resumed and request.can_move
     return Beginning(step=own.step, is_resumed=is_resumed, decisions=request.decisions)
-
-
-def identify_loop(model: Model, optimizer: object, step: int | None, *, has_checkpoint: bool) -> Identity:
-    """Return the identity of a plain loop, which shows its data and its length only after it has joined."""
-    details = select_values(getattr(optimizer, "defaults", {}))
-    settings = {"trainer": "loop", "model": model.schema.inside_model().digest[:16]}
-    settings |= {"learning_rate": details.pop("lr")} if "lr" in details else {}
-    return Identity(
-        settings,
-        details,
-        processes=int(os.environ.get("WORLD_SIZE") or 1),
-        step=step or 0,
-        is_resumed=has_checkpoint if step is None else step > 0,
-    )

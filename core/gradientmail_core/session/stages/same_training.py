@@ -1,56 +1,44 @@
-"""The rule for what makes two trainings the same: equal settings, at the same place in their commands.
+"""The rule: two trainings are the same if they have the same model, data and settings.
 
-In doubt, a training that isn't over is joined, so that machines don't train apart. One that is over is trained again,
-so that no script gets the result of another one.
+What belongs to a machine is no difference. A finished model also needs an equal command.
 """
 
 import math
-import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from enum import Enum
 from typing import Final
 
-from gradientmail_core.protocol.training_records import Identity, TrainingRecord
+from gradientmail_core.adapters.description.data_probes import find_changed_fields, may_be_same
+from gradientmail_core.adapters.description.initial_weights import ROUNDING, compare_weights
+from gradientmail_core.engine.same_model import Difference
+from gradientmail_core.protocol.training_records import Evidence, Identity
+from gradientmail_core.session.stages.command_line import DATA_WORDS, IN_FILE, MODEL_WORDS, POSITIONAL
+from gradientmail_core.session.stages.machine_options import ANY, HASHED, encode_value, split_name
 
-_OF_MACHINE: Final = re.compile(
-    r"batch|accumul|worker|proc|thread|(local|global|node)_rank|^rank$|world|device|gpu|cpu|cuda|node|port$|memory"
-    r"|time|date$|^_|^(log|logging|save|hub|push|do|ddp|fsdp|dataloader|torch|vllm|use_vllm)_|[bt]f(16|32)|fp16|tqdm"
-    r"|checkpoint|resume|overwrite|cache|offload|liger|per_generation|precision|parallel|fused|foreach"
-)
-_NAMES_METHOD: Final = re.compile(r"(type|strategy|for_best_model)$")
-_SCHEDULE: Final = ("length", "learning_rate", "schedule")
+BATCH: Final = "batch size"
+DATA: Final = "data"
+SIZE: Final = "data's samples"
+WEIGHTS: Final = "initial weights"
+COMMAND: Final = "command"
+_SCHEDULE: Final = ("length", "learning_rate", "schedule", "scheduler", "warm-up")
 """Scripts compute these from their number of processes, and change them to continue a finished job."""
 SIZE_TOLERANCE: Final = 0.1
 """Packing makes a few rows more or fewer from the same samples in another order."""
-ROUNDED, UNRELATED = 2.0**-8, 0.5
-"""Relative distances of weights. The first is the rounding of bf16, and two random initializations are 1.4 apart."""
+UNRELATED: Final = 0.5
+"""A relative distance of weights. Two random initializations are 1.4 apart."""
+DRAWN_TENSORS: Final = 2
+"""An added token gets a random row in the embedding and in the head."""
 
 
-@dataclass(frozen=True, slots=True)
-class Progress:
-    """How far a training is. Nodes have merged or claimed ``reached`` steps. A new one ``is_active``, too."""
-
-    is_active: bool = False
-    is_over: bool = False
-    is_stopped: bool = False
-    reached: int = 0
+def compare_values(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
+    """Return the names whose values differ. Only those that both have count, because libraries add and drop some."""
+    return [name for name, one in own.items() if one != ANY and other.get(name, ANY) not in (one, ANY)]
 
 
-def select_values(values: Mapping[str, object]) -> dict[str, str]:
-    """Return the numbers and names of methods that don't describe the machine. Other texts may be paths or keys."""
-    selected = {}
-    for name, given in values.items():
-        value = given.value if isinstance(given, Enum) else given
-        kinds = (int, float, str) if _NAMES_METHOD.search(str(name)) else (int, float)
-        parts = value if isinstance(value, list | tuple) else [value]
-        if all(isinstance(one, kinds) for one in parts) and not _OF_MACHINE.search(str(name)):
-            selected[str(name)] = f"{value!s:.80}"
-    return selected
-
-
-def _compare(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
-    return [name for name in own if own[name] != other.get(name, own[name])]
+def _compare_details(own: Identity, other: Identity) -> list[str]:
+    """Up to format 10, values were stored as Python prints them."""
+    stored = {name: encode_value(one.replace("(", "[").replace(")", "]")) for name, one in other.details.items()}
+    return [name for name in compare_values(own.details, other.details) if own.details[name] != stored[name]]
 
 
 def _read_number(identity: Identity, name: str) -> float:
@@ -60,105 +48,163 @@ def _read_number(identity: Identity, name: str) -> float:
         return math.nan
 
 
-def compare_settings(own: Identity, other: Identity, *, may_extend: bool = False) -> list[str]:
-    """Return the settings that differ. If it ``may_extend`` the other, a longer training has its own schedule."""
-    is_scaled = own.command == other.command and own.processes != other.processes
-    is_longer = may_extend and _read_number(own, "length") > _read_number(other, "length")
-
-    def is_explained(name: str) -> bool:
-        if name.endswith("samples"):
-            return math.isclose(_read_number(own, name), _read_number(other, name), rel_tol=SIZE_TOLERANCE)
-        return name in _SCHEDULE and (is_scaled or is_longer)
-
-    return [name for name in _compare(own.settings, other.settings) if not is_explained(name)]
-
-
-def compare_rest(own: Identity, other: Identity) -> list[str]:
-    """Return what else differs."""
-    names = _compare(own.details, other.details) + _compare(own.circumstances, other.circumstances)
-    return names + ["command"] * (own.command != other.command)
-
-
-def _measure_distance(own: Identity, other: Identity) -> float:
-    if (own.step, own.is_resumed, len(own.weights)) != (other.step, other.is_resumed, len(other.weights)):
-        return 0.0
-    return math.dist(own.weights, other.weights) / (math.hypot(*own.weights) or 1.0)
-
-
-def find_doubts(own: Identity, other: Identity, *, gets_result: bool) -> list[str]:
-    """Return the differences that count once a training is over; more if this machine then ``gets_result`` of it."""
-    distance, is_edited = _measure_distance(own, other), own.command != other.command
-    has_same_script = not is_edited and (not gets_result or own.processes != other.processes)
-    doubts = [] if has_same_script else _compare(own.details, other.details)
-    doubts += _compare(own.circumstances, other.circumstances) * is_edited
-    if gets_result and distance > ROUNDED and (is_edited or distance < UNRELATED):
-        doubts.append("initial weights")
-    if gets_result and is_edited and "data" not in own.circumstances and not own.is_resumed:
-        doubts.append("command")
-    return doubts
-
-
-def _rank(own: Identity, other: Identity, *, is_here: bool) -> tuple[int, ...]:
-    """Any machine may have written a record, so its command and its batch count less than its place."""
-    rest = compare_rest(own, other)
-    return "data" in rest, bool(_compare(own.details, other.details)), not is_here, "command" in rest, len(rest)
-
-
 @dataclass(frozen=True, slots=True)
-class KnownTrainings:
-    """The ``records`` of a mailbox. Under ``gradientmail run``, a machine ``is_launched``."""
+class Comparison:
+    """This machine's ``own`` training beside an ``other`` one.
 
-    records: Sequence[TrainingRecord]
-    find_progress: Callable[[str], Progress]
-    is_launched: bool
+    Some values may differ by chance or with the machine. They count only if the user has changed something.
+    """
 
-    def find_same(
-        self, own: Identity, after: str | None, passed: Collection[str], *, joins_anyway: bool = False
-    ) -> TrainingRecord | None:
-        """Return the training that a command means ``after`` another one. It has ``passed`` some, which are others."""
-        left = [one for one in reversed(self.records) if one.training not in passed]
-        left.sort(key=lambda one: _rank(own, one.identity, is_here=one.after == after))
-        for one in left:
-            is_here = one.after == after or self._may_skip_to(own, one)
-            if is_here and not self.find_differences(own, one):
-                return one
-        for one in (one for one in left if one.after == after):
-            chain = self._follow(one)
-            if joins_anyway or any(part.is_active for part in chain) or not (self.is_launched or chain[0].is_over):
-                return one
-        return None
+    own: Identity
+    other: Identity
 
-    def find_differences(self, own: Identity, record: TrainingRecord) -> list[str]:
-        """Return why ``own`` is another training; nothing if it isn't."""
-        other = record.identity
-        if names := compare_settings(own, other, may_extend=not self.is_launched):
-            return names
-        names = compare_settings(own, other)
-        if not names and not find_doubts(own, other, gets_result=True):
+    def find_differences(self, *, is_strict: bool = False) -> list[str]:
+        """Return what differs in the model, the data and the settings. If it ``is_strict``, chance is no excuse."""
+        names = [*self._compare_options(), *self.compare_settings(), *self._compare_computed(is_strict)]
+        names += self._compare_data()
+        if self._has_other_weights(is_strict):
+            names.append(WEIGHTS)
+        return list(dict.fromkeys(names))
+
+    def find_edits(self) -> list[str]:
+        """Return what differs in the commands."""
+        if (both := self._evidence) is None:
+            return [COMMAND] if self.own.command != self.other.command else []
+        own, other = (one.command for one in both)
+        added = [name for name in own.inputs.keys() ^ other.inputs.keys() if name.startswith(POSITIONAL)]
+        # An output is a bare word at the first start, and a file or a folder at the next.
+        added = [name for name in added if sum(one.endswith(name) for one in (*own.inputs, *other.inputs)) == 1]
+        added += own.options.keys() ^ other.options.keys()
+        added = [name for name in sorted(added) if not name.endswith(IN_FILE)]
+        return [*self._compare_options(), *self.compare_inputs(), *added, *compare_values(own.code, other.code)]
+
+    def compare_inputs(self) -> list[str]:
+        """Return the files and the unnamed arguments that differ."""
+        both = self._evidence
+        return compare_values(both[0].command.inputs, both[1].command.inputs) if both else []
+
+    def compare_settings(self, *, may_extend: bool = False) -> list[str]:
+        """Return the main settings that differ. If it ``may_extend`` the other, a longer one has its own schedule."""
+        own, other = self.own, self.other
+        is_longer = may_extend and _read_number(own, "length") > _read_number(other, "length")
+
+        def is_explained(name: str) -> bool:
+            if name.endswith("samples"):
+                return math.isclose(_read_number(own, name), _read_number(other, name), rel_tol=SIZE_TOLERANCE)
+            return name in _SCHEDULE and (self._is_scaled or is_longer)
+
+        return [name for name in compare_values(own.settings, other.settings) if not is_explained(name)]
+
+    def compare_details(self) -> list[str]:
+        """Return the other hyperparameters that differ, for whatever reason."""
+        return _compare_details(self.own, self.other)
+
+    def compare_rest(self) -> list[str]:
+        """Return all that differs beside the main settings, for whatever reason."""
+        names = self.compare_details() + compare_values(self.own.circumstances, self.other.circumstances)
+        return [*names, COMMAND] if self.own.command != self.other.command else names
+
+    def is_other_model(self, refusals: list[Difference], frozen: int) -> bool:
+        """Return whether the run's ``refusals`` of a model with so many ``frozen`` tensors are the user's doing.
+
+        Otherwise the machine is refused, with their cause. A new training would hide that, and lose the old steps.
+        """
+        if not refusals or self.find_edits():
+            return bool(refusals)
+        is_drawn = len(refusals) <= DRAWN_TENSORS < frozen and all(one.text.startswith("frozen") for one in refusals)
+        return not is_drawn and not self._is_other_machine
+
+    @property
+    def _evidence(self) -> tuple[Evidence, Evidence] | None:
+        own, other = self.own.evidence, self.other.evidence
+        return None if own is None or other is None else (own, other)
+
+    @property
+    def _is_scaled(self) -> bool:
+        return self.own.processes != self.other.processes and not self.find_edits()
+
+    @property
+    def _is_other_machine(self) -> bool:
+        both = self._evidence
+        return self.own.processes != self.other.processes or (both is not None and both[0].machine != both[1].machine)
+
+    def _compare_options(self) -> list[str]:
+        if (both := self._evidence) is None:
             return []
-        chain = self._follow(record)
-        if not all(part.is_over for part in chain):
-            is_given_up = self.is_launched and own.command != other.command and not any(one.is_active for one in chain)
-            return _compare(own.details, other.details) if is_given_up else []
-        if self.is_launched or chain[0].is_stopped:
-            doubts = find_doubts(own, other, gets_result=True)
-            # A script with our own line often takes the node's name or the mailbox as an argument.
-            return names or [one for one in doubts if self.is_launched or one != "command"]
-        return [] if names else find_doubts(own, other, gets_result=False)
+        own, other = (one.command.options for one in both)
+        have_files = all(any(name.endswith(IN_FILE) for name in one) for one in (own, other))
+        names = [name for name in {**own, **other} if have_files or not name.endswith(IN_FILE)]
+        if self.own.settings.get("trainer") == "mlx-lm":  # it counts batches, and its length in steps is a setting
+            names = [name for name in names if split_name(name)[0] != "iters"]
+        return compare_values(*({name: one.get(name, "") for name in names} for one in (own, other)))
 
-    def _may_skip_to(self, own: Identity, record: TrainingRecord) -> bool:
-        """A script may leave out the trainings whose results are on its disk."""
-        other = record.identity
-        if compare_settings(own, other) or _compare(own.details, other.details):
+    def _compare_computed(self, is_strict: bool) -> Iterator[str]:
+        own, other, both = self.own, self.other, self._evidence
+        is_edited = bool(self.find_edits())
+        if is_edited or not self._is_other_machine:
+            for name in self.compare_details():
+                is_chance = both is None or "seed" in split_name(name) or own.details[name].startswith(2 * HASHED)
+                if is_edited or is_strict or not is_chance:
+                    yield name
+        changed = compare_values(own.circumstances, other.circumstances)
+        if both is None:
+            if is_edited:
+                yield from (name for name in changed if is_strict or name in (DATA, BATCH))
+            return
+        if "layers" in changed and (is_edited or is_strict) and not self._is_other_machine:
+            yield "layers"
+        if "held-out data" in changed and is_edited and not self._is_other_machine:
+            yield "held-out data"
+        if self._is_scaled:
+            return
+        if BATCH in changed and (own.command != other.command or not self._is_other_machine):
+            yield BATCH
+        is_unseen = "length" in own.settings and "length" in other.settings and BATCH not in own.circumstances
+        if is_unseen and both[0].command.batch != both[1].command.batch:
+            yield "the options for the batch"
+
+    def _compare_data(self) -> list[str]:
+        if (both := self._evidence) is None:
+            return []
+        own, other = (one.data for one in both)
+        if own is None or other is None:
+            return []
+        if not own.fields.keys() & other.fields.keys():
+            return [name for name in self.compare_inputs() if not DATA_WORDS.isdisjoint(split_name(name))]
+        is_resized = SIZE in compare_values(self.own.settings, self.other.settings)
+        if not is_resized and not find_changed_fields(own, other):
+            return []
+        if not self.find_edits() and may_be_same(own, other, is_other_machine=self._is_other_machine):
+            return [SIZE] if is_resized else []
+        return [DATA]
+
+    def _has_other_weights(self, is_strict: bool) -> bool:
+        own, other, both = self.own, self.other, self._evidence
+        if (own.step, own.is_resumed) != (other.step, other.is_resumed) or (own.is_resumed and not is_strict):
             return False
-        progress = self.find_progress(record.training)
-        if progress.is_active or (own.command == other.command and not progress.is_over):
-            return own.command == other.command or compare_rest(own, other) == ["command"]
-        return not compare_rest(own, other)
-
-    def _follow(self, record: TrainingRecord) -> list[Progress]:
-        """Return the progress of a training, and of those that have come after it."""
-        chain = [record.training]
-        for one in self.records:
-            chain += [one.training] * (one.after in chain and one.training not in chain)
-        return [self.find_progress(one) for one in chain]
+        is_edited = bool(self.find_edits())
+        is_renamed = "base model" in compare_values(own.circumstances, other.circumstances)
+        if both is None:
+            if len(own.weights) != len(other.weights) or not (is_strict or is_renamed):
+                return False
+            distance = math.dist(own.weights, other.weights) / (math.hypot(*own.weights) or 1.0)
+            return distance > ROUNDING and (distance < UNRELATED or (is_edited and is_strict))
+        origins = {one.weights.origin for one in both}
+        words = both[0].command.inputs
+        has_other_input = any(
+            not MODEL_WORDS.isdisjoint(split_name(name))
+            or name.startswith(f"the content of {POSITIONAL}")
+            or (name.startswith(POSITIONAL) and words[name].startswith(HASHED))
+            for name in self.compare_inputs()
+        )
+        match compare_weights(both[0].weights, both[1].weights):
+            case "unknown":
+                return is_renamed and is_edited
+            case "tuned":  # unless the script has loaded what it had saved
+                return is_edited or is_strict or is_renamed or "loaded" in origins
+            case "unrelated":
+                if has_other_input or "loaded" in origins or (is_renamed and "added" not in origins):
+                    return True
+                is_known = "trained" in origins or (origins == {"seeded"} and not self._is_other_machine)
+                return is_known and (is_edited or is_strict)
+        return False

@@ -23,8 +23,8 @@ from gradientmail_core.protocol.training_records import Beginning, TrainingRecor
 from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.download_without_joining import resolve_mailbox
 from gradientmail_core.session.joining import find_earlier_nodes
-from gradientmail_core.session.stages.same_training import Progress
 from gradientmail_core.session.stages.stage import StoredStage, open_stages
+from gradientmail_core.session.stages.training_choice import Progress
 from gradientmail_core.session.wiring import make_host
 
 
@@ -81,24 +81,34 @@ class TrainingLog:
 
     def find_progress(self, training: str) -> Progress:
         if training not in self._progress:
-            stages = self.find_stages(self.find_beginning(training))
-            self._progress[training] = self.run(_read_progress(stages[0].host)) if stages else Progress(is_active=True)
+            beginning = self.find_beginning(training)
+            stages = self.find_stages(beginning)
+            progress = self.run(_read_progress(stages[0].host)) if stages else Progress(is_active=True, is_empty=True)
+            if stages and (beginning.is_resumed or len(stages) > 1):
+                progress = replace(progress, is_empty=False)
+            self._progress[training] = progress
         return self._progress[training]
 
     def make_beginning(self, own: Beginning) -> Beginning:
-        """Return ``own`` in a folder that no run has."""
+        """Return ``own`` in a folder that no run has. Readers find the others only if the mailbox itself has one."""
         taken = [*(one.number for one in self.stages), *(one.beginning.stage for one in self.records)]
-        return replace(own, stage=max(taken) + 1, tag=self.host.new_nonce()[:8]) if taken else own
+        return replace(own, stage=max(taken) + 1, tag=self.host.new_nonce()[:8]) if self.first_run else own
 
 
 async def _read_progress(host: Host) -> Progress:
-    found, is_active = await find_run(host), (await find_earlier_nodes(host)).is_training
+    found = await find_run(host)
+    nodes = await find_earlier_nodes(host)
     if found is None or (model := await find_newest_model(host, found)) is None:
-        return Progress(is_active)
+        # The first heartbeat follows the manifest.
+        return Progress(nodes.is_training or not nodes.names, is_empty=True, pulse=nodes.pulse)
     assignment = await model.read_assignment()
     is_stopped = (await read_decisions(host.mailbox, found.manifest.run)).stop is not None
     is_over = is_stopped or model.step >= assignment.job.steps
-    return Progress(is_active and not is_over, is_over, is_stopped, assignment.job.steps - len(assignment.free))
+    reached = assignment.job.steps - len(assignment.free)
+    is_empty = not (model.step or is_over)
+    holders = {one.node for one in assignment.holders}
+    pulse = frozenset((node, number + model.step) for node, number in nodes.pulse if node in holders)
+    return Progress(nodes.is_training and not is_over, is_over, is_stopped, reached, is_empty, pulse)
 
 
 @contextmanager

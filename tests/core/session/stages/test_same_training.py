@@ -1,55 +1,136 @@
 """Which stored training a machine means."""
 
+import json
+import socket
 from dataclasses import replace
+from datetime import date
+from pathlib import Path
 
+import numpy as np
 import pytest
 
+from gradientmail_core.adapters.description.data_probes import probe_data
 from gradientmail_core.protocol.strict_json import Rejected, canonical_json
-from gradientmail_core.protocol.training_records import Beginning, Identity, TrainingRecord, parse_training
+from gradientmail_core.protocol.training_records import (
+    Beginning,
+    Evidence,
+    Identity,
+    TrainingRecord,
+    Weights,
+    parse_training,
+)
 from gradientmail_core.session.stages.command_history import Visit, rewind
-from gradientmail_core.session.stages.same_training import KnownTrainings, Progress, select_values
+from gradientmail_core.session.stages.command_line import describe_command
+from gradientmail_core.session.stages.machine_options import select_values
+from gradientmail_core.session.stages.training_choice import Progress, TrainingChoice
 
 OVER, ACTIVE, LEFT = Progress(is_over=True), Progress(is_active=True), Progress()
 
 
-def make(rate="0.1", length="2 epochs", rows="100", seed="0", data="a", batch="8", **rest):
-    settings = {"learning_rate": rate, "length": length, "data's samples": rows}
-    return Identity(settings, {"seed": seed}, {"data": data, "batch size": batch}, **{"weights": (1.0, 2.0), **rest})
+DRAWN, REDRAWN = np.random.default_rng(0).normal(size=(2, 64))
+ROWS = {
+    "a": [f"On Monday: {row} is even" for row in range(20)],
+    "tomorrow": [f"On Tuesday: {row} is even" for row in range(20)],
+    "reordered": [f"On Monday: {row} is even" for row in reversed(range(20))],
+    "b": [f"On Monday: {row} is odd" for row in range(20)],
+    "c": [f"On Monday: {row} is {'even' if row < 19 else 'odd'}" for row in range(20)],
+}
+
+
+def make(command="", script="first", data="a", weights=DRAWN, origin="", machine="", batch="8", **rest):
+    settings = {"learning_rate": rest.pop("rate", "0.1"), "length": rest.pop("length", "2 epochs")}
+    settings["data's samples"] = rest.pop("rows", "100")
+    details = select_values({"seed": rest.pop("seed", 0), "loss": rest.pop("loss", "ipo")})
+    described = replace(describe_command(["train", *command.split()]), code={"the script": script})
+    evidence = Evidence(
+        described, Weights({"layer": tuple(map(float, weights))}, origin), probe_data(ROWS.get(data)), machine
+    )
+    return Identity(settings, details, {"data": data, "batch size": batch}, command + script, evidence=evidence, **rest)
 
 
 FIRST = TrainingRecord("a", None, make(), Beginning())
 
 
 def find(own, progress, records=(FIRST,), after=None, is_launched=True):
-    found = KnownTrainings(records, progress.get, is_launched).find_same(own, after, {after})
+    choice = TrainingChoice(records, progress.get, own if is_launched else replace(own, evidence=None), after, {after})
+    found = choice.find_same() or (None if is_launched else choice.find_unfinished())
     return found and found.training
 
 
-@pytest.mark.parametrize("progress", [OVER, ACTIVE, LEFT])
+def find_in_each_state(own, stored=FIRST.identity):
+    return [find(own, {"a": one}, [replace(FIRST, identity=stored)]) for one in (ACTIVE, LEFT, OVER)]
+
+
 @pytest.mark.parametrize(
     "own",
     [
-        make(data="tomorrow", rows="103"),
+        make(data="tomorrow"),
+        make(data="reordered"),
         make(processes=2, batch="16", rate="0.2"),
-        make(weights=(-2.0, 1.0)),
-        make(weights=(1.001, 2.0)),
-        make(command="other output_dir"),
-        make(step=7, is_resumed=True, weights=(1.1, 2.0)),
+        make(machine="a library with other defaults", loss="hinge"),
+        make("--output_dir elsewhere", weights=REDRAWN),
+        make(weights=DRAWN * -1.001, origin="loaded"),
+        make("--resume_from_checkpoint out/7", step=7, is_resumed=True, weights=DRAWN * 1.05),
+        make("--batch-size=4 --grad_accum 2 --num_workers 8 --bf16 trainer.devices=2 --data_dir /no/data"),
     ],
 )
-def test_machine_and_day_make_no_other_training(own, progress):
-    assert find(own, {"a": progress}) == "a"
+def test_machine_and_day_make_no_other_training(own):
+    assert find_in_each_state(own) == ["a"] * 3
+
+
+def test_value_with_a_path_the_host_or_the_date_equals_any_other():
+    for value in ("/no/such/folder", f"on-{socket.gethostname()}", f"run-{date.today()}"):
+        assert find_in_each_state(make(f"--label {value}"), make("--label first")) == ["a"] * 3
 
 
 @pytest.mark.parametrize(
     "own",
     [
-        *(make(rate="0.2"), make(length="3 epochs"), make(rows="1000"), make(seed="1"), make(weights=(1.1, 2.0))),
-        *(make(data="b", command="fold 1"), make(batch="16", command="16")),
+        *(make(rate="0.2"), make(length="3 epochs"), make(rows="99"), make(batch="16"), make(loss="hinge")),
+        *(make(data="b"), make(data="c"), make(data="tomorrow", script="another prompt")),
+        *map(make, ["--max_timestep 500", "--sentiment_weight=2", "--use_ema", "loss.name=l1", "--rank 8", "0.5"]),
+        make(weights=REDRAWN, origin="loaded"),
+        make(weights=REDRAWN, origin="trained", script="another base"),
+        make(weights=DRAWN * 1.05, script="a tuned base"),
     ],
 )
-def test_difference_gets_its_own_run_unless_machines_are_training(own):
-    assert (find(own, {"a": OVER}), find(own, {"a": ACTIVE})) == (None, "a")
+def test_other_model_data_or_settings_are_another_training(own):
+    assert find_in_each_state(own) == [None] * 3
+
+
+@pytest.mark.parametrize(
+    "own", [make(script="mended", weights=REDRAWN), make("word"), make(seed=1), make(weights=DRAWN * 1.05)]
+)
+def test_mended_bug_or_chance_continues_but_gets_no_finished_model(own):
+    assert find_in_each_state(own) == ["a", "a", None]
+
+
+def test_files_count_by_their_content_and_configurations_by_their_options(tmp_path, monkeypatch):
+    def describe(folder, beta=0.1, tokens="1 2"):
+        Path(folder).mkdir()
+        Path(folder, "train.bin").write_text(tokens)
+        Path(f"{folder}.yaml").write_text(f"loss:\n  beta: {beta}\noutput_dir: {folder}\ndata_dir: {folder}")
+        return make(f"--config {folder}.yaml", data="a stream")
+
+    monkeypatch.chdir(tmp_path)
+    first = describe("first")
+    others = describe("moved"), describe("tuned", beta=0.2), describe("mended", tokens="2 1")
+    assert [find_in_each_state(one, first) for one in others] == [["a"] * 3, [None] * 3, [None] * 3]
+
+
+def test_job_without_steps_and_machines_gives_way():
+    states = Progress(is_empty=True), Progress(is_empty=True, is_active=True)
+    assert [find(make(processes=2, batch="16"), {"a": one}) for one in states] == [None, "a"]
+
+
+def test_record_of_an_earlier_format_is_continued():
+    stored = json.loads(canonical_json(FIRST))
+    del stored["instead_of"], stored["identity"]["evidence"]
+    stored["identity"]["details"]["loss"] = "ipo"
+    older = parse_training(json.dumps(stored)).identity
+    assert find_in_each_state(make(), older) == ["a"] * 3
+    assert find_in_each_state(make("--output_dir elsewhere"), older) == ["a", "a", None]
+    assert find_in_each_state(make(script="mended", data="b"), older) == [None] * 3
 
 
 def test_only_own_line_continues_with_another_length_and_never_after_an_early_stop():
@@ -59,7 +140,7 @@ def test_only_own_line_continues_with_another_length_and_never_after_an_early_st
 
 
 def test_place_tells_equal_trainings_apart_whoever_has_recorded_them():
-    own = make(command="other machine", batch="16")
+    own = make("--gpus 2", processes=2, batch="16")
     known = {"a": OVER, "b": ACTIVE}, [FIRST, TrainingRecord("b", "a", own, Beginning(1))]
     assert (find(own, *known), find(own, *known, after="a")) == ("a", "b")
     assert find(make(), {"a": OVER}, after="a") is None
@@ -78,7 +159,8 @@ def test_command_goes_back_only_to_retry():
 
 def test_paths_keys_and_settings_of_the_machine_are_not_stored():
     values = {"hub_token": "x", "output_dir": "x", "gradient_accumulation_steps": 2, "bf16": True, "beta": 0.1}
-    assert select_values(values | {"loss_type": "ipo"}) == {"beta": "0.1", "loss_type": "ipo"}
+    selected = select_values(values | {"loss_type": "ipo"})
+    assert selected.keys() == {"beta", "loss_type"} and "ipo" not in str(selected)
 
 
 def test_record_is_read_back_or_rejected():

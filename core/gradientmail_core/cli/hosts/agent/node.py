@@ -70,7 +70,9 @@ class Node:
     def _start(self) -> tuple[subprocess.Popen[bytes], IO[bytes]]:
         command = self.command
         with ExitStack() as cleanup:
-            folder = Path(tempfile.mkdtemp(prefix="gradientmail-run-"))
+            # A host's model is fetched only if its reports arrive, so they share a disk with it.
+            parent = command.log.parent.absolute() if command.log else None
+            folder = Path(tempfile.mkdtemp(prefix="gradientmail-run-", dir=parent))
             cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
             reports = cleanup.enter_context((folder / "report").open("w+b"))
             log = cleanup.enter_context(command.log.open("ab")) if command.log else None

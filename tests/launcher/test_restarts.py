@@ -1,0 +1,102 @@
+"""Stop, change something, and start again under ``gradientmail run``."""
+
+import re
+
+import pytest
+
+from gradientmail_core.cli.hosts.variables import select_settings
+from tests.launcher.commands import finish, fork, launch
+from tests.launcher.test_trainings import SAMPLES, Process, count_steps
+from tests.toys.plugins import PLUGINS
+
+CONTINUE = {"GRADIENTMAIL_CONTINUE_PREVIOUS": "1"}
+FINE_TUNING = """
+import os, signal, sys, torch, transformers
+
+class Count(transformers.TrainerCallback):
+    def on_pre_optimizer_step(self, args, state, control, **rest):
+        print("trained")
+        if state.global_step == 2:
+            signal.raise_signal(signal.SIGTERM)
+
+base, seed, batch = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+torch.manual_seed(seed)
+sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
+transformers.LlamaModel(transformers.LlamaConfig(vocab_size=16, pad_token_id=0, **sizes)).save_pretrained(base)
+torch.seed()
+model = transformers.LlamaForSequenceClassification.from_pretrained(base)
+args = transformers.TrainingArguments(
+    f"out-{os.getpid()}", num_train_epochs=1, save_strategy="no", report_to=[], use_cpu=True,
+    per_device_train_batch_size=batch, gradient_accumulation_steps=2 // batch,
+)
+if batch == 1:
+    args.warmup_ratio = 0.0  # as in transformers 4
+rows = [{"input_ids": [1, 2, 3 + row], "labels": row % 2} for row in range(10)]
+transformers.Trainer(model, args, train_dataset=rows, callbacks=[Count()]).train()
+"""
+FULL_DISK = """
+import errno, sys
+def refuse(event, args):
+    if event == "open" and "command-trainings" in str(args[0]):
+        raise OSError(errno.ENOSPC, "No space left on device")
+sys.addaudithook(refuse)
+"""
+
+
+def start(tmp_path, name, trainer, **options):
+    """All have one command, so only what they train tells them apart."""
+    return Process(tmp_path / name, trainer, epochs=1, loads_best=False, **options)
+
+
+@pytest.mark.parametrize("trainer", PLUGINS)
+def test_other_data_begins_from_its_own_weights_and_the_first_training_is_kept(tmp_path, trainer):
+    start(tmp_path, "first", trainer, ends_at=(0, 5)).finish(fails=True)
+    mended = start(tmp_path, "mended", trainer, fold=1)
+    [record] = mended.finish()
+    assert record.count("batch") == SAMPLES and not any(record.end["weights"][:SAMPLES])
+    assert re.search(r"in: data\. .* --continue-previous", mended.log.read_text())
+    published = 4 if trainer == "lightning" else 5  # it drops the step that the signal has hit
+    assert count_steps(start(tmp_path, "back", trainer).finish()) == [SAMPLES - published]
+
+
+def test_all_processes_of_a_loop_take_back_the_weights_of_the_wrong_run(tmp_path):
+    start(tmp_path, "first", "plain").finish()
+    [record] = start(tmp_path, "mended", "plain", fold=1, ranks=2).finish()
+    assert all(record.end["weights"][SAMPLES : 2 * SAMPLES]) and not any(record.end["weights"][:SAMPLES])
+
+
+def test_flag_becomes_a_variable_that_hosts_get(tmp_path):
+    [output] = finish(launch(tmp_path, "--continue-previous", "--", "printenv", *CONTINUE))
+    assert output.startswith("1\n") and CONTINUE.items() <= select_settings(CONTINUE).items()
+
+
+def test_flag_continues_the_previous_training_after_a_new_one_has_begun(tmp_path):
+    start(tmp_path, "first", "plain", ends_at=(0, 5)).finish(fails=True)
+    start(tmp_path, "new", "plain", fold=1, ends_at=(0, 2)).finish(fails=True)
+    assert count_steps(start(tmp_path, "flag", "plain", fold=1, variables=CONTINUE).finish()) == [SAMPLES - 5]
+    assert count_steps(start(tmp_path, "late", "plain", fold=1).finish()) == [0]
+
+
+def test_other_settings_are_refused_only_while_a_machine_lives(tmp_path):
+    first = start(tmp_path, "first", "plain", nodes=2, lease=3).wait_for("min_nodes")
+    try:
+        beside = start(tmp_path, "beside", "plain", rate=0.25)
+        beside.finish(fails=True)
+    finally:
+        first.process.kill()
+    first.finish(fails=True)
+    assert "differs from this one in: learning_rate" in beside.log.read_text()
+    assert count_steps(start(tmp_path, "after", "plain", rate=0.25, lease=3).finish()) == [SAMPLES]
+
+
+def test_base_model_counts_but_not_its_folder_a_new_head_or_the_parts_of_the_batch(tmp_path):
+    finish(fork(tmp_path, FINE_TUNING, "base", 0, 2), code=143)
+    [other] = finish(fork(tmp_path, FINE_TUNING, "base", 1, 2), code=143)
+    assert "in: initial weights" in other
+    [replacement] = finish(fork(tmp_path, FINE_TUNING, "moved", 0, 1))
+    assert replacement.splitlines().count("trained") == 2
+
+
+def test_full_temporary_disk_does_not_end_the_training(tmp_path):
+    machine = start(tmp_path, "full", "plain", prologue=FULL_DISK)
+    assert count_steps(machine.finish()) == [SAMPLES] and "No space left" in machine.log.read_text()
