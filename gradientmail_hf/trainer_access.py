@@ -83,7 +83,7 @@ class HfAccess(TorchAccess):
         warm_up = args.warmup_steps or getattr(args, "warmup_ratio", 0)
         settings |= plugin.select_values({"scheduler": args.lr_scheduler_type, "warm-up": warm_up})
         arguments = {name: one for name, one in vars(args).items() if name not in ("warmup_steps", "warmup_ratio")}
-        arguments["optim"] = str(getattr(args.optim, "value", args.optim)).removesuffix("_fused")
+        arguments["optim"] = str(getattr(args.optim, "value", args.optim)).replace("torch_fused", "torch")
         batch = args.train_batch_size * args.gradient_accumulation_steps * args.world_size
         own = self.make_identity(settings, arguments, trainer.train_dataset, trainer.eval_dataset, batch)
         base = PurePath(str(getattr(self.module, "name_or_path", ""))).name

@@ -64,7 +64,7 @@ class Comparison:
         names += self._compare_data()
         if self._has_other_weights(is_strict):
             names.append(WEIGHTS)
-        return list(dict.fromkeys(names))
+        return [name for name in dict.fromkeys(names) if f"--{name}" not in names]
 
     def find_edits(self) -> list[str]:
         """Return what differs in the commands."""
