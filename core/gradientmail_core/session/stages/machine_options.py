@@ -114,7 +114,7 @@ def encode_value(value: object) -> str:
         return "1" if text.lower() == "true" else f"{float(text):.12g}"
     except ValueError:
         # Two marks show that it may be a random name. Hardly any method has three digits.
-        is_generated = isinstance(value, str) and sum(map(str.isdigit, text)) >= 3
+        is_generated = not text.startswith("[") and sum(map(str.isdigit, text)) >= 3
         return HASHED * (1 + is_generated) + digest(ascii(text))[:12]
 
 

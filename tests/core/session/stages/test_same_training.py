@@ -40,7 +40,7 @@ ROWS = {
 def make(command="", script="first", data="a", weights=DRAWN, origin="", machine="", batch="8", **rest):
     settings = {"learning_rate": rest.pop("rate", "0.1"), "length": rest.pop("length", "2 epochs")}
     settings["data's samples"] = rest.pop("rows", "100")
-    details = select_values({"seed": rest.pop("seed", 0), "loss": rest.pop("loss", "ipo")})
+    details = select_values({"seed": rest.pop("seed", 0), "loss": rest.pop("loss", "ipo"), "betas": (0.9, 0.999)})
     described = replace(describe_command(["train", *command.split()]), code={"the script": script})
     evidence = Evidence(
         described, Weights({"layer": tuple(map(float, weights))}, origin), probe_data(ROWS.get(data)), machine
@@ -126,7 +126,7 @@ def test_job_without_steps_and_machines_gives_way():
 def test_record_of_an_earlier_format_is_continued():
     stored = json.loads(canonical_json(FIRST))
     del stored["instead_of"], stored["identity"]["evidence"]
-    stored["identity"]["details"]["loss"] = "ipo"
+    stored["identity"]["details"] |= {"loss": "ipo", "betas": "(0.9, 0.999)"}
     older = parse_training(json.dumps(stored)).identity
     assert find_in_each_state(make(), older) == ["a"] * 3
     assert find_in_each_state(make("--output_dir elsewhere"), older) == ["a", "a", None]
