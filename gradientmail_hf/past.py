@@ -56,7 +56,8 @@ class TrainerPast(plugin.Past):
             return
         names = [name for name in map(str, names) if _MODEL_FILE.fullmatch(name)]
         folder = Path(self._trainer.args.output_dir or ".", f"checkpoint-{state.best_global_step}")
-        with tempfile.TemporaryDirectory() as draft:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=folder.parent) as draft:
             is_whole = all(download(number, Path(draft, name)) for number, name in enumerate(names))
             state.best_model_checkpoint = str(folder) if is_whole else None
             if is_whole and state.is_world_process_zero:

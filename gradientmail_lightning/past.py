@@ -87,7 +87,8 @@ class TrainerPast(plugin.Past):
 
         for number, one, path, _ in self._parse_best(decisions):
             if strategy.broadcast(path in one.best_k_models and (self._is_adopted or not os.path.exists(path))):
-                with tempfile.TemporaryDirectory() as folder:
+                beside = next(filter(Path.is_dir, Path(path).absolute().parents))  # the temporary disk may be full
+                with tempfile.TemporaryDirectory(dir=beside) as folder:
                     if download(number, weights := Path(folder, "model")):
                         with plugin.replacing(strategy, save_checkpoint=partial(save, weights)):
                             self._trainer.save_checkpoint(path, weights_only=one.save_weights_only)

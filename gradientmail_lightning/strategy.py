@@ -690,6 +690,9 @@ class LightningAccess(TorchAccess):
         batch = (getattr(loader, "batch_size", 1) or 1) * trainer.accumulate_grad_batches * trainer.world_size
         return self.make_identity(settings, arguments, loader, trainer.val_dataloaders, batch)
 
+    def find_data(self) -> object:
+        return getattr(self._trainer.train_dataloader, "loader", self._trainer.train_dataloader)
+
     def make_past(self) -> TrainerPast:
         return TrainerPast(self._trainer)
 

@@ -92,6 +92,9 @@ class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
         arguments = getattr(self._args, "__dict__", {})
         return self.make_identity(settings, arguments, self._loader.dataset, None, self.shape.size)
 
+    def find_data(self) -> object:
+        return self._loader
+
     def find_newly_trainable(self) -> list[str]:
         # For gradient checkpointing, scripts also unfreeze embeddings that they don't train.
         if not (names := super().find_newly_trainable()) or self.adapter is None:

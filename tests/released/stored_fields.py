@@ -257,7 +257,9 @@ def write_format_8():
     paths = training_records.training_key(1), training_records.best_key(1, 2, 3), training_records.REPLACED
     yield from (f"key {key}" for key in paths)
     record = training_records.TrainingRecord("0", None, training_records.Identity(), training_records.Beginning())
-    yield from list_fields("training", json.loads(canonical_json(record)))
+    stored = json.loads(canonical_json(record))
+    del stored["instead_of"], stored["identity"]["evidence"]  # new in format 11
+    yield from list_fields("training", stored)
     yield from _list_content(keys.MANIFEST, replace(records.parse_manifest(_write_job_manifest()), format=8).encode())
 
 
@@ -279,6 +281,9 @@ def write_format_10():
 
 def write_format_11():
     yield from ("fence.fence_11", f"assignment has format {records.JOB_FORMAT}", f"key {model_files_key('RUN')}")
+    evidence = training_records.Evidence(data=training_records.Data())
+    yield from list_fields("training.identity.evidence", json.loads(canonical_json(evidence)))
+    yield "training.instead_of"
     files = ModelFiles({name: {} for name in FILE_NAMES})
     yield from list_fields("model", json.loads(zlib.decompress(files.encode())))
     yield from (f"snapshot.{name}" for name in json.loads(replace(SNAPSHOT, unmoved=0.5).encode()))

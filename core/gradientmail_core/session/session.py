@@ -14,6 +14,7 @@ import time
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
@@ -39,6 +40,7 @@ from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
 from gradientmail_core.protocol.node_names import check_node_id, default_node, name_node
+from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, create_node, with_budget
 from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
 from gradientmail_core.session.background_thread import BackgroundLoop, make_fork_error
@@ -70,8 +72,9 @@ from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.stages.arrival import Arrival
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
+from gradientmail_core.session.stages.loop_start import add_split, identify_loop, prepare_undo
 from gradientmail_core.session.stages.notebook_reruns import note_optimizer, replace_earlier_sessions
-from gradientmail_core.session.stages.run_finder import Destination, Request, RunFinder, identify_loop
+from gradientmail_core.session.stages.run_finder import Destination, Request, RunFinder
 from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.stopping.leaving import Exit, choose_close_timeout
@@ -152,6 +155,8 @@ class Session:
     """The subclass for a node of several processes, which enters itself here."""
     _process_count = 1
     _saved_run: object = None
+    _request: Request | None = None
+    _undo_join: Callable[[], None] | None = None
     _optimizer: Callable[[], object] = staticmethod(lambda: None)
     _loop: Callable[[], SplitData[Any] | None] = staticmethod(lambda: None)
 
@@ -294,6 +299,9 @@ class Session:
         replace_earlier_sessions(self, self._model)
         if self._finder is not None:
             self._find_run(self._finder)
+        return self._enter_run()
+
+    def _enter_run(self) -> Self:
         started_at = time.monotonic()
         self._state.waiting = Waiting(self._parts, BackgroundLoop(), self._exit.raise_failure)
         call_at_exit(self._exit.leave_at_exit)
@@ -331,9 +339,32 @@ class Session:
         has_checkpoint = self._resuming.has_own_checkpoint or bool(getattr(optimizer, "state", None))
         own = identify_loop(self._model, optimizer, self._start_step, has_checkpoint=has_checkpoint)
         can_move = self._start_step is not None
-        self._destination = found = finder.find(Request(own, Stage(), saved_run=self._saved_run, can_move=can_move))
+        self._request = Request(own, Stage(), self._model, saved_run=self._saved_run, can_move=can_move)
+        self._turn_to(finder.find(self._request))
+        if own.evidence is not None and finder.has_found:
+            is_remote = self._options["remote_checkpoint"] is not None
+            self._undo_join = prepare_undo(self._parts, has_checkpoint=has_checkpoint, has_remote_checkpoint=is_remote)
+
+    def _turn_to(self, found: Destination) -> None:
+        self._destination = found
         self._parts.meter._inner = found.stage.enter(self._store, self._model.schema)
-        self._arrival = Arrival(found.patience, can_move=can_move)
+        self._arrival = Arrival(found.patience, can_move=self._start_step is not None)
+
+    def _show_data(self, describe: Callable[[Identity], Identity]) -> None:
+        """Under ``gradientmail run``, move to another run if the loop's data or length makes it another training."""
+        finder = self._finder
+        if finder is None or self._request is None or self._request.identity.evidence is None:
+            return
+        request = replace(self._request, identity=describe(self._request.identity))
+        undo = self._undo_join
+        self._request = self._undo_join = None
+        if not finder.complete(request) and undo is not None:
+            self.abort("this loop is another training")
+            undo()
+            Session.__init__(self, self._model, **self._options)
+            self._finder = finder
+            self._turn_to(finder.find_again(request))
+            self._enter_run()
 
     def _count_start(self) -> tuple[int, int]:
         """Return the steps in this loop's checkpoint, and those before the run."""
@@ -569,6 +600,8 @@ class Session:
         """
         if not self.is_joined:
             raise SessionClosed("The session is not joined.", "Use this between join() and close().")
+        describe = partial(add_split, data=data, epochs=epochs, steps=steps, accumulate=accumulate)
+        self._run_on_leader(lambda session: session._show_data(partial(describe, compares_data=self._own_order)))
         outputs = None
         if args is not None:
             check_outputs(args)
