@@ -13,6 +13,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TypeAlias, cast
 
@@ -20,7 +21,13 @@ from torch import nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from gradientmail_core import ConfigurationError, Mailbox, plugin
-from gradientmail_core.plugin.torch import CommonOrder, ElasticBatchSampler, describe_fixed_order, measure_batch
+from gradientmail_core.plugin.torch import (
+    CommonOrder,
+    ElasticBatchSampler,
+    StartHooks,
+    describe_fixed_order,
+    measure_batch,
+)
 from gradientmail_core.session import Algorithm
 from gradientmail_hf import console, data, internals, late_join
 from gradientmail_hf.completions import outdate_generator, warn_if_base_drifts
@@ -28,6 +35,7 @@ from gradientmail_hf.evaluations import skip_without_metrics
 from gradientmail_hf.local_checkpoint_file import Progress, read_progress, write_progress
 from gradientmail_hf.older_loop import OlderLoop
 from gradientmail_hf.remote_checkpoint_contents import TrainerCheckpoint
+from gradientmail_hf.script_hooks import find_start_hooks
 from gradientmail_hf.side_effects import HubPushes, OutputDirectory, save_in_turns
 from gradientmail_hf.split_work import TrainerJob
 from gradientmail_hf.step_fit import fit_steps
@@ -102,6 +110,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._batches: ElasticBatchSampler | None = None
         self._fast_forward: late_join.FastForward | None = None
         self._job: TrainerJob | None = None
+        self._in_first_hooks: ExitStack | None = None
         self._metrics: dict[str, float] = {}
         self._trainer_tokens: int | None = None
 
@@ -136,6 +145,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         if self.split_work:
             internals.wrap_method(trainer, internals.EVALUATE, self._wrap_due_evaluation)
             internals.wrap_method(trainer, internals.DETERMINE_BEST, skip_without_metrics)
+            internals.wrap_method(trainer.callback_handler, "on_train_begin", self._wrap_first_hooks)
             internals.wrap_method(trainer.callback_handler, "on_train_end", self._wrap_last_hooks)
             fit_steps(trainer, self)
             HubPushes(trainer, self._training)
@@ -231,6 +241,13 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
 
         return leave_and_end
 
+    def _wrap_first_hooks(self, stock: internals.Method) -> internals.Method:
+        def begin(*args: object, **kwargs: object) -> object:
+            with ExitStack() as stack, plugin.replacing(self, _in_first_hooks=stack):
+                return stock(*args, **kwargs)
+
+        return begin
+
     def _wrap_last_hooks(self, stock: internals.Method) -> internals.Method:
         def end_alike(*args: object, **kwargs: object) -> object:
             """Give all machines the same weights, if a hook copies its average into the model."""
@@ -287,11 +304,14 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             return
         try:
             self._join(args, state, kwargs, caller.checkpoint)
+            access = self._access
             late_join.shift_old_loop(caller.trainer, self._fast_forward)
             if state.global_step >= state.max_steps:
                 control.should_training_stop = True
                 if not self._shares_evaluations:  # the other callbacks aren't ready for the results
                     self._leave()
+            if access is not None and self._in_first_hooks is not None:
+                self._in_first_hooks.enter_context(access.start_hooks.running(access.adapter, state.global_step))
         except BaseException as error:
             self._abort(f"{type(error).__name__} while joining")
             raise
@@ -314,6 +334,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
         """Let the other callbacks see each step of a job once."""
+        if self._access is not None:
+            self._access.start_hooks.renew_averages()
         self._prepare_hooks("on_step_begin", control)
 
     def on_optimizer_step(
@@ -420,6 +442,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._access = access = HfAccess(
             self._trainer, parts, self, self._training, self._data_position, is_resumed=is_resumed
         )
+        if self.split_work and self._in_first_hooks is not None:
+            access.start_hooks = StartHooks(find_start_hooks(self._trainer), "on_train_begin", state.global_step)
         node = self._training.join(
             access,
             self._node_name,

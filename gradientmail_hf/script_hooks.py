@@ -34,6 +34,11 @@ def find_unknown(trainer: Trainer) -> list[str]:
     return [type(one).__name__ for one in owners]
 
 
+def find_start_hooks(trainer: Trainer) -> list[TrainerCallback]:
+    """Return the callbacks that run code that we don't know when the training begins."""
+    return _find_own(trainer, "on_train_begin")
+
+
 def has_end_hooks(trainer: Trainer) -> bool:
     """Return whether code that we don't know runs when the training ends."""
     return bool(_find_own(trainer, "on_train_end"))

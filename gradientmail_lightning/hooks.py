@@ -51,6 +51,8 @@ class SessionHooks:
     def on_train_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Join the run."""
         self._strategy.begin_training(trainer)
+        if (job := self._strategy._job) is not None:
+            job.show_initial_weights()
 
     def on_train_epoch_start(self, trainer: "Trainer", pl_module: "LightningModule") -> None:
         """Leave before stochastic weight averaging replaces the model, for an epoch that only updates BatchNorm."""

@@ -15,6 +15,7 @@ from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPl
 from gradientmail_core.plugin.torch import (
     LoaderGroup,
     ScriptSchedules,
+    StartHooks,
     TorchAccess,
     TrainerSchedules,
     check_schedules,
@@ -68,6 +69,7 @@ class TrainerJob(JobLoop):
         self._job = Job(int(steps), epoch_steps, count_dataset(self._data.loader))
         _check_reloading(trainer, self._job)
         self._position = self._resumed = trainer.global_step // self._optimizer_steps
+        access.start_hooks = StartHooks(find_own(trainer, "on_train_start"), "on_train_start", self._position)
         scaler = getattr(trainer.precision_plugin, "scaler", None)
         self._schedules = (
             TrainerSchedules(self._list_schedulers, self._skip_schedules, self._position)
@@ -144,8 +146,13 @@ class TrainerJob(JobLoop):
         super().begin()
         self._skip_to_job()
 
+    def show_initial_weights(self) -> None:
+        """Call this before the others' ``on_train_start``. It lasts until :meth:`catch_up`."""
+        self._until_start.enter_context(self._access.start_hooks.running(self._access.adapter, self._position))
+
     def catch_up(self) -> None:
         """When all callbacks have begun, give them the job's results so far, and wait for the first step."""
+        self._until_start.close()
         if not self._training.wait_for_step():  # a checkpoint of the last step still has the end of its epoch to come
             self._trainer.should_stop |= self.shared.position != self._resumed or self.shared.stop_step is not None
         self._skip_to_job()
@@ -166,6 +173,7 @@ class TrainerJob(JobLoop):
     def begin_batch(self, batch: object, index: int) -> None:
         """Call this before the others' ``on_train_batch_start``."""
         self._until_start.close()
+        self._access.start_hooks.renew_averages()
         self._last_batch = batch
         self.hooks.prepare(START, batch, index, is_followed=self.is_following)
 

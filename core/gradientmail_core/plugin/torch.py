@@ -78,6 +78,7 @@ from gradientmail_core.adapters.torch_lr_schedules import (
 from gradientmail_core.adapters.torch_moving_averages import AverageWatch
 from gradientmail_core.adapters.torch_optimizers import read_defaults
 from gradientmail_core.adapters.torch_parameter_names import is_a
+from gradientmail_core.adapters.torch_start_hooks import StartHooks
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.job_end import JobEnd
@@ -104,12 +105,15 @@ class TorchAccess(TrainerAccess):
         self._optimizers: list[Optimizer] = []
         self._unfrozen: dict[str, nn.Parameter] = {}
         self.averages = AverageWatch(module)
+        self.start_hooks = StartHooks()
 
     def adapt(self, model: nn.Module, optimizers: list[Optimizer], ask: Callable[[], list[object]]) -> TorchModel:
         """Return a new stage's ``adapter``, with the parameters of earlier ones. For ``ask``, see ModelOptimizers."""
         trained = {*self.adapter.parameter_names, *self._unfrozen} if self.adapter is not None else ()
         buffers, self._optimizers = self.options.buffers or DEFAULT_BUFFERS, optimizers
         self.adapter = TorchModel(model, buffers=buffers, trained=trained, optimizers=optimizers, _ask_trainer=ask)
+        if not trained:
+            self.start_hooks.keep_initial(self.adapter)
         self.averages.forget(map(self.adapter.parameter, self.adapter.parameter_names))
         return self.adapter
 
