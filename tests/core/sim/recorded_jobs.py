@@ -15,14 +15,17 @@ import numpy as np
 
 from gradientmail_core import DiLoCo
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.sim.node import SimulatedNode, TrainedStep, wait_until_done
-from gradientmail_core.sim.random_jobs import COMMON_TARGET, DescendingModel
+from gradientmail_core.sim.random_jobs import DescendingModel
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.sim.virtual_time import VirtualLoop, run_virtually
 from tests.core.diloco.jobs import Cluster
 
 RECORD = Path(__file__).with_suffix(".json")
 STEPS = 60
+RATE = 0.05
+TARGET = 1.0
 NOTICE_SECONDS = 25.0
 
 
@@ -33,6 +36,15 @@ class Machine:
     joins_at: float = 0.0
     end: Literal["finish", "crash", "preemption"] = "finish"
     ends_after: float = 0.0
+
+
+class SmoothModel(DescendingModel):
+    """Descends on a noisy parabola, which doesn't amplify the last bits in which processors differ."""
+
+    def train_step_of_job(self, step: int, noise: np.random.Generator) -> None:
+        self.rate = Rate(RATE * self.scaling.choose_rate_factor(), is_adaptive=False)
+        for values in self.values.values():
+            values -= self.rate.value * (values - noise.normal(TARGET, size=values.shape))
 
 
 JOBS = {
@@ -58,7 +70,7 @@ async def _run_job(machines: Sequence[Machine], loop: VirtualLoop) -> dict[str, 
         "steps": {one.name: _describe_steps(cluster, one.name) for one in machines},
         "seconds": round(loop.time(), 2),
         "merges": len(await read_commit_log(cluster.shared)),
-        "loss": float(np.square(weights[:, STEPS:] - COMMON_TARGET).mean()),
+        "loss": float(np.square(weights - TARGET).mean()),
     }
 
 
@@ -67,7 +79,7 @@ async def _run_machine(cluster: Cluster, machine: Machine) -> SimulatedNode:
         cluster.trained.append((machine.name, step))
         model.scaling = step.scaling
 
-    model = DescendingModel(STEPS)
+    model = SmoothModel(STEPS)
     await asyncio.sleep(machine.joins_at)
     node = cluster.start(machine.name, machine.step_seconds, model=model, on_job_step=note_step)
     await asyncio.sleep(machine.ends_after)

@@ -9,4 +9,4 @@ from tests.core.sim.recorded_jobs import JOBS, RECORD, simulate
 @pytest.mark.parametrize("name", JOBS)
 def test_job_has_its_recorded_result(name):
     recorded = json.loads(RECORD.read_text())[name]
-    assert simulate(name) == recorded | {"loss": pytest.approx(recorded["loss"], rel=1e-3)}
+    assert simulate(name) == recorded | {"loss": pytest.approx(recorded["loss"], rel=1e-5)}
