@@ -74,9 +74,13 @@ class SessionHooks:
             job.hooks.prepare(ZERO_GRAD, optimizer, is_followed=job.is_following)
 
     def on_before_backward(self, trainer: "Trainer", pl_module: "LightningModule", loss: object) -> None:
-        """Continue the training step with the counter that it has begun with."""
-        if (job := self._strategy._job) is not None and pl_module.automatic_optimization:
+        """Continue the training step with the counter that it has begun with, or follow manual gradients."""
+        if (job := self._strategy._job) is None:
+            return
+        if job.manual is None:
             job.hooks.show_missed()
+        else:
+            job.manual.watch.note_backward()
 
     def on_train_batch_end(
         self, trainer: "Trainer", pl_module: "LightningModule", outputs: object, batch: object, batch_idx: int

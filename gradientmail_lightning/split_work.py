@@ -31,6 +31,7 @@ from gradientmail_lightning.decisions import TrainerDecisions
 from gradientmail_lightning.evaluations import TrainerEvaluator
 from gradientmail_lightning.job_loader import list_stand_ins
 from gradientmail_lightning.late_join import step_scheduler
+from gradientmail_lightning.manual_accumulation import ManualAccumulation
 from gradientmail_lightning.script_hooks import START, ScriptHooks, find_own, find_unknown
 from gradientmail_lightning.step_fit import TrainerFit
 from gradientmail_lightning.train_data import TrainData, refuse_endless
@@ -68,6 +69,10 @@ class TrainerJob(JobLoop):
         epoch_steps = self._epoch_steps if self._data.has_epochs else 0
         self._job = Job(int(steps), epoch_steps, count_dataset(self._data.loader))
         _check_reloading(trainer, self._job)
+        self.manual: ManualAccumulation | None = None
+        if not self._is_automatic:
+            counts_updates = steps < internals.count_trained_epochs(trainer) * self._epoch_steps
+            self.manual = ManualAccumulation(trainer, self, access.tell, counts_updates=counts_updates)
         self._position = self._resumed = trainer.global_step // self._optimizer_steps
         access.start_hooks = StartHooks(find_own(trainer, "on_train_start"), "on_train_start", self._position)
         scaler = getattr(trainer.precision_plugin, "scaler", None)
@@ -100,6 +105,8 @@ class TrainerJob(JobLoop):
         return JobPlan(self._job, source, self._find_intervals(), self._position, saving=self._find_saving())
 
     def adopt(self) -> None:
+        if self.manual is not None:
+            self.manual.check_join()
         if self.shared.job != self._job:  # with packing, the first node may have a few steps more or fewer
             self._job, self._epoch_steps = self.shared.job, self.shared.job.epoch_steps
             self._batches = self._data.length = self._epoch_steps * self._accumulate
@@ -174,6 +181,8 @@ class TrainerJob(JobLoop):
         """Call this before the others' ``on_train_batch_start``."""
         self._until_start.close()
         self._access.start_hooks.renew_averages()
+        if self.manual is not None:
+            self.manual.begin_batch(is_followed=self.is_following)
         self._last_batch = batch
         self.hooks.prepare(START, batch, index, is_followed=self.is_following)
 
@@ -181,6 +190,8 @@ class TrainerJob(JobLoop):
         """Call this when the batch is trained."""
         self._last_outputs = outputs
         self._release()
+        if self.manual is not None and not self.is_following:
+            self.manual.end_batch()
 
     def finish_step(self) -> None:
         self._release()

@@ -194,6 +194,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
     ) -> object:
         """The stock step."""
         result = super().optimizer_step(optimizer, closure, model, **kwargs)
+        self._note_manual_step(internals.unwrap_optimizer(optimizer))  # also if fp16 has skipped it
         if not reports_steps(internals.unwrap_optimizer(optimizer)):
             self._optimizer_stepped = True  # can't tell whether it was skipped
         return result
@@ -303,8 +304,13 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         super().teardown()
 
     def _note_optimizer_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
+        self._note_manual_step(optimizer)
         if not is_skipped(optimizer):
             self._optimizer_stepped = True
+
+    def _note_manual_step(self, optimizer: Optimizer) -> None:
+        if self._job is not None and self._job.manual is not None:
+            self._job.manual.watch.note_step(optimizer)
 
     # -- called by the hooks -------------------------------------------------------------------------------
 

@@ -1,0 +1,142 @@
+"""Notices if a module with manual optimization accumulates the gradients of several batches.
+
+A job takes each of its batches for a step. Which ones belong together is known only to ``training_step``.
+"""
+
+from collections.abc import Callable
+from functools import cache
+from typing import TYPE_CHECKING, Final
+
+from torch.optim import Optimizer
+
+from gradientmail_core import ConfigurationError
+from gradientmail_core.plugin import JobLoop
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Trainer
+
+_MARK: Final = "manual-accumulation"
+_CAUSE: Final = (
+    "training_step accumulates several batches for one update, but with manual optimization, split_work takes each "
+    "batch for a step."
+)
+_REMEDY: Final = (
+    "Use automatic optimization with Trainer(accumulate_grad_batches=N). Or load batches that are N times as large, "
+    "call manual_backward for each part of one, and step in every training_step."
+)
+_JUDGED_BATCHES: Final = 8  # among fewer, a script may skip half by chance
+
+
+class GradientWatch:
+    """Follows each backward pass until a step uses its gradients, or they are cleared.
+
+    A GAN may leave out steps, and leave gradients in its other network. Neither is accumulation.
+    """
+
+    def __init__(self, list_optimizers: Callable[[], list[Optimizer]]) -> None:
+        self._list_optimizers = list_optimizers
+        self._unused: dict[Optimizer, set[int]] = {}
+        self._passes = 0
+        self._earlier_passes = 0
+        self._idle_passes: set[int] = set()
+        self._has_stepped = False
+        self._was_empty = False
+        self.is_accumulating = False
+
+    def begin_batch(self) -> None:
+        self._earlier_passes = self._passes
+        self._has_stepped = False
+        self._was_empty = not self._passes and not any(map(_has_gradients, self._list_optimizers()))
+
+    def note_backward(self) -> None:
+        """Call this before ``manual_backward``."""
+        self._passes += 1
+        for optimizer in self._list_optimizers():
+            unused = self._unused.setdefault(optimizer, set())
+            if unused and not _has_gradients(optimizer):
+                unused.clear()
+            if unused & self._idle_passes:
+                self.is_accumulating = True
+            unused.add(self._passes)
+
+    def note_step(self, optimizer: Optimizer) -> None:
+        self._has_stepped = True
+        used = self._unused.pop(optimizer, set())
+        if used and min(used) <= self._earlier_passes:
+            self.is_accumulating = True
+        for unused in self._unused.values():
+            unused.difference_update(used)
+
+    def end_batch(self) -> bool:
+        """Return whether an optimizer has stepped in the batch."""
+        self._idle_passes = set()
+        if self._has_stepped:
+            return True
+        optimizers = self._list_optimizers()
+        if len(optimizers) == 1:  # with more, only a step shows whose gradients count
+            self._idle_passes = set(range(self._earlier_passes + 1, self._passes + 1))
+        if self._was_empty and not self._passes and any(map(_has_gradients, optimizers)):  # from loss.backward()
+            self.is_accumulating = True
+        return False
+
+
+class ManualAccumulation:
+    """Refuses that in a ``job``, unless one machine trains whole epochs. Otherwise, the job ``counts_updates``."""
+
+    def __init__(self, trainer: "Trainer", job: JobLoop, tell: Callable[[str], None], *, counts_updates: bool) -> None:
+        self.watch = GradientWatch(lambda: trainer.optimizers)
+        self._trainer = trainer
+        self._job = job
+        self._tell = cache(tell)
+        self._counts_updates = counts_updates
+        self._step_before = 0
+        self._batches = 0
+        self._idle_batches = 0
+        self._is_marked = False
+        self._has_followed = False
+
+    def check_join(self) -> None:
+        """Raise :class:`ConfigurationError` before this machine takes steps from one that accumulates."""
+        if self._job.shared.data.look_up(_MARK):
+            self._check_alone()
+
+    def begin_batch(self, *, is_followed: bool) -> None:
+        """Note a batch. It ``is_followed`` if another node has trained it."""
+        self._has_followed |= is_followed
+        self._step_before = self._trainer.global_step
+        self.watch.begin_batch()
+
+    def end_batch(self) -> None:
+        """Raise :class:`ConfigurationError` if the batch must not be merged. Call it before the step is counted."""
+        self._batches += 1
+        self._idle_batches += not self.watch.end_batch()
+        if self._counts_updates:
+            self._check_updates()
+        elif self.watch.is_accumulating:
+            if not self._is_marked:
+                self._is_marked = True
+                self._job.shared.data.agree(_MARK, True)
+            self._check_alone()
+            self._tell(f"no other machine can join. {_CAUSE} {_REMEDY}")
+
+    def _check_updates(self) -> None:
+        # A script can also add up losses, or keep batches.
+        is_mostly_idle = self._batches == _JUDGED_BATCHES and 2 * self._idle_batches >= self._batches
+        if self.watch.is_accumulating or is_mostly_idle:
+            raise ConfigurationError(f"{_CAUSE} So max_steps would end the training too soon.", _REMEDY)
+        updates = self._trainer.global_step - self._step_before
+        if self._batches >= _JUDGED_BATCHES and updates != len(self._trainer.optimizers):
+            self._tell(
+                f"the job has {self._job.shared.job.steps:,} batches, as if each optimizer stepped once in each. "
+                "training_step doesn't do that, so the number of updates will differ from max_steps. Give the length "
+                "as max_epochs, with limit_train_batches if needed."
+            )
+
+    def _check_alone(self) -> None:
+        if self._has_followed or self._job.shared.data.find_progress().elsewhere:
+            raise ConfigurationError(f"{_CAUSE} So the batches of an update would go to different machines.", _REMEDY)
+
+
+def _has_gradients(optimizer: Optimizer) -> bool:
+    gradients = (one.grad for group in optimizer.param_groups for one in group["params"])
+    return any(one is not None and (one.is_sparse or one.any()) for one in gradients)
