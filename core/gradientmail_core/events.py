@@ -557,6 +557,19 @@ class NodeFaulty:
 
 
 @dataclass(frozen=True, slots=True)
+class StepSkipped:
+    """With ``split_work``: the job's ``step``, counted from 1, has given NaN on two machines and is left out."""
+
+    step: int
+
+    def __str__(self) -> str:
+        return (
+            f"step {self.step:,} gives NaN or infinity on two machines, so the job has skipped it. "
+            "Check the samples of that step"
+        )
+
+
+@dataclass(frozen=True, slots=True)
 class UpdateUnchecked:
     """With ``split_work``: an unusually large update of ``node`` was merged, because no other node could check it."""
 
@@ -1065,6 +1078,7 @@ Event: TypeAlias = (
     | StepAgreed
     | WorkRepeated
     | NodeFaulty
+    | StepSkipped
     | UpdateUnchecked
     | JobStepsFreed
     | JobStopped
@@ -1119,6 +1133,7 @@ def event_level(event: Event) -> int:
             | SessionSummary()
             | SnapshotRefused()
             | NodeFaulty()
+            | StepSkipped()
             | UpdateUnchecked()
             | MixedUnits()
             | RareMerges()

@@ -297,7 +297,8 @@ class Aggregator:
             return choose_single_aggregator(
                 self._host.node, run=self._run.id, aggregators=run_view.aggregators, live=live, leaving=leaving
             )
-        suspects = {one.node for one in self._state.latest.checks.suspects if one.refusals}
+        checks = self._state.latest.checks
+        suspects = {one.node for one in checks.suspects if one.refusals} | {one.node for one in checks.failures}
         live = tuple(node for node in live if node not in suspects)
         return choose_next_aggregator(
             self._host.node,

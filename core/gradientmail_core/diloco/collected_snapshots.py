@@ -32,6 +32,14 @@ class AcceptedSnapshot:
 
 
 @dataclass(frozen=True, slots=True)
+class NonfiniteSnapshot:
+    """A snapshot of a shared job with NaN or infinity. Its ``record`` names the steps that may be the cause."""
+
+    record: SnapshotRecord
+    refusal: Refusal
+
+
+@dataclass(frozen=True, slots=True)
 class CollectedSnapshots:
     """The snapshots of an open round that have been checked.
 
@@ -45,6 +53,7 @@ class CollectedSnapshots:
     quorum_at: float | None = None
     reported: frozenset[str] = field(default_factory=frozenset)
     checks: UpdateChecks | None = None
+    nonfinite: tuple[SnapshotRecord, ...] = ()
 
     @property
     def is_final(self) -> bool:
@@ -64,8 +73,11 @@ def with_accepted(collected: CollectedSnapshots, snapshot: AcceptedSnapshot, now
     )
 
 
-def with_refused(collected: CollectedSnapshots, refusal: Refusal) -> CollectedSnapshots:
+def with_refused(collected: CollectedSnapshots, refusal: Refusal | NonfiniteSnapshot) -> CollectedSnapshots:
     """Add a refused snapshot. Its node counts as reported."""
+    if isinstance(refusal, NonfiniteSnapshot):
+        collected = replace(collected, nonfinite=(*collected.nonfinite, refusal.record))
+        refusal = refusal.refusal
     return replace(collected, refused=(*collected.refused, refusal), reported=collected.reported | {refusal.node})
 
 

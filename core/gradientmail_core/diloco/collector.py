@@ -19,7 +19,9 @@ from gradientmail_core.diloco.commit_builder import (
 )
 from gradientmail_core.diloco.early_uploads import PublishPrompter
 from gradientmail_core.diloco.estimates import median_step_seconds
+from gradientmail_core.diloco.failures import judge_failures
 from gradientmail_core.diloco.fragment_state import FragmentState
+from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.keeping_in_step import can_keep_in_step
 from gradientmail_core.diloco.learner import WARMUP_STEPS
 from gradientmail_core.diloco.rejected_updates import (
@@ -123,7 +125,8 @@ class SnapshotCollector:
             return without_outliers(collected, latest.version + 1, latest.estimates, self.parameter_norm)
         joining = (node for node in nodes.present_nodes() if nodes.known.heartbeats[node].state == "j")
         trainers = {*nodes.live_trainers(), *joining}
-        return refuse_unusual(collected, latest.checks, self._state.layout, trainers, latest.version + 1)
+        collected = refuse_unusual(collected, latest.checks, self._state.layout, trainers, latest.version + 1)
+        return judge_failures(collected, read_merged_steps(latest), trainers)
 
     def _update_quorum(self, now: float) -> None:
         collected, latest = self._round.collected, self._state.latest

@@ -22,6 +22,7 @@ from gradientmail_core.diloco.commit_builder import OuterState
 from gradientmail_core.diloco.commit_reader import HeldVersion, load_commit, needs_initial_parameters
 from gradientmail_core.diloco.counters import is_poison
 from gradientmail_core.diloco.early_uploads import PublishPrompter
+from gradientmail_core.diloco.failures import has_new_evidence
 from gradientmail_core.diloco.first_aggregator import find_first_aggregator, must_claim_first_round
 from gradientmail_core.diloco.follower import Follower
 from gradientmail_core.diloco.fragment_state import FragmentState, RoundState
@@ -236,6 +237,7 @@ class Fragment:
                 own_tokens,
                 is_own_training=is_own_training,
                 suspect=suspect,
+                is_undecided=refusal == "nonfinite" and has_new_evidence(previous.checks, latest.checks),
             )
         )
         round.ended.set()

@@ -42,11 +42,15 @@ class FragmentSteps:
 
 @dataclass(frozen=True, slots=True)
 class JobLedger:
-    """The steps that the run has to merge, those that this node has ``trained``, and where they are."""
+    """The steps that the run has to merge, those that this node has ``trained``, and where they are.
+
+    Its ``skipped`` steps count as trained, but it has undone them.
+    """
 
     wanted: StepSet
     fragments: tuple[FragmentSteps, ...]
     trained: StepSet = NO_STEPS
+    skipped: StepSet = NO_STEPS
 
     @property
     def merged(self) -> StepSet:

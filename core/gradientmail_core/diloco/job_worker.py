@@ -8,6 +8,8 @@ from operator import or_
 from gradientmail_core.diloco.job_ledger import JobLedger, add_trained, intersect, read_merged_steps
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.diloco.step_trials import StepTrials
+from gradientmail_core.errors import SessionFailed
 from gradientmail_core.job.lateness import watch_training
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 
@@ -21,6 +23,8 @@ class JobWorker:
         self.evaluations = node.open_evaluations(self.pace.claims)
         self._is_resting = False
         self._undo: dict[int, Callable[[], bool]] = {}
+        self._trials = StepTrials(node.host.node, lambda: [one.state.latest.checks for one in node.fragments])
+        self._undo_trial: list[Callable[[], bool]] = []
         self._prepared = NO_STEPS
         self._void = NO_STEPS
         """Steps that have begun, and count only if they begin again."""
@@ -43,6 +47,9 @@ class JobWorker:
     def find_missing(self) -> StepSet:
         return self._ledger.wanted - self._ledger.merged
 
+    def find_skipped(self) -> StepSet:
+        return self._trials.skipped
+
     def take_lost(self) -> StepSet:
         lost = self._ledger.lost
         if lost:  # the next commits say in which fragments these are missing
@@ -55,6 +62,8 @@ class JobWorker:
         self._void -= self._prepared
         repeating = [number for number, held in enumerate(self._list_held()) if self._prepared & held]
         self._undo = {fragment: self._learner.back_up(fragment) for fragment in repeating}
+        tried = range(len(self._node.fragments)) if self._trials.is_doubtful(step) else ()
+        self._undo_trial = [self._undo.get(fragment) or self._learner.back_up(fragment) for fragment in tried]
 
     def repeat_step(self) -> None:
         """Count the prepared step as lost, because it has left the model unchanged."""
@@ -62,6 +71,7 @@ class JobWorker:
         self._learner.job = replace(self._ledger, trained=self._ledger.trained | self._prepared)
 
     def add_trained(self, steps: StepSet) -> None:
+        self._end_trial()
         steps -= self._void
         undo, self._undo = self._undo if steps == self._prepared else {}, {}
         self._learner.job = add_trained(self._ledger, steps, [fragment for fragment in undo if undo[fragment]()])
@@ -85,6 +95,26 @@ class JobWorker:
             self._is_resting = False
             self._learner.resume()
             self._node.end_rest()
+
+    def _end_trial(self) -> None:
+        """Undo a doubtful step that has given NaN. It is then skipped, or trained again."""
+        learner = self._learner
+        backups = self._undo_trial
+        self._undo_trial = []
+        if not backups or learner.is_finite():
+            return
+        learner.reset_optimizer()
+        for undo in backups:
+            undo()
+        (step,) = self._prepared
+        try:
+            # If the model still isn't finite, an earlier step is the cause, and the next merge will refuse it.
+            if learner.is_finite() and self._trials.should_skip(step, is_alone=self._node.live_learners <= 1):
+                learner.job = replace(self._ledger, skipped=self._ledger.skipped | self._prepared)
+                return
+        except SessionFailed as error:
+            learner.step_error = error
+        self.repeat_step()
 
     def _list_held(self) -> list[StepSet]:
         """Return the steps that each fragment has, with those of commits that the model hasn't received yet."""

@@ -60,6 +60,7 @@ from gradientmail_core.engine.token_accounting import (
     UNKNOWN_PARTICIPANTS,
     FragmentTokens,
 )
+from gradientmail_core.errors import SessionFailed
 from gradientmail_core.events import TokensAccounted
 from gradientmail_core.large_arrays import ArrayPool, empty_bytes, is_in_file, is_readable, requiring_disk
 from gradientmail_core.protocol.step_sets import StepSet
@@ -145,6 +146,8 @@ class Learner:
         self._merged_at_start = [job_ledger.read_merged_steps(commit.latest) for commit in commits]
         self.job: JobLedger | None = None
         """Where the steps of a shared job are."""
+        self.step_error: SessionFailed | None = None
+        """Why the node is :attr:`poisoned`, if it knows the step."""
         self.defers_merges = False
         """Whether the next step neither publishes nor loads commits."""
         self.steps_left = sys.maxsize
@@ -282,7 +285,7 @@ class Learner:
         self.state, event = account_for_commit(before, after, commit)
         self._must_leave |= commit.suspect is not None and commit.suspect.must_leave
         # A commit with checks counts the refusals itself. Here, one bad step would count once for each fragment.
-        if commit.suspect is None:
+        if commit.suspect is None and not commit.is_undecided:
             self.state = count_poisoned(self.state, commit.merged, commit.refusal)
         self._on_tokens_accounted(event)
         self._ages[fragment] += 1
@@ -341,7 +344,9 @@ class Learner:
             return
         snapshot = self._take_snapshot(fragment)
         if self.job is not None:
-            snapshot = replace(snapshot, job_steps=self.job.fragments[fragment].unpublished)
+            snapshot = replace(
+                snapshot, job_steps=self.job.fragments[fragment].unpublished, skipped_steps=self.job.skipped or None
+            )
             self.job = job_ledger.add_snapshot(self.job, fragment)
         self._aligners[fragment].record_snapshot(snapshot.values, snapshot.version)
         if may_wait and is_worth_waiting(snapshot.steps, snapshot.step_seconds, self._slowest_step_seconds):
@@ -405,6 +410,19 @@ class Learner:
 
         return undo
 
+    def is_finite(self) -> bool:
+        """Return whether the model has neither NaN nor infinity. That reads all of it."""
+        for layout in self._layouts:
+            values = empty_bytes(layout.size * np.dtype(np.float32).itemsize).view(np.float32)
+            with requiring_disk():
+                self._model.read(layout, values)
+                if not np.isfinite([values.min(initial=0), values.max(initial=0)]).all():
+                    return False
+        return True
+
+    def reset_optimizer(self) -> None:
+        self._model.reset_optimizer()
+
     def rest(self) -> None:
         """Publish as :meth:`finish` does, until :meth:`resume`. Load the result if the job is complete."""
         self.finish()
@@ -464,7 +482,7 @@ class Learner:
 
     @property
     def poisoned(self) -> bool:
-        return self._must_leave or self.state.poisoned_snapshots >= MAX_POISONED
+        return self._must_leave or self.step_error is not None or self.state.poisoned_snapshots >= MAX_POISONED
 
     @property
     def has_unpublished_steps(self) -> bool:

@@ -47,6 +47,7 @@ class Snapshot:
     rounded_spans: tuple[RoundedSpan, ...] = ()
     job_steps: StepSet | None = None
     rate: Rate | None = None
+    skipped_steps: StepSet | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +61,7 @@ class LoadedCommit:
     True if the parameters are those that this node's snapshot was taken from, perhaps rounded. ``change`` is what the
     engine has prepared for the training thread. While that was away, so many commits have ``passed`` without reaching
     the model, with so many ``passed_tokens``. ``suspect`` is this node, if the commit counts a refusal against it.
+    A refusal ``is_undecided`` if a step may be its cause.
     If a node that joins has to skip a version, its ``parameters`` are those of the ``older`` commit.
     """
 
@@ -76,6 +78,7 @@ class LoadedCommit:
     passed: int = 0
     passed_tokens: int = 0
     older: LatestCommit | None = None
+    is_undecided: bool = False
 
     @property
     def fragment(self) -> int:

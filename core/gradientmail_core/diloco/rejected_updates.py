@@ -18,6 +18,7 @@ from gradientmail_core.algorithms.reduction import encoded_squares
 from gradientmail_core.diloco.collected_snapshots import (
     AcceptedSnapshot,
     CollectedSnapshots,
+    NonfiniteSnapshot,
 )
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.snapshots import (
@@ -133,7 +134,7 @@ def _find_codec(plain: Body, run: Run) -> str:
 
 def check_snapshot(
     body: Body, node: str, latest: LatestCommit, run: Run, spool: Spool | None = None, signer: Signer | None = None
-) -> AcceptedSnapshot | Refusal:
+) -> AcceptedSnapshot | NonfiniteSnapshot | Refusal:
     """Check a snapshot of ``node`` for the round after ``latest``: accept it for merging, or say why not.
 
     The accepted delta stays encoded, in ``spool`` if one is given. The result depends only on the arguments, so every
@@ -158,7 +159,8 @@ def check_snapshot(
     squares = np.zeros(0) if reason else encoded_squares(delta, layout)
     norm = fragment_norm(squares)
     if reason is None and not np.isfinite(norm):
-        reason = "nonfinite"
+        refusal = Refusal(node, record.incarnation, digest(text), "nonfinite")
+        return NonfiniteSnapshot(record, refusal) if run.splits_work else refusal
     if reason is not None:
         return Refusal(node, record.incarnation, digest(text), reason)
     record = _limit_claims(replace(record, codec=codec.name), latest, run)

@@ -104,6 +104,7 @@ def encode_snapshot(
             lag_steps=snapshot.lag_steps,
             loss=host.loss.average(),
             job_steps=snapshot.job_steps,
+            skipped_steps=snapshot.skipped_steps,
             rate=snapshot.rate if run.splits_work else None,
             unmoved=measure_unmoved(snapshot, layout) if run.splits_work else None,
         )

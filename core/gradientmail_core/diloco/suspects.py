@@ -11,12 +11,13 @@ from typing import Final
 
 from gradientmail_core.algorithms.unusual_updates import compute_excess, is_bounded, limit_rate
 from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot, CollectedSnapshots
-from gradientmail_core.events import NodeFaulty, UpdateUnchecked
+from gradientmail_core.events import NodeFaulty, StepSkipped, UpdateUnchecked
 from gradientmail_core.protocol.records import Refusal, RefusalReason
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.update_checks import (
     MAX_REFUSALS,
     MAX_SIZES,
+    MAX_STEP_RANGES,
     MAX_SUSPECTS,
     Suspect,
     UpdateChecks,
@@ -33,7 +34,6 @@ CERTAIN_EXCESS: Final = 100.0
 HOLDING_SECONDS, HOLDING_VERSIONS = 600.0, 60
 """Machines that were started with the first one have joined after so much of its training. The second limit is for a
 node that waits for its merge instead of training."""
-MAX_STEP_RANGES: Final = 64  # keeps the record small
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,9 +121,6 @@ def refuse_unusual(
         for one in collected.accepted
         if one.record.node in suspects
     ]
-    for node in (one.node for one in collected.refused if one.reason == "nonfinite"):
-        update = Update(UpdateSize(node, 0.0, 1), NO_STEPS)
-        suspects[node] = _add_refusal(checks.find_suspect(node), update, is_certain=not evidence.is_alone(node))
     return replace(
         collected,
         accepted=tuple(one for one in collected.accepted if one.record.node not in suspects),
@@ -143,7 +140,8 @@ def update_checks(evidence: Evidence, refused: Sequence[Suspect]) -> UpdateCheck
     # A node that has always been alone has made the model. A newcomer's one easy batch mustn't speak against it.
     is_founder = all(one.size.rate and evidence.is_alone(one.size.node) for one in merged)
     is_founder &= len({one.node for one in checks.recent} | judged) == 1
-    return UpdateChecks(
+    return replace(
+        checks,
         recent=_remember(checks.recent, [one.size for one in merged if one.size.distance > 0]),
         highest_rate=max([checks.highest_rate, *(one.size.rate.value for one in merged if one.size.rate)]),
         suspects=(*(one for one in earlier if one.refusals or one.steps), *refused)[-MAX_SUSPECTS:],
@@ -153,9 +151,18 @@ def update_checks(evidence: Evidence, refused: Sequence[Suspect]) -> UpdateCheck
     )
 
 
-def list_alarms(checks: UpdateChecks) -> Iterator[NodeFaulty | UpdateUnchecked]:
+def blame(checks: UpdateChecks, node: str, *, is_certain: bool) -> UpdateChecks:
+    """Count an update that wasn't finite against its ``node``."""
+    update = Update(UpdateSize(node, 0.0, 1), NO_STEPS)
+    suspect = _add_refusal(checks.find_suspect(node), update, is_certain=is_certain)
+    others = (one for one in checks.suspects if one.node != node)
+    return replace(checks, suspects=(*others, suspect)[-MAX_SUSPECTS:])
+
+
+def list_alarms(checks: UpdateChecks) -> Iterator[NodeFaulty | StepSkipped | UpdateUnchecked]:
     """Yield the warnings that a commit with these checks calls for."""
     yield from (NodeFaulty(one.node, one.refusals, one.must_leave) for one in checks.suspects if one.is_faulty)
+    yield from (StepSkipped(step + 1) for step in checks.skipped_steps)
     if checks.unchecked is not None:
         yield UpdateUnchecked(checks.unchecked)
 

@@ -3,14 +3,14 @@
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from gradientmail_core.events import NodeFaulty, UpdateUnchecked
+from gradientmail_core.events import NodeFaulty, StepSkipped, UpdateUnchecked
 from gradientmail_core.inspect.job_outcome import printable
 from gradientmail_core.protocol.records import RoundRecord
 
 
 @dataclass(frozen=True, slots=True)
 class FaultyNodes:
-    """Their ``names``, and ``warnings`` of them and of unusual updates that no other node could check."""
+    """Their ``names``, and ``warnings`` of them, of skipped steps, and of unusual updates that nobody could check."""
 
     names: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
@@ -23,5 +23,6 @@ def find_faulty_nodes(newest: Iterable[RoundRecord]) -> FaultyNodes:
     worst = {printable(one.node): one for one in suspects}
     unchecked = {printable(one.unchecked) for one in checks if one.unchecked is not None}
     faulty = (NodeFaulty(name, worst[name].refusals, worst[name].must_leave) for name in sorted(worst))
-    events = (*faulty, *map(UpdateUnchecked, sorted(unchecked)))
+    skipped = {step + 1 for one in checks for step in one.skipped_steps}
+    events = (*faulty, *map(StepSkipped, sorted(skipped)), *map(UpdateUnchecked, sorted(unchecked)))
     return FaultyNodes(tuple(sorted(worst)), tuple(f"Warning: {event}." for event in events))

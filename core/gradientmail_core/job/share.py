@@ -56,6 +56,9 @@ class Worker(Protocol):
     def awaits_merge(self) -> bool:
         """Whether the node has published something that isn't merged yet."""
 
+    def find_skipped(self) -> StepSet:
+        """Return the steps that count as merged, but were left out because they give NaN."""
+
     def begin(self, wanted: StepSet) -> None:
         """Follow these steps into the merged model from now on."""
 
@@ -368,6 +371,10 @@ class JobShare:
     def done(self) -> StepSet:
         """The steps that the model's merges contain, with those from before the run."""
         return StepSet.between(0, self.job.steps) - self._worker.find_missing()
+
+    @property
+    def skipped(self) -> StepSet:
+        return self._worker.find_skipped()
 
     @property
     def trained(self) -> int:

@@ -29,7 +29,7 @@ from gradientmail_core.protocol.strict_json import (
     parse_object,
     parse_or_reject,
 )
-from gradientmail_core.protocol.update_checks import Rate, UpdateChecks, parse_checks, parse_rate
+from gradientmail_core.protocol.update_checks import Rate, UpdateChecks, parse_checks, parse_rate, parse_skipped
 from gradientmail_core.tensors.schema import ROLES
 
 FORMAT = 1
@@ -360,6 +360,7 @@ class SnapshotRecord:
     * ``steps``, ``tokens``: optimizer steps and tokens since the fragment was last aligned.
     * ``job_steps``: only with a shared job: which of its steps these are.
     * ``rate``: only with a shared job, if known: the learning rate of these steps.
+    * ``skipped_steps``: only with a shared job: all that this process has undone because they give NaN, if any.
     * ``unmoved``: only with a shared job in bf16 or fp16: the share of the weights whose steps were rounded away.
     * ``commits_since_join``: commits of the fragment that the node has aligned with since it joined the run.
     * ``early``: taken before its due step, because the round was about to close without it.
@@ -397,6 +398,7 @@ class SnapshotRecord:
     format: int = FORMAT
     rate: Rate | None = None
     unmoved: float | None = None
+    skipped_steps: StepSet | None = None
 
     @property
     def has_stopped_training(self) -> bool:
@@ -432,7 +434,7 @@ def _check_format(fields: Fields) -> None:
 def _encode_with_job_steps(record: RoundRecord | SnapshotRecord) -> bytes:
     """Return the bytes of a record: in format 1 unless it names steps of a job."""
     fields = {name: getattr(record, name) for name in record.__slots__}
-    optional = ("checks", "rate", "unmoved")
+    optional = ("checks", "rate", "unmoved", "skipped_steps")
     fields = {name: value for name, value in fields.items() if value is not None or name not in optional}
     if fields.get("measures") is not None:
         return canonical_json(fields | {"format": MEASURES_FORMAT})
@@ -733,6 +735,7 @@ def parse_snapshot(text: str, run: str) -> SnapshotRecord | Rejected:
             preempted=fields.flag("preempted"),
             commits_since_join=fields.count("commits_since_join"),
             rate=parse_rate(fields),
+            skipped_steps=parse_skipped(fields) or None,
             unmoved=min(max(fields.number("unmoved"), 0.0), 1.0) if "unmoved" in fields else None,
             run_step=fields.count("run_step"),
             lag_steps=fields.count("lag_steps"),

@@ -1,5 +1,6 @@
 """What a shared job stores to find faulty machines: the sizes of recent updates, and whose updates were refused."""
 
+import itertools
 import math
 from dataclasses import dataclass
 from typing import Final
@@ -11,6 +12,10 @@ MAX_SIZES: Final = 8
 MAX_SUSPECTS: Final = 16
 MAX_REFUSALS: Final = 3
 """A hard batch explains one refusal, and bad luck a second one. At this number, the node leaves."""
+MAX_SKIPPED: Final = 5
+"""So many steps are too few to matter, and cover a bad sample in a few epochs. More mean that the training diverges."""
+MAX_FAILURES: Final = 32
+MAX_STEP_RANGES: Final = 64  # keeps the record small
 LARGEST: Final = 1e60
 """Stored numbers are cut to this, so that their products stay finite."""
 
@@ -67,6 +72,14 @@ class Suspect:
 
 
 @dataclass(frozen=True, slots=True)
+class Failure:
+    """An update of ``node`` wasn't finite. These ``steps`` of it are still to be trained again."""
+
+    node: str
+    steps: StepSet
+
+
+@dataclass(frozen=True, slots=True)
 class UpdateChecks:
     """What each commit of a fragment passes on to the next one.
 
@@ -76,6 +89,8 @@ class UpdateChecks:
     * ``unchecked``: the last node of which an unusual update was merged, because no other node could repeat its steps.
     * ``highest_pace``: the highest :attr:`UpdateSize.pace` of two nodes in one round, or of a lone first node.
     * ``held``: the run's first update, while it waits for a witness because its rate doesn't explain it.
+    * ``failures``: those for which it isn't known yet whether a step or the machine is the cause.
+    * ``skipped_steps``: those that have given NaN on two machines.
     """
 
     recent: tuple[UpdateSize, ...] = ()
@@ -84,6 +99,8 @@ class UpdateChecks:
     unchecked: str | None = None
     highest_pace: float = 0.0
     held: UpdateSize | None = None
+    failures: tuple[Failure, ...] = ()
+    skipped_steps: StepSet = NO_STEPS
 
     def find_suspect(self, node: str) -> Suspect | None:
         return next((one for one in self.suspects if one.node == node), None)
@@ -103,6 +120,7 @@ def parse_checks(fields: Fields) -> UpdateChecks | None:
     if not fields.has_value("checks"):
         return None
     checks = fields.object("checks")
+    failures = checks.objects("failures", MAX_FAILURES) if "failures" in checks else ()
     return UpdateChecks(
         recent=tuple(map(_parse_size, checks.objects("recent", MAX_SIZES))),
         highest_rate=_parse_amount(checks, "highest_rate"),
@@ -110,7 +128,15 @@ def parse_checks(fields: Fields) -> UpdateChecks | None:
         held=_parse_size(checks.object("held")) if checks.has_value("held") else None,
         suspects=tuple(map(_parse_suspect, checks.objects("suspects", MAX_SUSPECTS))),
         unchecked=checks.text("unchecked", longest=64) if checks.has_value("unchecked") else None,
+        failures=tuple(Failure(one.text("node", longest=64), parse_steps(one, "steps")) for one in failures),
+        skipped_steps=parse_skipped(checks),
     )
+
+
+def parse_skipped(fields: Fields) -> StepSet:
+    """Return the ``skipped_steps`` of a record. Nodes that skip at the same time may exceed their limit."""
+    steps = parse_steps(fields, "skipped_steps") if "skipped_steps" in fields else NO_STEPS
+    return StepSet.of(itertools.islice(steps, MAX_STEP_RANGES))
 
 
 def _parse_amount(fields: Fields, name: str) -> float:

@@ -1,6 +1,7 @@
 """Checks a job when a node leaves it without an error."""
 
 from gradientmail_core.clock import DeadlineExceeded
+from gradientmail_core.diloco.step_trials import describe_steps
 from gradientmail_core.errors import MailboxError
 from gradientmail_core.events import logger
 from gradientmail_core.job.ending import Ending, describe_endings, digest_weights, is_sound, read_endings
@@ -45,4 +46,6 @@ def check_job(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
     if not is_sound(endings):
         logger.warning(f"{BAR}\nGradientMail: {describe_endings(endings)}\n{BAR}")
     state = f"All {step:,} steps are merged" if share.stop_step is None else f"The job stopped early at step {step:,}"
+    if skipped := share.skipped:
+        state += f", except for {describe_steps(skipped)}, which gave NaN"
     return " ".join(filter(None, (f"{state}.", describe_endings(endings), job.describe_harm()))).rstrip(". ")

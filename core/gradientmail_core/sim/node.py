@@ -387,7 +387,7 @@ class SimulatedNode(SimulatedProcess):
                 raise engine.failure
             if learner.poisoned:
                 await engine.abort("its updates were refused")
-                raise make_divergence_error(self.name)
+                raise learner.step_error or make_divergence_error(self.name)
             if self.evaluating is not None and await self.evaluating.pass_steps():
                 continue
             if work is Work.TRAIN:

@@ -34,6 +34,7 @@ from gradientmail_core.events import (
     SettingsAdopted,
     SnapshotRefused,
     StepAgreed,
+    StepSkipped,
     SyncerRoleChanged,
     TooManyNodes,
     WorkRepeated,
@@ -99,6 +100,8 @@ class Reporter(Sink):
             topic += event.node
         elif isinstance(event, NodeFaulty):
             topic += f"{event.node} {event.must_leave}"
+        elif isinstance(event, StepSkipped):
+            topic += str(event.step)
         elif isinstance(event, CostExpected):
             topic += str(event.nodes)
         elif isinstance(event, TooManyNodes):

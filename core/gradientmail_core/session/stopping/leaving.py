@@ -264,7 +264,9 @@ class Exit:
 
     def fail_poisoned(self) -> None:
         """Leave with an error, because the training has diverged."""
-        error = make_divergence_error(self._parts.host.node)
+        learner = self._state.require_joined().learner
+        named = learner.step_error if isinstance(learner, Learner) else None
+        error = named or make_divergence_error(self._parts.host.node)
         self._session.abort(error.cause)
         raise error
 
