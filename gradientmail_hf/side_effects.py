@@ -1,20 +1,15 @@
 """Keeps the machines of a job from disturbing each other outside of the run: on a shared disk, and on the Hub."""
 
-import time
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Final
 
 from accelerate.utils import broadcast_object_list
 from transformers import Trainer, TrainingArguments
 
-from gradientmail_core.plugin import HEAD_START_SECONDS, Once, Training
-from gradientmail_core.plugin.torch import claim_file, is_lockable, taking_turns
+from gradientmail_core.plugin import TRAINER_FOLDERS, Once, OutputFolders, Training, elect_uploader, name_upload
+from gradientmail_core.plugin.torch import taking_turns
 from gradientmail_hf import internals
 from gradientmail_hf.trainer_access import logger
-
-UNPUSHED: Final = "_"
-"""The Trainer uploads no file or folder whose name begins with this."""
 
 
 class OutputDirectory:
@@ -22,25 +17,25 @@ class OutputDirectory:
 
     def __init__(self) -> None:
         self._undo = ExitStack()
+        self._folders = OutputFolders()
 
     def separate(self, args: TrainingArguments, node: str) -> None:
         """Collective. Choose the folder of the training that begins."""
-        lock, own = Path(args.output_dir or ".", f"{UNPUSHED}training.lock"), None
         if args.save_strategy == "no":
             return
-        if args.process_index == 0:
-            if (claim := claim_file(lock)) is not None:
-                self._undo.callback(claim.release)
-            elif is_lockable(lock.parent):
-                (own := lock.with_name(f"{UNPUSHED}node-{node}")).mkdir(exist_ok=True)
-                logger.warning("GradientMail: another node saves its checkpoints in %s: using %s", lock.parent, own)
+        given = str(Path(args.output_dir or "."))
+        own = self._folders.choose(given, TRAINER_FOLDERS, node) if args.process_index == 0 else None
+        if own is not None:
+            Path(own).mkdir(exist_ok=True)
+            logger.warning("GradientMail: another node saves its checkpoints in %s: using %s", given, own)
         if (own := broadcast_object_list([own])[0]) is not None:
             self._undo.callback(setattr, args, "output_dir", args.output_dir)
-            args.output_dir = str(own)
+            args.output_dir = own
 
     def release(self) -> None:
         """Return to the script's directory, so that the final model is saved there whichever node is left."""
         self._undo.close()
+        self._folders.release()
 
 
 def save_in_turns(trainer: Trainer) -> None:
@@ -48,7 +43,7 @@ def save_in_turns(trainer: Trainer) -> None:
 
     def wrap(stock: internals.Method) -> internals.Method:
         def save(*args: object, **kwargs: object) -> object:
-            with taking_turns(Path(trainer.args.output_dir or ".", f"{UNPUSHED}saving.lock")):
+            with taking_turns(Path(trainer.args.output_dir or ".", "_saving.lock")):
                 return stock(*args, **kwargs)
 
         return save
@@ -71,7 +66,7 @@ class HubPushes:
         trainer = self._trainer
         repository = trainer.args.hub_model_id or vars(trainer)["hub_model_id"]
         repository = repository or Path(trainer.args.output_dir or "").absolute().name
-        return Once(f"push {what} of stage {self._training.stage_number} to {str(repository).rpartition('/')[2]}")
+        return name_upload(what, self._training.stage_number, str(repository).rpartition("/")[2])
 
     def _wrap_checkpoint(self, stock: internals.Method) -> internals.Method:
         def push_checkpoint(*args: object, **kwargs: object) -> object:
@@ -80,10 +75,10 @@ class HubPushes:
                 return stock(*args, **kwargs)
             seen.append(self._name(f"checkpoint {trainer.state.global_step}"))
             if len(seen) == 1:
-                self._is_pusher = ask(self._name("checkpoints").take)
+                self._is_pusher = elect_uploader(self._name("checkpoints"), ask)
             elif len(seen) > 2 and not self._is_pusher:
                 self._is_pusher = not any(ask(earlier.is_taken) for earlier in seen[-3:-1])
-            self._is_pusher = self._is_pusher and ask(seen[-1].take)
+            self._is_pusher = self._is_pusher and elect_uploader(seen[-1], ask)
             return stock(*args, **kwargs) if self._is_pusher else None
 
         return push_checkpoint
@@ -94,7 +89,8 @@ class HubPushes:
             if trainer.args.process_index or not trainer.state.global_step:
                 return stock(*args, **kwargs)
             result = self._name(f"result {trainer.state.global_step}")
-            if result.key not in self._results and not self._take(result):
+            gives_way = bool(self._checkpoints) and not self._is_pusher
+            if result.key not in self._results and not elect_uploader(result, self._training.ask, gives_way=gives_way):
                 logger.warning(
                     "GradientMail: another machine pushes this model to the Hub. To push it from here anyway, call "
                     "trainer.model.push_to_hub(...)."
@@ -110,10 +106,3 @@ class HubPushes:
                 raise
 
         return push_result
-
-    def _take(self, result: Once) -> bool:
-        for _ in range(HEAD_START_SECONDS if self._checkpoints and not self._is_pusher else 0):
-            if self._training.ask(result.is_taken):
-                return False
-            time.sleep(1)
-        return self._training.ask(result.take)

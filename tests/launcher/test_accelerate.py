@@ -51,14 +51,15 @@ def test_two_machines_see_all_steps_and_train_each_cached_sample_once(stock, tmp
 
 SECOND_ENDS_LATER = """
 import pathlib, time
-from gradientmail_core.session import script_outputs
+from gradientmail_core.session import script_outputs, shared_outputs
 
 def choose(self, last_step, *more, stock=script_outputs.ScriptOutputs.choose):
-    while last_step and not script_outputs._claim(pathlib.Path("out").resolve() / script_outputs.LOCK):
+    folder = str(pathlib.Path("out").resolve())
+    while last_step and not shared_outputs.PROCESS_FOLDERS.claim(folder, shared_outputs.LOOP_FOLDERS):
         time.sleep(0.05)
     return stock(self, last_step, *more)
 
-script_outputs.ScriptOutputs.choose, script_outputs.HEAD_START_SECONDS = choose, 1
+script_outputs.ScriptOutputs.choose, shared_outputs.HEAD_START_SECONDS = choose, 1
 """
 
 

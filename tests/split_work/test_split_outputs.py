@@ -11,9 +11,9 @@ from tests.launcher.commands import OUTLIVE, finish, fork
 LOOP = """
 import argparse, os, pathlib, time, accelerate, torch
 from gradientmail_core import Session
-from gradientmail_core.session import script_outputs
+from gradientmail_core.session import shared_outputs
 
-script_outputs.HEAD_START_SECONDS = 3
+shared_outputs.HEAD_START_SECONDS = 3
 args = argparse.Namespace(output_dir=pathlib.Path("out"), push_to_hub=True)
 args.output_dir.mkdir(exist_ok=True)
 accelerator, model = accelerate.Accelerator(cpu=True), torch.nn.Linear(1, 4)

@@ -55,8 +55,15 @@ from gradientmail_core.session.migration.translation import translate_progress
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
 from gradientmail_core.session.once import Once
 from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval
-from gradientmail_core.session.script_outputs import HEAD_START_SECONDS, ScriptOutputs
+from gradientmail_core.session.script_outputs import ScriptOutputs
 from gradientmail_core.session.shared_evaluations import SharedEvaluations
+from gradientmail_core.session.shared_outputs import (
+    TRAINER_FOLDERS,
+    UNTOUCHED_FOLDERS,
+    OutputFolders,
+    elect_uploader,
+    name_upload,
+)
 from gradientmail_core.session.stages.earlier_trainings import Recipe, Samples
 from gradientmail_core.session.stages.same_training import select_values
 from gradientmail_core.session.stages.stage import Stage

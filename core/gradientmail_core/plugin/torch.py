@@ -53,7 +53,7 @@ from gradientmail_core.adapters.data_loading.torch_sampler_seeding import (
 )
 from gradientmail_core.adapters.description.torch_description import describe_held_out, describe_learning_rates
 from gradientmail_core.adapters.description.torch_fingerprint import fingerprint, sample_weights
-from gradientmail_core.adapters.file_claims import Claim, claim_file, is_lockable, taking_turns
+from gradientmail_core.adapters.file_claims import taking_turns
 from gradientmail_core.adapters.optimizer_step_hooks import is_skipped, reports_steps
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_checkpoint import (

@@ -5,12 +5,12 @@ The script may take care of both in its own way, so nothing is changed or refuse
 
 import argparse
 import os
-import sys
 from collections.abc import Iterator
-from functools import cache
+from importlib.util import find_spec
 from types import FrameType
 
 from gradientmail_core.session.script_outputs import UPLOADS
+from gradientmail_core.session.shared_outputs import PROCESS_FOLDERS, UNTOUCHED_FOLDERS
 
 
 def find_output_warnings(frame: FrameType) -> Iterator[str]:
@@ -26,14 +26,7 @@ def find_output_warnings(frame: FrameType) -> Iterator[str]:
                 yield f"{name}.{switch} is set, so each machine with these arguments may upload. {remedy}"
 
 
-@cache
 def _is_used(folder: str) -> bool:
-    """Lock the folder itself until the process ends, which leaves no file. Return whether another process has."""
-    if sys.platform != "win32":
-        import fcntl
-
-        try:
-            fcntl.flock(os.open(folder, os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            return isinstance(error, BlockingIOError)
-    return False
+    if not os.path.isdir(folder) or find_spec("filelock") is None:  # a loop with only MLX may lack it
+        return False
+    return not PROCESS_FOLDERS.claim(folder, UNTOUCHED_FOLDERS)

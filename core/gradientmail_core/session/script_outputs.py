@@ -1,24 +1,16 @@
 """Changes a script's arguments, so that machines neither write into the same folder nor all upload."""
 
-import atexit
-import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.session.once import Once, Request
+from gradientmail_core.session.once import Request
+from gradientmail_core.session.shared_outputs import LOOP_FOLDERS, PROCESS_FOLDERS, elect_uploader, name_upload
 
 UPLOADS: Final = ("push_to_hub", "huggingface_repo_id")
 """The argument that turns uploads on in the scripts of Hugging Face, and in kohya's."""
 NAMES: Final = ("output_dir", *UPLOADS)
-LOCK: Final = ".cache/huggingface/training.lock"
-"""Uploads of a folder leave this place out."""
-HEAD_START_SECONDS: Final = 20
-"""The machine that has pushed the checkpoints also pushes the result, because its last upload could otherwise land on
-top of that. All machines end within seconds, so it counts as gone after this time."""
-_claimed: set[Path] = set()
-"""A script saves after its loop, so a process keeps its folders until it ends."""
 
 
 class ScriptOutputs:
@@ -32,18 +24,14 @@ class ScriptOutputs:
         """Return this machine's changes for the result of ``last_step``, or without one for the checkpoints."""
         task = "the checkpoints" if last_step is None else f"the result of step {last_step}"
         changes: dict[str, str | None] = {}
-        if (given := self._given.get("output_dir")) and not _claim(Path(given).resolve() / LOCK):
-            (own := Path(f"{Path(given).resolve()}-{self._node}")).mkdir(exist_ok=True)
-            changes["output_dir"] = str(own)
+        given = self._given.get("output_dir")
+        if given and (own := PROCESS_FOLDERS.choose(str(Path(given).resolve()), LOOP_FOLDERS, self._node)):
+            Path(own).mkdir(exist_ok=True)
+            changes["output_dir"] = own
             self._tell(f"another node saves in {given}, so this one saves {task} in {own}.")
         for name in self._given.keys() & UPLOADS:
             place = getattr(self._args, "hub_model_id", None) or self._given[name]
-            once = Once(f"push {task} of stage {stage} to {place}")
-            for _ in range(0 if getattr(self._args, name) else HEAD_START_SECONDS):
-                if ask(once.is_taken):
-                    break
-                time.sleep(1)
-            if not ask(once.take):
+            if not elect_uploader(name_upload(task, stage, place), ask, gives_way=not getattr(self._args, name)):
                 changes[name] = None
                 self._tell(f"another machine uploads {task}.")
         return changes
@@ -66,12 +54,3 @@ def check_outputs(args: object) -> None:
             setattr(args, name, getattr(args, name))
         except (AttributeError, TypeError, ValueError) as error:
             raise ConfigurationError(f"args.{name} can't be changed.", "Pass arguments that aren't frozen.") from error
-
-
-def _claim(lock: Path) -> bool:
-    from gradientmail_core.adapters.file_claims import claim_file, is_lockable  # filelock comes with a framework
-
-    if lock not in _claimed and (claim := claim_file(lock)) is not None:
-        _claimed.add(lock)
-        atexit.register(claim.release)
-    return lock in _claimed or not is_lockable(lock.parent)
