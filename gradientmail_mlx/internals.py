@@ -25,6 +25,11 @@ class Schedules:
         for part in parts:
             check_internals(part, ["_schedulers"], "mlx", VERSIONS)
         self._first_steps = [(part, int(part.step.item())) for part in parts if part._schedulers]
+        self._parts = parts
+
+    def count_updates(self) -> int:
+        """Return a number that rises with each update of the model."""
+        return sum(int(part.step.item()) for part in self._parts)
 
     def move_to(self, position: int) -> None:
         """Let the next step use the values that follow ``position`` steps of the job."""

@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Callable, Iterator, Sequence, Sized
+from contextlib import suppress
 from typing import Any, cast
 
 import mlx.core as mx
@@ -36,6 +37,7 @@ class TrainerJob(JobLoop):
         self._args, self._dataset, self.is_restored = args, cast("Sequence[object]", dataset), False
         self._batches: Iterator[object] = iter(())
         self._iteration = 0
+        self._updates_before = 0
         self._is_in_step = self._has_ended = False
         self.follow: Callable[[int], None] = lambda iteration: None
         """Is called when other nodes have trained up to an iteration."""
@@ -65,7 +67,30 @@ class TrainerJob(JobLoop):
 
     def make_train(self) -> Callable[..., object]:
         """Return mlx-lm's ``train`` for this job. Its batches must come from :meth:`read_batch`."""
-        return copy_train(self._count_iterations, lambda: self._iteration, self._evaluate, self._wrap_report)
+        run_loop = copy_train(self._count_iterations, lambda: self._iteration, self._evaluate, self._wrap_report)
+
+        def train(*args: object, **kwargs: object) -> object:
+            try:
+                return run_loop(*args, **kwargs)
+            except (KeyboardInterrupt, SystemExit):
+                with suppress(Exception):  # the signal ends the program, whatever goes wrong now
+                    self._count_interrupted_step()
+                raise
+
+        return train
+
+    def _count_interrupted_step(self) -> None:
+        """Count a step that the model has already, because the node is about to publish that.
+
+        MLX updates the model first and computes afterwards, so most signals arrive between the update and its count.
+        """
+        node = self._training.node
+        if node is None or not self._is_in_step or self._schedules.count_updates() <= self._updates_before:
+            return
+        if mx.distributed.init().size() == 1:
+            node.step()
+        elif node.session is not None:  # the other processes may be gone
+            node.session.step()
 
     @property
     def is_validation_deferred(self) -> bool:
@@ -97,9 +122,11 @@ class TrainerJob(JobLoop):
                 self.follow(shared.position * self._accumulate)
                 self._validate()
                 continue
-            self._batches, self._is_in_step = shared.begin_step().batches, True
+            self._batches = shared.begin_step().batches
             furthest = max(furthest, shared.position)  # a step may follow what seemed to be this node's last one
             self._schedules.move_to(furthest - 1)
+            self._updates_before = self._schedules.count_updates()
+            self._is_in_step = True
             end = shared.position * self._accumulate
             for iteration in range(end - self._accumulate + 1, end + 1):
                 self._iteration = iteration

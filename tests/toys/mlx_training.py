@@ -35,7 +35,7 @@ def train(node: Node) -> None:
         return toy.compute_linear_rate(optimizer.step.item()) if is_linear else optimizer.learning_rate.item()
 
     def count_tokens(batch: Any) -> int:
-        if 0 < toy.leaves_at <= node.batches:  # in a report, the model would have a step that isn't counted yet
+        if 0 < toy.leaves_at <= node.batches:
             raise KeyboardInterrupt
         assert model.training
         node.note_batch(batch[0][:, 0].tolist(), get_rate())
