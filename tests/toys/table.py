@@ -49,6 +49,8 @@ class Table(torch.nn.Module):
             loss = loss + self.extra.square().sum()
         if toy.has_uneven_loss:
             loss = loss + index.sum()
+        if toy.nan_sample is not None and toy.nan_sample in index:
+            loss = loss * torch.nan
         return {"loss": loss, "logits": kept}
 
     def make_optimizer(self) -> tuple[Any, Any]:

@@ -48,6 +48,7 @@ class Toy:
     dropout: bool = False
     draws_noise: bool = False
     has_uneven_loss: bool = False
+    nan_sample: int | None = None
     has_buffers: bool = False  # Lightning
     rate: float = 0.1
     schedule: Literal["linear", "constant", "plateau", "trainer"] = "linear"  # the last has the trainer's length

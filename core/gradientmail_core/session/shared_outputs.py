@@ -38,7 +38,7 @@ class OutputFolders:
         self._releases: dict[Path, Callable[[], None]] = {}
 
     def claim(self, folder: str, names: FolderNames, *, needs_lock: bool = False) -> bool:
-        """Return whether this node may use the ``folder``. Where there are no locks, it may unless it ``needs_lock``."""
+        """Return whether this node may use the ``folder``. Without locks there, it may unless it ``needs_lock``."""
         from gradientmail_core.adapters.file_claims import claim_file, is_lockable  # filelock comes with a framework
 
         if "://" in folder:
