@@ -37,7 +37,7 @@ def test_late_machines_show_the_initial_weights(job, hooks, monkeypatch):
     job.configure(hooks=["Copying"], every=0, epochs=1, schedule="constant", seed=0)
     first = job.run_here("first", leaves_at=6)
     late = job.run_here("late")
-    monkeypatch.setenv(LAUNCHED, "1")
+    monkeypatch.setenv(LAUNCHED, str(job.folder / "launched"))
     after = job.run_here("after")
 
     assert [one.get("start", "sum") for one in (first, late, after)] == [[0.0]] * 3
