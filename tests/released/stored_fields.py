@@ -278,6 +278,9 @@ def write_format_10():
 
 
 def write_format_11():
+    from tests.stored import update_checks  # it imports this module
+
+    yield from update_checks.list_stored_failures()
     yield from ("fence.fence_11", f"assignment has format {records.JOB_FORMAT}", f"key {model_files_key('RUN')}")
     files = ModelFiles({name: {} for name in FILE_NAMES})
     yield from list_fields("model", json.loads(zlib.decompress(files.encode())))
