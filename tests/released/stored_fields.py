@@ -281,6 +281,9 @@ def write_format_10():
 
 
 def write_format_11():
+    from tests.stored import update_checks  # it imports this module
+
+    yield from update_checks.list_stored_failures()
     yield from ("fence.fence_11", f"assignment has format {records.JOB_FORMAT}", f"key {model_files_key('RUN')}")
     yield f"key {state_key('topic', 1)}"
     evidence = training_records.Evidence(data=training_records.Data())

@@ -55,7 +55,7 @@ from gradientmail_core.adapters.data_loading.torch_sampler_seeding import (
 from gradientmail_core.adapters.description.initial_weights import Samples
 from gradientmail_core.adapters.description.torch_description import describe_held_out, describe_learning_rates
 from gradientmail_core.adapters.description.torch_fingerprint import fingerprint, sample_weights
-from gradientmail_core.adapters.file_claims import Claim, claim_file, is_lockable, taking_turns
+from gradientmail_core.adapters.file_claims import taking_turns
 from gradientmail_core.adapters.optimizer_step_hooks import is_skipped, reports_steps
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_checkpoint import (
@@ -80,6 +80,7 @@ from gradientmail_core.adapters.torch_lr_schedules import (
 from gradientmail_core.adapters.torch_moving_averages import AverageWatch
 from gradientmail_core.adapters.torch_optimizers import read_defaults
 from gradientmail_core.adapters.torch_parameter_names import is_a
+from gradientmail_core.adapters.torch_start_hooks import StartHooks
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.job_end import JobEnd
@@ -105,12 +106,15 @@ class TorchAccess(TrainerAccess):
         self._optimizers: list[Optimizer] = []
         self._unfrozen: dict[str, nn.Parameter] = {}
         self.averages = AverageWatch(module)
+        self.start_hooks = StartHooks()
 
     def adapt(self, model: nn.Module, optimizers: list[Optimizer], ask: Callable[[], list[object]]) -> TorchModel:
         """Return a new stage's ``adapter``, with the parameters of earlier ones. For ``ask``, see ModelOptimizers."""
         trained = {*self.adapter.parameter_names, *self._unfrozen} if self.adapter is not None else ()
         buffers, self._optimizers = self.options.buffers or DEFAULT_BUFFERS, optimizers
         self.adapter = TorchModel(model, buffers=buffers, trained=trained, optimizers=optimizers, _ask_trainer=ask)
+        if not trained:
+            self.start_hooks.keep_initial(self.adapter)
         self.averages.forget(map(self.adapter.parameter, self.adapter.parameter_names))
         return self.adapter
 
