@@ -14,10 +14,8 @@ from sentence_transformers import InputExample, SentenceTransformer, evaluation,
 os.makedirs(folder := f"model-{os.getpid()}")
 words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", *map(str, range(24))]
 transformers.BertTokenizer(vocab={word: number for number, word in enumerate(words)}).save_pretrained(folder)
-torch.manual_seed(0)
 sizes = dict(hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1)
 transformers.BertModel(transformers.BertConfig(vocab_size=len(words), **sizes)).save_pretrained(folder)
-torch.seed()
 model, scores = SentenceTransformer(folder, device="cpu"), []
 model.register_forward_pre_hook(lambda *_: time.sleep(0.02))
 

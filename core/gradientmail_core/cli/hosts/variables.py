@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from gradientmail_core.cli.run.startup.gradientmail_hooks import OLDER_SEEDS
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.aws_profile import read_endpoint_variable
 from gradientmail_core.mailbox.secret import read_literal_secret
@@ -53,7 +54,7 @@ def parse_named(texts: Sequence[str], environment: Mapping[str, str]) -> dict[st
 
 def select_settings(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that all nodes of the run share."""
-    names = [name for name in environment if name.startswith(ENV_PREFIX) or name in SWITCHES]
+    names = [name for name in environment if name.startswith(ENV_PREFIX) or name in (*SWITCHES, OLDER_SEEDS)]
     return {"PYTHONHASHSEED": "0"} | {name: environment[name] for name in names if name not in OF_THIS_MACHINE}
 
 

@@ -12,24 +12,30 @@ from gradientmail_core.mailbox.base import CreateOutcome
 from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
+from gradientmail_core.protocol.records import Manifest
 from gradientmail_core.session.wiring import make_host
 from gradientmail_core.sinks import Reporter
 
 CONNECT_SECONDS: Final = 10.0
 """Less than a node waits: nothing is lost yet, and the usual cause is a typing error."""
+SEEDS_FORMAT: Final = 11
+"""Jobs that began in an earlier format have other unseeded splits."""
 
 
-def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: bool) -> None:
-    """Raise :class:`GradientMailError` if the store can't be written, or holds something that can't be joined."""
+def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: bool) -> bool:
+    """Return whether the store holds a job with the launcher's older seeds.
 
-    async def check() -> None:
+    Raises :class:`GradientMailError` if the store can't be written, or holds something that can't be joined.
+    """
+
+    async def check() -> bool:
         store, clock, report = open_mailbox(url), SystemClock(), Reporter()
         policy = RetryPolicy(deadline=CONNECT_SECONDS, max_wait=2.0, connect_timeout=CONNECT_SECONDS)
         mailbox = RetryingMailbox(store, clock, random.Random(), report, policy)
         try:
             host = make_host("launcher", store, clock, Timeouts(), [report], secret=secret, encrypt=encrypt)
             await mailbox.get(make_probe_key(), limit=1)
-            await find_run(host)
+            found = await find_run(host)
             if not await _has_conditional_writes(mailbox) and splits_work:
                 raise MailboxUnsupported(
                     f"Sharing the work needs a store with conditional writes, and {store.url} has none.",
@@ -38,8 +44,13 @@ def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: boo
         finally:
             await mailbox.close()
             clock.close()
+        return found is not None and _has_older_seeds(found.manifest)
 
-    asyncio.run(check())
+    return asyncio.run(check())
+
+
+def _has_older_seeds(manifest: Manifest) -> bool:
+    return manifest.splits_work and (manifest.origin or manifest).format < SEEDS_FORMAT
 
 
 async def _has_conditional_writes(mailbox: Mailbox) -> bool:

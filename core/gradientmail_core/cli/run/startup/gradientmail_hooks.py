@@ -9,11 +9,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib.util
-import itertools
 import os
 import sys
 import weakref
-import zlib
 from collections.abc import Callable
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from types import ModuleType, SimpleNamespace
@@ -25,6 +23,8 @@ ORDERS = "_GRADIENTMAIL_COMPARE"
 """Set by ``gradientmail compare``: what this machine does, as JSON."""
 WITHHELD = "_GRADIENTMAIL_WITHHELD"
 """Set on a host: the names of the variables that the user's computer has kept."""
+OLDER_SEEDS = "_GRADIENTMAIL_OLDER_SEEDS"
+"""Set if the mailbox holds a job that a version up to 0.8.0 has begun."""
 
 TORCH_LOOP = """\
 +import os
@@ -95,6 +95,7 @@ class Hooks(ImportHooks):
         self._unedited: list[str] = []
         self._guards = contextlib.ExitStack()
         self._may_step = False
+        self._before_join: Callable[[], None] = lambda: None
         self._sessions: weakref.WeakSet[Any] = weakref.WeakSet()
         changes: dict[str, Callable[[Any], None]] = {
             "transformers.trainer": lambda module: self._share(module.Trainer, "train", "gradientmail_hf"),
@@ -103,18 +104,9 @@ class Hooks(ImportHooks):
             "mlx_lm.tuner.trainer": lambda module: self._share(module, "train", "gradientmail_mlx"),
             "torch.optim.optimizer": self._guard_torch,
             "mlx.optimizers.optimizers": self._guard_mlx,
-            "datasets.arrow_dataset": lambda module: _seed_numpy_in(module.Dataset, "train_test_split", "shuffle"),
-            "sklearn.model_selection._split": lambda module: _seed_numpy_in(module, "train_test_split"),
-            "random": self._seed_python,
-            "numpy.random": lambda module: self._seed_shuffles(module, _seeding_numpy, "shuffle", "permutation"),
-            "pandas.core.generic": lambda module: self._seed_shuffles(module.NDFrame, _seeding_numpy, "sample"),
-            "sklearn.utils": lambda module: self._seed_shuffles(module, _seeding_numpy, "shuffle"),
             "datasets.iterable_dataset": _seed_stream_shuffle,
             "transformers.utils.chat_template_utils": self._keep_first_day,
-            "torch.utils.data.dataset": _seed_random_split,
             "gradientmail_hf.accelerate": self._yield_to_session,
-            "sentence_transformers": _seed_fit,
-            "axolotl.utils.trainer": _seed_step_estimate,
             "gradientmail_core.session.session": self._prepare_session,
             "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
             "gradientmail_core.session.distributed_session": lambda module: self._notice_join(
@@ -177,6 +169,7 @@ class Hooks(ImportHooks):
     def _notice_join(self, kind: type) -> None:
         def join(stock: Callable[..., object], session: object, *args: object, **kwargs: object) -> object:
             _dismiss_watcher()
+            self._before_join()
             joined = self._allow_steps(stock, session, *args, **kwargs)
             self._sessions.add(session)
             self.end_guards()
@@ -185,6 +178,18 @@ class Hooks(ImportHooks):
         _wrap(kind, "join", join)
 
     # -- the same data on all machines ---------------------------------------------------------------------
+
+    def seed_generators(self) -> None:
+        """Let a script without a seed draw alike on all machines."""
+        if OLDER_SEEDS in os.environ or not _splits_work():
+            older = importlib.import_module("gradientmail_older_seeding")
+            seeding = older.OlderSeeding(_wrap, self._is_joined, _splits_work())
+        else:
+            folder = f"{os.environ[VARIABLE]}-starts" if os.environ[VARIABLE] else ""
+            module = importlib.import_module("gradientmail_seeding")
+            seeding = module.Seeding(_wrap, self._is_joined, folder)
+            self._before_join = seeding.free_number
+        ImportHooks(seeding.changes).install()
 
     def _keep_first_day(self, module: Any) -> None:
         stock = getattr(module, "datetime", None)
@@ -198,38 +203,6 @@ class Hooks(ImportHooks):
             return module.datetime.now()
 
         module.datetime = SimpleNamespace(now=now)
-
-    def _seed_python(self, module: Any) -> None:
-        seeds: list[object] = []
-
-        def note_seed(stock: Callable[..., object], a: object = None, version: int = 2) -> None:
-            seeds[:] = [a] * (a is not None)
-            stock(a, version)
-
-        def seeding(undo: contextlib.ExitStack, seed: int) -> None:
-            if not seeds:
-                undo.callback(module.setstate, module.getstate())
-                module.setstate(module.Random(seed).getstate())
-
-        _wrap(module, "seed", note_seed)
-        self._seed_shuffles(module, seeding, "shuffle", "sample")
-
-    def _seed_shuffles(self, owner: object, seeding: Callable[[contextlib.ExitStack, int], None], *names: str) -> None:
-        """Outside of a training, give each call a seed from its line, which calls elsewhere don't change."""
-        calls: dict[str, int] = {}
-
-        def draw(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-            if self._is_joined() or not _splits_work():
-                return stock(*args, **kwargs)
-            caller = sys._getframe(2)
-            line = f"{caller.f_code.co_name}:{caller.f_lineno}"
-            calls[line] = calls.get(line, 0) + 1
-            with contextlib.ExitStack() as undo:
-                seeding(undo, zlib.crc32(f"{line}:{calls[line]}".encode()))
-                return stock(*args, **kwargs)
-
-        for name in names:
-            _wrap(owner, name, draw)
 
     # -- steps outside of the run --------------------------------------------------------------------------
 
@@ -273,6 +246,7 @@ def install() -> None:
         return
     hooks = Hooks()
     hooks.install()
+    hooks.seed_generators()
     if _splits_work() and sys.hexversion >= 0x030B0000 and importlib.util.find_spec("gradientmail_hf"):
         hooks.edit_loops()
     if WITHHELD in os.environ:
@@ -281,39 +255,8 @@ def install() -> None:
         importlib.import_module("gradientmail_observer").install(hooks, os.environ[ORDERS])
 
 
-def _seed_numpy_in(owner: object, *names: str) -> None:
-    """Let functions that draw from NumPy's global generator do the same on all machines, unless the script seeds it.
-
-    Otherwise each machine would train on the held-out data of the others.
-    """
-    random = importlib.import_module("numpy.random")
-    common = random.MT19937(0)
-
-    def draw(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-        own = random.get_bit_generator()
-        if own.seed_seq is None:  # numpy.random.seed was called
-            return stock(*args, **kwargs)
-        random.set_bit_generator(common)
-        try:
-            return stock(*args, **kwargs)
-        finally:
-            random.set_bit_generator(own)
-
-    for name in names if hasattr(common, "seed_seq") else ():  # since NumPy 1.25
-        _wrap(owner, name, draw)
-
-
 def _splits_work() -> bool:
     return os.environ.get("GRADIENTMAIL_SPLIT_WORK") == "1"
-
-
-def _seeding_numpy(undo: contextlib.ExitStack, seed: int) -> None:
-    random = importlib.import_module("numpy.random")
-    own = random.get_bit_generator() if hasattr(random, "get_bit_generator") else None
-    # The system's entropy has 128 bits, and a seed of ours at most 32.
-    if getattr(getattr(own, "seed_seq", None), "entropy", 0) >= 2**32:
-        undo.callback(random.set_bit_generator, own)
-        random.set_bit_generator(random.MT19937(seed))
 
 
 def _seed_stream_shuffle(module: Any) -> None:
@@ -325,46 +268,6 @@ def _seed_stream_shuffle(module: Any) -> None:
         return stock(stream, 0 if seed is None and _splits_work() else seed, *args, **kwargs)
 
     _wrap(module.IterableDataset, "shuffle", shuffle)
-
-
-def _seed_random_split(module: Any) -> None:
-    """The same for PyTorch's ``random_split``."""
-    torch = sys.modules["torch"]  # it is still being imported, and can't make a generator yet
-    unseeded, seeds = torch.default_generator.initial_seed(), itertools.count()
-
-    def split(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-        if len(args) < 3 and torch.initial_seed() == unseeded:
-            kwargs.setdefault("generator", torch.Generator().manual_seed(next(seeds)))
-        return stock(*args, **kwargs)
-
-    _wrap(module, "random_split", split)
-
-
-def _seed_fit(module: Any) -> None:
-    """``fit`` reads its shuffled loaders into a dataset, just before its trainer seeds the global generators."""
-
-    def fit(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-        if _splits_work():
-            _seeding_numpy(contextlib.ExitStack(), 0)
-            if (torch := sys.modules["torch"]).initial_seed() >= 2**32:  # the system's has 64 bits
-                torch.default_generator.manual_seed(0)
-        return stock(*args, **kwargs)
-
-    for kind in (module.SentenceTransformer, module.CrossEncoder):
-        if hasattr(kind, "fit"):
-            _wrap(kind, "fit", fit)
-
-
-def _seed_step_estimate(module: Any) -> None:
-    """Axolotl counts its steps in a random packing, before it applies its seed. So each start has another length."""
-
-    def count(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-        with (torch := importlib.import_module("torch")).random.fork_rng(devices=[]):
-            torch.default_generator.manual_seed(0)
-            return stock(*args, **kwargs)
-
-    if hasattr(module, "calculate_total_num_steps"):
-        _wrap(module, "calculate_total_num_steps", count)
 
 
 def _wrap(owner: object, name: str, around: Callable[..., object]) -> None:
