@@ -8,6 +8,7 @@ from typing import Protocol, TypeVar
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.job.harm import describe_harm
@@ -22,7 +23,6 @@ from gradientmail_core.session.job_data import NodeData
 from gradientmail_core.session.job_pauses import JobPauses
 from gradientmail_core.session.job_timer import JobTimer
 from gradientmail_core.session.joining import Joined
-from gradientmail_core.session.once import Request
 from gradientmail_core.session.scored_model import ScoredModel
 from gradientmail_core.session.step_rates import StepRates
 from gradientmail_core.session.stopping.sigterm import TERMINATION
@@ -119,7 +119,7 @@ class SessionJob:
         with self.timer.waiting():
             return self._run(work)
 
-    def ask(self, request: Request) -> bool:
+    def ask(self, request: Callable[[Host], Coroutine[object, None, T]]) -> T:
         """Make a request to the run's mailbox."""
         return self.wait_for(request(self._host))
 

@@ -14,6 +14,7 @@ from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.job_data import JobData
+from gradientmail_core.session.kept_state import KeptState
 from gradientmail_core.session.session_job import OnLeader, SessionJob
 from gradientmail_core.session.shared_evaluations import SharedEvaluations
 from gradientmail_core.session.step_rates import StepRates
@@ -59,6 +60,7 @@ class SharedJob:
         self.step_rates = StepRates(adapter)
         on_leader(lambda leader: setattr(self, "step_rates", leader.step_rates))  # rank 0 shares its session's
         self._on_leader, self.source = on_leader, source
+        self.state = KeptState(on_leader)
         self._upcoming: Sequence[int] = ()
         self._work: Work | None = None
         self.evaluations: SharedEvaluations | None = None
