@@ -578,7 +578,7 @@ class JobStepsFreed:
     steps: int
 
     def __str__(self) -> str:
-        return f"the other nodes take over {count_of(self.steps, 'unmerged step')} of node {self.node}"
+        return f"node {self.node} is gone, so the job hands out again the {count_of(self.steps, 'step')} that it held"
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from accelerate import Accelerator
 from gradientmail_core import ConfigurationError, plugin
 from gradientmail_core.plugin.torch import ask_leader, measure_batch
 from gradientmail_hf.accelerate.internals import accumulating
+from gradientmail_hf.accelerate.kept_scores import KeptScores
 from gradientmail_hf.accelerate.loop_access import USE_SESSION, LoopAccess
 from gradientmail_hf.callback import GradientMailCallback
 
@@ -33,6 +34,7 @@ class SharedLoop:
     * ``steps``: the job's last step, if the loop breaks there.
     * ``args``: the script's arguments. Only one machine keeps their ``push_to_hub``, and one on each disk their
       ``output_dir``.
+    * ``keep``: the names of variables that a restart gets back, such as the best score.
     * ``options``: ``mailbox`` and the others of :class:`gradientmail_core.plugin.TrainerOptions` that apply to a shared
       job, except for remote checkpoints.
 
@@ -50,6 +52,7 @@ class SharedLoop:
         step: int = 0,
         steps: int | None = None,
         args: object = None,
+        keep: str | Sequence[str] = (),
         **options: Any,
     ) -> None:
         if names := sorted(options.keys() & _UNSUPPORTED):
@@ -62,6 +65,7 @@ class SharedLoop:
         self._job = LoopAccess(accelerator, loader, epochs, step, steps, args, run, self._by_epoch)
         self._training, self._name = plugin.Training(run), run.fixed_name or plugin.new_node_name()
         self._outputs = plugin.ScriptOutputs(args, self._name, self._job.tell)
+        self._kept_names = [keep] if isinstance(keep, str) else keep
         self._batch: object = None
         self._epoch_end = self._batches_left = self._before = 0
         self._has_stepped = False
@@ -80,7 +84,9 @@ class SharedLoop:
         """Join the run, and yield the counter and each epoch from where the job is. If it is over, that is the last."""
         job, length = self._job, self._job.shape.epoch_steps
         job.script = self._read_script(plugin.read_epochs(inspect.currentframe(), len(self._loader)))
+        self._scores = KeptScores(job, self._kept_names, plugin.find_consumer(inspect.currentframe()))
         with self._aborting(), ExitStack() as patches:
+            patches.callback(self._scores.close)
             self._join()
             for one in job.prepared.loaders:
                 if one is not self._loader:
@@ -95,6 +101,7 @@ class SharedLoop:
                     if self._training.node is not None:
                         job.tell(f"the loop was left at step {self.position:,} of {self.steps:,}, before the result.")
                     raise
+                self._store_scores(ends_epoch=True)
                 if self.position < self._epoch_end:
                     raise ConfigurationError(
                         f"The loop has left epoch {epoch} early, at step {self.position:,}.",
@@ -112,6 +119,7 @@ class SharedLoop:
             if getattr(loader, "dataset", None) is not self._loader.dataset:
                 raise ConfigurationError("The loop reads other data than SharedLoop has got.", USE_SESSION)
             while self.position < self._epoch_end:
+                self._store_scores(ends_epoch=False)
                 self._training.wait_for_step()
                 if not job.shared.has_trained and self._skip_to_job():
                     continue
@@ -157,6 +165,7 @@ class SharedLoop:
             )
         self._training.join(job, self._name, from_checkpoint=start > 0)
         job.warn_about_buffers()
+        self._scores.restore(start)
         if self._training.wait_for_step():
             reached, script = job.shared.position, job.script
             epochs = range(self._epochs.start, reached // job.shape.epoch_steps)
@@ -168,12 +177,16 @@ class SharedLoop:
                     "Test that with >=, or start all machines before then.",
                 )
             for name in script.sums:
-                job.tell(f"`{name}` adds up only this machine's batches, so a mean over the epoch is too low.")
+                job.tell(f"`{name}` adds up only this machine's batches. For all, move that to the loop's end.")
             self._assign_outputs(None)
         elif start < self.steps:
             for average in job.script.averages:  # if the run has none, the script would save an untrained one
                 average.update(1)
         self._skip_to_job()
+
+    def _store_scores(self, *, ends_epoch: bool) -> None:
+        if self._training.node is not None:  # after the job's last step, a restart validates that model again
+            self._scores.store(self._training.node, ends_epoch=ends_epoch)
 
     def _skip_to_job(self) -> bool:
         """Move to the job's position, and leave the run at its end. Return whether that was a move."""

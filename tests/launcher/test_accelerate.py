@@ -201,6 +201,48 @@ def test_loop_that_counts_batches_sees_each_once(text, tmp_path):
     assert first.bars == [11] * 3 and first.weight == second.weight
 
 
+def test_both_parts_of_a_mean_count_all_batches(tmp_path):
+    text = PLAIN.replace("    bar =", "    total = size = 0\n    bar =").replace("bar.n", "total / size")
+    text = text.replace("loss = samples", "size += len(batch); loss = samples").replace("count += 1", "total += 3")
+    (program := tmp_path / "plain.py").write_text(text)
+    first, second = read(start(tmp_path, 2, program), start(tmp_path, 2, program))
+    assert first.samples and second.samples and first.bars == second.bars == [3] * 3
+
+
+BEST = """
+import json, os, sys, accelerate, torch
+
+def main(stop=None):
+    accelerator, model = accelerate.Accelerator(cpu=True), torch.nn.Linear(1, 1)
+    optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), torch.utils.data.DataLoader(torch.ones(4))
+    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+    best, saved = float("inf"), []
+    for epoch in range(4):
+        epoch == stop and sys.exit()
+        for batch in loader:
+            accelerator.backward(model(batch).sum())
+            optimizer.step()
+        if accelerator.is_main_process and (loss := abs(epoch - 1)) < best:
+            best, best_epoch = loss, epoch
+            saved.append(epoch)
+    accelerator.print("seen:", json.dumps({"best": [best, best_epoch], "saved": saved}))
+
+main(3 if os.path.exists("notice") else None)
+"""
+
+
+@pytest.mark.parametrize("ranks", [None, 2])
+def test_restart_saves_no_worse_model_over_the_best(ranks, tmp_path):
+    (tmp_path / "best.py").write_text(BEST)
+    program = "import runpy; runpy.run_path('best.py')"
+    (tmp_path / "notice").touch()
+    finish(fork(tmp_path, program, ranks=ranks))
+    (tmp_path / "notice").unlink()
+    for _ in range(2):  # the second one finds the job finished
+        (late,) = read(fork(tmp_path, program, ranks=ranks))
+        assert (late.best, late.saved) == ([0, 1], [])
+
+
 ADAPTER = """
 import json, sys, accelerate, torch
 

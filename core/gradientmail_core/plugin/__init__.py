@@ -9,6 +9,7 @@ from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import
 from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
 from gradientmail_core.adapters.step_counters.epoch_loop import EpochLoop, read_epochs
 from gradientmail_core.adapters.step_counters.missed_steps import MissedSteps, find_last_periods, find_switches
+from gradientmail_core.adapters.step_counters.script_loop import find_consumer
 from gradientmail_core.adapters.step_counters.step_condition import find_conditions
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
@@ -50,6 +51,7 @@ from gradientmail_core.session.environment_variables import (
 from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.session.evaluator import Evaluator, Outcome, copy_metrics
 from gradientmail_core.session.first_day import make_clock
+from gradientmail_core.session.loop_variables import LoopVariables
 from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
 from gradientmail_core.session.migration.translation import translate_progress
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken

@@ -1,4 +1,4 @@
-"""Finds the caches, moving averages, sums and tests of the step in an Accelerate loop's source."""
+"""Joins the facts of an Accelerate loop with its values: its caches, moving averages, sums and switches."""
 
 import ast
 from collections.abc import Container, Iterator, Mapping, Sequence
@@ -8,7 +8,9 @@ from types import FrameType
 
 from gradientmail_core.adapters.step_counters.expression import compute
 from gradientmail_core.adapters.step_counters.loop_average import LoopAverage, find_averages
-from gradientmail_core.adapters.step_counters.script_loop import find_caches, find_consumer, find_counters
+from gradientmail_core.adapters.step_counters.loop_facts import LoopFacts, find_training
+from gradientmail_core.adapters.step_counters.loop_syntax import find_reads, find_writes, list_counters, walk
+from gradientmail_core.adapters.step_counters.script_loop import find_caches, find_consumer
 from gradientmail_core.adapters.step_counters.source import parse_code
 
 
@@ -30,36 +32,31 @@ def read_epochs(frame: FrameType | None, batches: int) -> EpochLoop:
     """Return the loop that begins in ``frame``. Its source may lack our lines, if the launcher has added them."""
     if (frame := find_consumer(frame)) is None:
         return EpochLoop()
-    values, tree = {**frame.f_globals, **frame.f_locals}, parse_code(frame.f_code)
-    for epochs in ast.walk(tree) if tree else ():
-        if not isinstance(epochs, ast.For) or not epochs.lineno <= frame.f_lineno < epochs.body[0].lineno:
-            continue
-        epoch = ast.unparse(getattr(epochs.target, "elts", [epochs.target])[-1])
-        for inner in (one for one in epochs.body if isinstance(one, ast.For)):
-            for block in _find_blocks(inner.body):
-                later = [one for line in epochs.body[epochs.body.index(inner) + 1 :] for one in ast.walk(line)]
-                sums = {ast.unparse(one.target) for one in ast.walk(block) if isinstance(one, ast.AugAssign)}
-                sums -= {ast.unparse(one.targets[0]) for one in ast.walk(block) if isinstance(one, ast.Assign)}
-                counters = {one for line in inner.body for one in find_counters(line)}
-                misplaced = [text for text, _ in _find_switches(block, counters, values)]
-                return EpochLoop(
-                    find_caches(inner, values, batches),
-                    list(find_averages(inner, values)),
-                    list(_find_switches(epochs, {epoch}, values)),
-                    list(_find_switches(epochs, counters, values)),
-                    sorted(sums & {one.id for one in later if isinstance(one, ast.Name)}),
-                    misplaced + ["the update of a moving average" for _ in find_averages(block, values)],
-                )
-        return EpochLoop(epoch_switches=list(_find_switches(epochs, {epoch}, values)))  # a function trains
-    return EpochLoop()
-
-
-def _find_blocks(lines: list[ast.stmt]) -> Iterator[ast.AST]:
-    """Yield the ``accumulate()`` block first, and else the lines up to the last step of an optimizer or scheduler."""
-    texts = [ast.unparse(one) for one in lines]
-    yield from (line for line, text in zip(lines, texts, strict=True) if ".accumulate(" in text.partition("\n")[0])
-    if any(".backward(" in text for text in texts):
-        yield ast.Module(lines[: max((end for end, text in enumerate(texts, 1) if ".step()" in text), default=0)], [])
+    tree = parse_code(frame.f_code) or ast.Module([], [])
+    loops = (one for one in ast.walk(tree) if isinstance(one, ast.For))
+    epochs = next((one for one in loops if one.lineno <= frame.f_lineno < one.body[0].lineno), None)
+    if epochs is None:
+        return EpochLoop()
+    values = {**frame.f_globals, **frame.f_locals}
+    epoch = ast.unparse(getattr(epochs.target, "elts", [epochs.target])[-1])
+    epoch_switches = list(_find_switches(epochs, {epoch}, values))
+    if not isinstance(inner := find_training(epochs), ast.For):  # a function trains
+        return EpochLoop(epoch_switches=epoch_switches)
+    scope = next(one for one in ast.walk(tree) if epochs in ast.iter_child_nodes(one))
+    loop = LoopFacts(scope, epochs, inner)
+    block = ast.Module(loop.block, [])
+    counters = {*list_counters(walk(loop.body))}
+    misplaced = [text for text, _ in _find_switches(block, counters, values)]
+    misplaced += ["the update of a moving average" for _ in find_averages(block, values)]
+    moved = find_writes(one for one in loop.uneven_sums if one in loop.movable)
+    return EpochLoop(
+        find_caches(inner, values, batches),
+        list(find_averages(inner, values)),
+        epoch_switches,
+        list(_find_switches(epochs, counters, values)),
+        sorted((loop.own_sums - moved) & find_reads(epochs.body[epochs.body.index(inner) + 1 :])),
+        misplaced,
+    )
 
 
 def _find_switches(loop: ast.AST, names: Container[str], values: Mapping[str, object]) -> Iterator[tuple[str, int]]:

@@ -12,7 +12,7 @@ import importlib.util
 import os
 import sys
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
@@ -131,11 +131,7 @@ class Hooks(ImportHooks):
 
     def edit_loops(self) -> None:
         """Give the Accelerate loops that Python loads from now on our lines."""
-
-        def find_module() -> str:
-            return "gradientmail_hf.accelerate" if self.shares else "gradientmail_observer.stock_loop"
-
-        editor = importlib.import_module("gradientmail_loops.loop_editor").LoopEditor(find_module, self._unedited)
+        editor = importlib.import_module("gradientmail_loops.loop_editor").LoopEditor(self._unedited)
         _wrap(SourceFileLoader, "get_code", editor.get_code)
         sys.path_hooks.append(editor.find_script)
 
@@ -144,8 +140,8 @@ class Hooks(ImportHooks):
 
         def create(kind: Any, *args: object, **kwargs: object) -> object:
             if self._is_joined() and "mailbox" not in kwargs:
-                stock = importlib.import_module("gradientmail_core.cli.run.startup.gradientmail_observer.stock_loop")
-                return getattr(stock, kind.__name__, stock.SharedLoop)(*args, **kwargs)
+                written = importlib.import_module("gradientmail_core.cli.run.startup.gradientmail_loops.written_loop")
+                return written.WrittenLoop(*args, **kwargs)
             return object.__new__(kind)
 
         module.SharedLoop.__new__ = staticmethod(create)
@@ -225,8 +221,7 @@ class Hooks(ImportHooks):
             parameters = (one for group in optimizer.param_groups for one in group["params"])
             gradients = [one.grad for one in parameters if one.grad is not None]
             if not gradients or any(one.is_sparse or one.any() for one in gradients):
-                reasons = "".join(f"\nThis Accelerate loop has another shape: {one}." for one in self._unedited)
-                _stop_loop(TORCH_LOOP + reasons)
+                _stop_loop(TORCH_LOOP, self._unedited)
 
         if hasattr(module, "register_optimizer_step_pre_hook"):  # since PyTorch 2.0
             self._guards.callback(module.register_optimizer_step_pre_hook(check).remove)
@@ -303,11 +298,12 @@ def _advise_installing() -> str:
     )
 
 
-def _stop_loop(lines: str) -> NoReturn:
+def _stop_loop(lines: str, refusals: Sequence[str] = ()) -> NoReturn:
+    reasons = "".join(f"\n\nThis Accelerate loop can't be shared as it is: {one}.\n\n" for one in refusals) or " "
     missing = "" if importlib.util.find_spec("gradientmail_core") else f"\n{_advise_installing()}"
     _stop(
         "An optimizer began to step, and nothing has joined the run. Only the trainers of Hugging Face, Lightning and "
-        "mlx-lm, and the usual Accelerate loops, join by themselves. "
+        f"mlx-lm, and the usual Accelerate loops, join by themselves.{reasons}"
         f"Add these lines to your loop, and run the same command again:\n\n{lines}{missing}"
     )
 

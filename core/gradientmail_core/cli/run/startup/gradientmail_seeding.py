@@ -53,9 +53,9 @@ class Seeding:
         self._first_rank = _find_rank()
         self._program = _name_program()
         self._claim = _claim_number(folder, f"{self._program}-{self._first_rank}")
-        self._process = (
-            "" if not self._claim or self._claim.endswith("-0") else self._program + self._claim.rpartition("-")[2]
-        )
+        number = self._claim.rpartition("-")[2]
+        is_first = number in ("", "0") and "--multiprocessing-fork" not in getattr(sys, "argv", ())
+        self._process = "" if is_first else f"{self._program} {number}"
         self._fork = ""
         has_own_data = os.environ.get("GRADIENTMAIL_OWN_ORDER", "").strip().lower() in ("0", "false", "no", "off")
         # Only a job with common data gives each step its own noise. Otherwise the machines' noise must differ.

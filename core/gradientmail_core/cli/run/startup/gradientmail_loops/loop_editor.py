@@ -11,7 +11,7 @@ from types import CodeType
 from typing import Final
 
 _TRAINS: Final = rb"\.accumulate\(|ccel\w*\.(backward|prepare)\("
-_JOINS: Final = rb"(?s)(from|import) gradientmail_.*(Session|SharedLoop|BatchLoop)"
+_JOINING: Final = ("Session", "SharedLoop", "BatchLoop")
 _PURPOSE: Final = (
     "With them, this machine trains its share of the batches, and still counts, logs and saves as the whole job does. "
     "See docs/accelerate.md."
@@ -19,10 +19,10 @@ _PURPOSE: Final = (
 
 
 class LoopEditor:
-    """``find_module`` returns where an edited loop gets its class. ``refusals`` say why others weren't edited."""
+    """``refusals`` gets the reasons why loops weren't edited."""
 
-    def __init__(self, find_module: Callable[[], str], refusals: list[str]) -> None:
-        self._find_module, self._refusals = find_module, refusals
+    def __init__(self, refusals: list[str]) -> None:
+        self._refusals = refusals
 
     def get_code(self, stock: Callable[..., object], loader: SourceFileLoader, name: str) -> object:
         """Stands for the method of Python's loader."""
@@ -41,16 +41,18 @@ class LoopEditor:
         try:
             with open(path, "rb") as file:
                 source = file.read()
-            if not re.search(_TRAINS, source) or re.search(_JOINS, source):
+            if not re.search(_TRAINS, source):
                 return None
             tree = ast.parse(source, path)
         except (OSError, SyntaxError, ValueError):  # Python reports it
             return None
+        if b"gradientmail_" in source and _joins(tree):
+            return None
+        from .loop_checks import OtherShape
         from .loop_edits import edit_loops
-        from .syntax import OtherShape
 
         try:
-            diff = edit_loops(tree, self._find_module())
+            diff = edit_loops(tree)
         except OtherShape as error:
             self._refusals.append(f"{path}, {error}")
             return None
@@ -58,6 +60,16 @@ class LoopEditor:
             title = f"GradientMail: {path} runs with these edits. The file stays as it is."
             print(title, *diff, _PURPOSE, sep="\n", file=sys.stderr, flush=True)
         return tree if diff else None
+
+
+def _joins(tree: ast.Module) -> bool:
+    """Return whether the file has our lines already."""
+    names = set()
+    for node in ast.walk(tree):
+        match node:
+            case ast.ImportFrom(str(name)) | ast.alias(name) | ast.Attribute(attr=name) | ast.Name(name):
+                names.add(name)
+    return any(name.startswith("gradientmail_") for name in names) and any(name.endswith(_JOINING) for name in names)
 
 
 class EditedScript(SourceFileLoader):

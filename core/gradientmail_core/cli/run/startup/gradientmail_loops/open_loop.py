@@ -4,6 +4,8 @@ import inspect
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from .written_loop import WrittenLoop
+
 _open: list[Any] = []
 
 
@@ -12,7 +14,7 @@ def open_loop(kind: Any, epochs: Iterable[int], find: Callable[[], tuple[Any, An
     try:
         function, accelerator = find()
         is_edited = find_open_loop.__name__ in inspect.unwrap(function).__code__.co_varnames
-        parts = [accelerator, accelerator._dataloaders[0]] * is_edited
+        parts = [accelerator, accelerator._dataloaders[0]] if is_edited else []
     except (NameError, AttributeError, IndexError):
         parts = []
     if not parts:
@@ -28,21 +30,6 @@ def open_loop(kind: Any, epochs: Iterable[int], find: Callable[[], tuple[Any, An
 def find_open_loop(loader: object, *, accumulates: bool) -> Any:
     """Return the loop of which the calling function trains an epoch."""
     if not _open:
-        return _AsWritten()
+        return WrittenLoop()
     _open[-1].check_call(loader, accumulates=accumulates)
     return _open[-1]
-
-
-class _AsWritten:
-    is_extra, kept = False, ()
-
-    def batches(self, data: Iterable[Any], start: int | None = None) -> Iterator[tuple[int, int]]:
-        for index, batch in enumerate(data) if start is None else data:
-            self._batch = batch
-            yield 0, index
-
-    def keep(self, values: object, names: object) -> None:
-        pass
-
-    def train(self) -> Iterator[object]:
-        yield self._batch
