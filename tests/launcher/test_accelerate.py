@@ -210,7 +210,7 @@ def test_both_parts_of_a_mean_count_all_batches(tmp_path):
 
 
 BEST = """
-import json, os, sys, accelerate, torch
+import contextlib, json, os, sys, accelerate, torch
 
 def main(stop=None):
     accelerator, model = accelerate.Accelerator(cpu=True), torch.nn.Linear(1, 1)
@@ -227,7 +227,8 @@ def main(stop=None):
             saved.append(epoch)
     accelerator.print("seen:", json.dumps({"best": [best, best_epoch], "saved": saved}))
 
-main(3 if os.path.exists("notice") else None)
+with contextlib.suppress(SystemExit):  # a forked rank must return
+    main(3 if os.path.exists("notice") else None)
 """
 
 
@@ -236,7 +237,7 @@ def test_restart_saves_no_worse_model_over_the_best(ranks, tmp_path):
     (tmp_path / "best.py").write_text(BEST)
     program = "import runpy; runpy.run_path('best.py')"
     (tmp_path / "notice").touch()
-    finish(fork(tmp_path, program, ranks=ranks))
+    assert "the loop was left" in fork(tmp_path, program, ranks=ranks).communicate(280)[1]
     (tmp_path / "notice").unlink()
     for _ in range(2):  # the second one finds the job finished
         (late,) = read(fork(tmp_path, program, ranks=ranks))

@@ -11,6 +11,7 @@ import venv
 from pathlib import Path
 
 import pytest
+from cyclopts import CycloptsError
 
 from gradientmail_core import DirectoryMailbox, GradientMailError, Session
 from gradientmail_core.cli.main import run_command
@@ -131,6 +132,19 @@ def test_mistakes_start_nothing(started, line, text):
     with pytest.raises(GradientMailError, match=text):
         run_command(["run", *line.split()])
     assert not started
+
+
+@pytest.mark.parametrize("flag", ["--buffers", "--evaluate", "--prefer", "--role"])
+def test_none_is_not_taken_for_the_default(started, flag):
+    with pytest.raises(CycloptsError, match=flag):
+        run_command(["run", "./run", flag, "none", "--", "sh"])
+
+
+def test_windows_line_ends_are_named(started):
+    Path("train.sh").write_bytes(b"#!/bin/sh\r\ntrue\r\n")
+    Path("train.sh").chmod(0o755)
+    with pytest.raises(GradientMailError, match="Windows line ends"):
+        run_command(["run", "./run", "--", "./train.sh"])
 
 
 def test_store_that_is_down_starts_nothing(started, monkeypatch):

@@ -4,7 +4,7 @@ import os
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Annotated, Final, TypeAlias, TypeVar
+from typing import Annotated, Final, TypeAlias, TypeVar, get_args
 
 from cyclopts import Parameter, Token
 
@@ -67,3 +67,14 @@ LeaseTimeout: TypeAlias = Annotated[
     Duration,
     Parameter(help="A node without a sign of life for this time counts as gone. Use the value of the run's nodes."),
 ]
+
+
+def _choose(kind: object, tokens: Sequence[Token]) -> str:
+    choices = [one for part in (kind, *get_args(kind)) for one in get_args(part) if isinstance(one, str)]
+    if tokens[0].value not in choices:
+        raise ValueError(f"Choose from: {', '.join(choices)}.")
+    return tokens[0].value
+
+
+ONLY_CHOICES: Final = Parameter(converter=_choose)
+"""For an optional ``Literal``. The parser would take "none" for the default, which isn't what a user means."""

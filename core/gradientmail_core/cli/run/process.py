@@ -8,6 +8,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -25,12 +26,13 @@ def find_program(name: str) -> str:
     if Path(name).stem in WITHOUT_ENVIRONMENT and Path(name).suffix in ("", ".exe"):
         raise ConfigurationError(
             f"{name} doesn't pass the run on to what it starts, so that would train alone.",
-            f"Change the order: {name} ... gradientmail run URL -- COMMAND",
+            f"Change the order: {name} ... gradientmail ... -- COMMAND",
         )
     if path := shutil.which(name):
+        _check_line_ends(path)
         return path
     if variable := re.match(r"\w+=", name):
-        raise ConfigurationError(f"{variable[0]}... is not a command.", "Set variables in front of `gradientmail run`.")
+        raise ConfigurationError(f"{variable[0]}... is not a command.", "Set variables in front of `gradientmail`.")
     if os.path.isfile(name):
         interpreter = "python" if name.endswith(".py") else "bash"
         raise ConfigurationError(f"{name} is a file, but not a command.", f"Write: -- {interpreter} {name}")
@@ -39,6 +41,15 @@ def find_program(name: str) -> str:
     raise ConfigurationError(
         f"The command {name!r} was not found.", "Check its spelling, and activate the environment that has it."
     )
+
+
+def _check_line_ends(path: str) -> None:
+    """The system takes the carriage return for a part of the interpreter's name, and reports a missing file."""
+    with suppress(OSError), open(path, "rb") as file:
+        if os.name != "nt" and file.read(2) == b"#!" and file.readline().endswith(b"\r\n"):
+            raise ConfigurationError(
+                f"{path} has Windows line ends, so it can't be started.", f"Convert it: dos2unix {path}"
+            )
 
 
 def add_hooks(variables: Mapping[str, str]) -> dict[str, str]:
