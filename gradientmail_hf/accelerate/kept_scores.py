@@ -37,7 +37,9 @@ class KeptScores:
 
     def store(self, node: plugin.NodeSession, *, ends_epoch: bool) -> None:
         """Store the values if they have changed. Those after an epoch follow those of its last step."""
-        if self._names and node.run_on_leader(lambda _: self._describe() != self._stored):
+        if not self._names:
+            return
+        if node.run_on_leader(lambda _: self._describe() != self._stored):
             self._stored = self._describe()
             values = self._variables.read(self._list_present())
             self._job.shared.state.agree(TOPIC, 2 * self._job.position + ends_epoch, values)

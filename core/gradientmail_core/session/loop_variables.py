@@ -88,7 +88,7 @@ class LoopVariables:
 
     def read(self, names: Sequence[str]) -> dict[str, Any]:
         """Return the values. An object, such as an early stopper, stands for its plain attributes."""
-        values = {}
+        values: dict[str, Any] = {}
         for name in names:
             if _is_object(value := self.get(name)):
                 values |= {f"{name}.{part}": one for part, one in vars(value).items() if _is_state(one)}

@@ -181,7 +181,7 @@ def _find_rank() -> str:
 
 def _name_program() -> str:
     """Return ``train`` for both ``python src/train.py`` and ``python -m src.train``."""
-    words = getattr(sys, "argv", [""])
+    words: list[str] = getattr(sys, "argv", [""])
     if words[0] == "-m":  # Python hasn't found the module yet
         return str(getattr(sys, "orig_argv", words)[-len(words)]).rpartition(".")[2]
     return os.path.splitext(os.path.basename(words[0]))[0]
