@@ -13,8 +13,9 @@ from gradientmail_core.cli.hosts.settings import DEFAULT_MAILBOX, MachineSetting
 from gradientmail_core.cli.hosts.variables import parse_named
 from gradientmail_core.cli.run.next_machine import check_filled_in, describe_next_machine
 from gradientmail_core.cli.run.process import WITHOUT_ENVIRONMENT, become, find_program
+from gradientmail_core.cli.run.startup.gradientmail_hooks import OLDER_SEEDS
 from gradientmail_core.cli.run.store_check import check_store
-from gradientmail_core.cli.shared_options import Positive
+from gradientmail_core.cli.shared_options import ONLY_CHOICES, Positive
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.job.checks import check_splitting
 from gradientmail_core.limits import check_limit
@@ -58,16 +59,16 @@ def share_command(
     min_nodes: Positive | None = None,
     node: Annotated[str | None, Parameter(metavar="NAME")] = None,
     max_cost: Annotated[str | None, Parameter(metavar="DOLLARS")] = None,
-    prefer: Literal["quality", "speed"] | None = None,
-    evaluate: Literal["once", "all"] | None = None,
-    role: Literal["both", "learner"] | None = None,
+    prefer: Annotated[Literal["quality", "speed"] | None, ONLY_CHOICES] = None,
+    evaluate: Annotated[Literal["once", "all"] | None, ONLY_CHOICES] = None,
+    role: Annotated[Literal["both", "learner"] | None, ONLY_CHOICES] = None,
     grace: Annotated[str | None, Parameter(metavar="TIME")] = None,
     secret: Annotated[str | None, Parameter(metavar="FILE")] = None,
     encrypt: bool = False,
     split_work: Annotated[bool | None, Parameter(negative="--no-split-work")] = None,
     own_order: Annotated[bool | None, Parameter(negative="--no-own-order")] = None,
     follow_run: Annotated[bool | None, Parameter(negative="--no-follow-run")] = None,
-    buffers: Literal["statistics", "mean", "local"] | None = None,
+    buffers: Annotated[Literal["statistics", "mean", "local"] | None, ONLY_CHOICES] = None,
     syncer: Annotated[str | None, Parameter(metavar="NAME")] = None,
     lease_timeout: Annotated[str | None, Parameter(metavar="TIME")] = None,
     command: Annotated[str, Parameter(show=False)] = "",
@@ -147,7 +148,8 @@ def share_command(
     launched = Settings(words, environment, machine, hosts, not no_local, include or (), exclude or ())
     if hosts:
         check_project(launched)
-    check_store(mailbox, secret=secret, encrypt=encrypt, splits_work=split_work)
+    if check_store(mailbox, secret=secret, encrypt=encrypt, splits_work=split_work):
+        environment[OLDER_SEEDS] = "1"
     if hosts or each_gpu:
         return _supervise(launched)
 
