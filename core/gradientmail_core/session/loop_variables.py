@@ -122,7 +122,9 @@ class LoopVariables:
         if self._frame is None:
             return {}
         own = self._frame.f_locals
-        return own if name in own else self._frame.f_globals
+        code = self._frame.f_code
+        is_local = name in own or name in code.co_varnames or name in code.co_cellvars
+        return own if is_local else self._frame.f_globals
 
 
 class LoopCounter:
