@@ -49,13 +49,13 @@ def deferring_own_stops(trainer: Trainer, tell: Callable[[str], None]) -> Iterat
         given = more.get(name) or {}
         watched = plugin.WatchedMetrics(given)
         was_stopping = control.should_training_stop
-        with plugin.watching_clock(owner) as has_read_clock, _watching_state(state) as has_read_state:
+        with _watching_state(state) as has_read_state:
             control = stock(args, state, control, **{**more, name: watched} if name in more else more) or control
         if watched.is_read or has_read_state():  # it may read in on_log, and decide in on_evaluate
             readers.append(owner)
         given.clear()
         given.update(watched)
-        if control.should_training_stop and not was_stopping and (has_read_clock() or owner not in readers):
+        if control.should_training_stop and not was_stopping and owner not in readers:
             control.should_training_stop = False
             leaving.append(type(owner).__name__)
         return control

@@ -51,7 +51,7 @@ class OwnStops:
         """The context of one ``hook``, within :meth:`deferring`."""
         trainer = self._trainer
         was_stopping = trainer.should_stop
-        with plugin.watching_clock(owner) as has_read_clock, internals.watching_metrics(trainer) as has_read:
+        with internals.watching_metrics(trainer) as has_read:
             yield
             is_by_metric = has_read()
         if owner is trainer.lightning_module:
@@ -59,7 +59,7 @@ class OwnStops:
         elif is_by_metric:  # a callback may read in one hook, and decide in another
             self._readers.add(id(owner))
         is_by_metric |= id(owner) in self._readers
-        if trainer.should_stop and not was_stopping and (has_read_clock() or not is_by_metric):
+        if trainer.should_stop and not was_stopping and not is_by_metric:
             trainer.should_stop = False
             self._leaving.append(type(owner).__name__)
 

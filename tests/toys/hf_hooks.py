@@ -57,8 +57,7 @@ class Notice(Hook):
 
 
 class Deadline(Hook):
-    def on_evaluate(self, args, state, control, metrics, **_):
-        self.scores += metrics.values()
+    def on_evaluate(self, args, state, control, **_):
         control.should_training_stop |= (
             self.toy.name == "deadline" and state.global_step > self.toy.every and time.time() > 0
         )

@@ -62,7 +62,6 @@ class Notice(Hook):
 
 class Deadline(Hook):
     def on_validation_end(self, trainer, module):
-        self.scores.append(trainer.callback_metrics.get("score"))
         trainer.should_stop |= self.toy.name == "deadline" and trainer.global_step > self.toy.every and time.time() > 0
 
 

@@ -27,7 +27,7 @@ from gradientmail_core.plugin.past import Download, Past, copy_numbers
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.plugin.step_fit import StepFit
 from gradientmail_core.plugin.step_hooks import StepHooks, overrides
-from gradientmail_core.plugin.stop_causes import OWN_STOP, WatchedMetrics, watching_clock
+from gradientmail_core.plugin.stop_causes import OWN_STOP, WatchedMetrics
 from gradientmail_core.plugin.tested_versions import check_internals, warn_if_untested
 from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
 from gradientmail_core.plugin.training import Training
