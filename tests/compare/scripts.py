@@ -60,6 +60,20 @@ for batch in loader:
     optimizer.zero_grad()
 session.close()
 """,
+    "epochs": """
+from gradientmail_core import Session
+best, step, loader = float("inf"), 0, DataLoader(rows, 8, collate_fn=collate, **options)
+loader = Session(net).attach(optimizer).split(loader, epochs=5, best="best", counter="step")
+for epoch in loader.epochs():
+    for batch in loader:
+        compute(batch["x"], batch["labels"], step).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        step += 1
+    if (loss := abs(net(torch.ones(4)).item() - 4)) < best:
+        best = loss
+        torch.save(net.state_dict(), "best.pt")
+""",
 }
 ERROR = "(net(x)[:, 0] - y).square().mean()"
 MLX = """

@@ -81,6 +81,15 @@ def test_machines_have_as_many_distinct_samples(distinct, verdict):
     assert [row.verdict for row in judge(records[0], records[1:]) if row.name == "samples"] == [verdict]
 
 
+@pytest.mark.parametrize(("arrivals", "faults"), [([6.5], []), ([5.5], ["learning rate"]), ([], ["learning rate"])])
+def test_plateau_cuts_the_rate_once_its_result_has_come(arrivals, faults):
+    stock, late = (make_record(name, range(1, 9)) for name in ("stock", "late"))
+    late.find("update")[5].rates = [1 / 4]
+    for record, times in ((stock, [4.5]), (late, arrivals)):
+        record.events.extend(Event(kind="plateau", rank=0, training=1, step=5, time=time) for time in times)
+    assert [row.name for row in judge(stock, [late]) if row.reason] == faults
+
+
 def test_rows_without_evidence_say_so():
     stock, late = (make_record(name, range(1, 9)) for name in ("stock", "late"))
     untried = [row.name for row in judge(stock, [late]) if row.verdict == "not tried"]

@@ -196,7 +196,9 @@ def _find_wrong_rates(row: Row, runs: Runs) -> Iterator[Row]:
     # A trainer may hold its schedule in the steps that fp16 skips, and each machine skips others.
     ahead = len(runs.stock.find("overflow"))
     behind = max(len(one.find("overflow")) for one in runs.shared)
-    for one in (one for one in updates if one.step in expected and one.step + ahead <= last):
+    first_cut = min((one.step for one in runs.stock.find("plateau")), default=math.inf)
+    informed = find_all((_drop_uninformed(one, first_cut) for one in runs.shared), "update")
+    for one in (one for one in informed if one.step in expected and one.step + ahead <= last):
         steps = [one.step, *range(one.step - behind, one.step + ahead + 1), *([last] if one.time > ended else [])]
         allowed = [{"rate": right.rates, **right.settings} for step in steps for right in expected.get(step, [])]
         for name, values in {"rate": one.rates, **one.settings}.items():
@@ -206,6 +208,17 @@ def _find_wrong_rates(row: Row, runs: Runs) -> Iterator[Row]:
                 if one.has_scheduler and name == "rate":
                     remedy = f"If only a stock scheduler sets it, the fault is ours. {REPORT}"
                 yield row.reject(f"The {name} is {found}, instead of {right}.", remedy, one.step)
+
+
+def _drop_uninformed(record: Record, first_cut: float) -> Record:
+    """Leave out the steps that a machine made while the result that cuts their rate was still on its way."""
+    cuts = [(one.step, one.time) for one in record.find("plateau")]
+    if record.is_replaced:
+        cuts.append((first_cut, math.inf))
+    updates = record.find("update")
+    return replace(
+        record, events=[one for one in updates if all(one.step < step or one.time > at for step, at in cuts)]
+    )
 
 
 def _check_evaluations(runs: Runs) -> Row:

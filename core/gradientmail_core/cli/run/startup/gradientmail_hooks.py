@@ -100,8 +100,6 @@ class Hooks(ImportHooks):
     """The changes of ``gradientmail run``."""
 
     def __init__(self) -> None:
-        self.shares = True
-        """False in the stock run of ``gradientmail compare``."""
         self._unedited: list[str] = []
         self._guards = contextlib.ExitStack()
         self._may_step = False
@@ -129,7 +127,7 @@ class Hooks(ImportHooks):
 
     def _share(self, owner: object, name: str, integration: str) -> None:
         def train(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-            if self._is_joined() or not self.shares:
+            if self._is_joined():
                 return stock(*args, **kwargs)
             try:
                 launched = importlib.import_module(f"{integration}.launched")
@@ -178,7 +176,7 @@ class Hooks(ImportHooks):
             self._before_join()
             joined = self._allow_steps(stock, session, *args, **kwargs)
             self._sessions.add(session)
-            self.end_guards()
+            self._end_guards()
             return joined
 
         _wrap(kind, "join", join)
@@ -202,7 +200,7 @@ class Hooks(ImportHooks):
 
         def now() -> object:
             module.datetime = stock
-            if self.shares and _splits_work():
+            if _splits_work():
                 with contextlib.suppress(ImportError, SyntaxError):  # the trainer says how to install it
                     first_day = importlib.import_module("gradientmail_core.session.first_day")
                     module.datetime = first_day.make_clock(os.environ["GRADIENTMAIL_MAILBOX"])
@@ -212,7 +210,7 @@ class Hooks(ImportHooks):
 
     # -- steps outside of the run --------------------------------------------------------------------------
 
-    def end_guards(self) -> None:
+    def _end_guards(self) -> None:
         self._guards.close()
         self._may_step = True
 

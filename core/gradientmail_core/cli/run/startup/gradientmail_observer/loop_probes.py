@@ -48,10 +48,17 @@ class LoopProbes:
     def is_training(self) -> bool:
         return self._loop is not None and self._recorder.model is self._model
 
+    @property
+    def is_idling(self) -> bool:
+        """Whether a plain loop makes a step after the job's end, which is taken back."""
+        return getattr(self._loop, "_is_idling", False)
+
     def note_gradient(self, loss: object = None) -> None:
         """Note that the latest batch is trained."""
-        if self.is_training:
+        if self.is_training and not self.is_idling:
             if self._samples is not None:
+                if getattr(getattr(self._loop, "_state", None), "repeated", None) is not None:
+                    self._recorder.shift = self._recorder.shift or -1
                 self._recorder.note_samples(self._samples, self._loop.steps)
             self._samples = None
             self._recorder.note_loss(loss)
@@ -67,7 +74,8 @@ class LoopProbes:
         self._loop = loop
         self._model = model
         start = None if isinstance(loop, UnsharedLoop) else loop.position
-        self._recorder.begin(model, lambda: loop.position, start)
+        job = getattr(loop, "_shared", loop)  # a plain loop shows an earlier step while it repeats its best epoch
+        self._recorder.begin(model, lambda: job.position, start)
 
     def _end(self, *, is_early: bool = False) -> None:
         is_unfinished = self._loop.position < self._loop.steps and not is_early  # as after an exception

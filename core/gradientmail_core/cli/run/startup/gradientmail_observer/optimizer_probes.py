@@ -59,7 +59,7 @@ class OptimizerProbes:
             closure = args[0] if args else kwargs.get("closure")
             with torch.enable_grad():
                 loss = closure() if callable(closure) else None
-            if _list_stepped(optimizer):
+            if _list_stepped(optimizer) and not self._loops.is_idling:
                 self._loops.note_gradient()
                 recorder.note_gradient(recorder.weights.describe_torch(optimizer))
             return loss
@@ -74,7 +74,7 @@ class OptimizerProbes:
 
         def note(optimizer: Any) -> None:
             nonlocal has_own
-            if recorder.model is not None and (stepped := _list_stepped(optimizer)):
+            if recorder.model is not None and not self._loops.is_idling and (stepped := _list_stepped(optimizer)):
                 is_own = not stepped.isdisjoint(map(id, getattr(recorder.model, "parameters", tuple)()))
                 has_own |= is_own  # otherwise it may step master weights
                 rates = used if has_own and not is_own else _read_rates(optimizer)
@@ -127,7 +127,7 @@ class OptimizerProbes:
         @around(module.Optimizer, "apply_gradients")
         def step(stock: Any, optimizer: Any, gradients: Any, parameters: Any) -> Any:
             self._require_training(MLX_LOOP)
-            if recorder.model is None:
+            if recorder.model is None or self._loops.is_idling:
                 return stock(optimizer, gradients, parameters)
             if recorder.orders.is_still:
                 self._loops.note_gradient()
