@@ -26,6 +26,7 @@ class RunProbes:
             "gradientmail_core.session.shared_job": self._watch_steps,
             "gradientmail_core.sinks.console_messages": self._watch_messages,
             "gradientmail_core.events": self._watch_merges,
+            "gradientmail_mlx.training": self._watch_prints,
         }
 
     def _watch_session(self, module: Any) -> None:
@@ -67,13 +68,25 @@ class RunProbes:
         def describe(stock: Any, messages: Any, event: object) -> Any:
             text = stock(messages, event)
             if text and module.event_level(event) >= logging.WARNING and type(event).__name__ not in STAGED:
-                self._recorder.note("warning", text=text)
+                self._note_warning(text)
             return text
 
         def log(*args: Any, **kwargs: Any) -> logging.LogRecord:
             record = make_record(*args, **kwargs)
-            if str(record.msg).startswith(PREFIX) and record.levelno >= logging.WARNING:
-                self._recorder.note("warning", text=record.getMessage().removeprefix(PREFIX))
+            is_ours = record.name == "gradientmail" or str(record.msg).startswith(PREFIX)
+            if is_ours and record.levelno >= logging.WARNING and record.funcName not in ("write_line", "log_event"):
+                self._note_warning(record.getMessage().strip("!\n").removeprefix(PREFIX))
             return record
 
         logging.setLogRecordFactory(log)
+
+    def _watch_prints(self, module: Any) -> None:
+        @around(module.MlxAccess, "tell")
+        def tell(stock: Any, access: object, text: str) -> None:
+            self._note_warning(text)
+            stock(access, text)
+
+    def _note_warning(self, text: str) -> None:
+        is_stopped = self._recorder.orders.is_replaced and (self._recorder.fleet / CALLED).exists()
+        if not is_stopped:  # it would only say that the job isn't finished
+            self._recorder.note("warning", text=text)
