@@ -12,6 +12,7 @@ from gradientmail_core.cli.compare.row import OWN_COUNTER, REPORT, STOPPED, Row
 
 
 def check_best(runs: Runs) -> Row:
+    """Judge whether the best and the final files hold the weights that they claim."""
     stock = runs.stock
     shared = runs.shared
     scored, right = find_all(shared, "evaluation"), "as scored" if stock.find("evaluation") else "final"
@@ -48,6 +49,7 @@ def check_best(runs: Runs) -> Row:
 
 
 def check_files(runs: Runs) -> Row:
+    """Judge whether a file is missing, or was overwritten by the replacement."""
     stock = runs.stock
     shared = runs.shared
     saved = {path for one in shared for path in one.files}

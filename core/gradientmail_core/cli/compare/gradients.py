@@ -64,6 +64,7 @@ def check_gradients(runs: Runs) -> Row:
 
 
 def list_steps(record: Record) -> list[Step]:
+    """Return a machine's steps, without one that its signal has cut short."""
     steps: list[Step] = []
     place = None
     for event in (one for one in record.events if not one.rank):

@@ -22,6 +22,7 @@ LOWER_RATE: Final = "Try a lower rate, or a warm-up."
 
 
 def check_loss(runs: Runs, still: Runs | None) -> Row:
+    """Judge the training loss. The ``still`` runs show the untrained model's on the last batches."""
     name = "training loss, last quarter"
     expected = [one.loss for one in runs.stock.find("loss")]
     losses = [one.loss for one in find_all(runs.shared, "loss")]
@@ -44,6 +45,7 @@ def check_loss(runs: Runs, still: Runs | None) -> Row:
 
 
 def check_scores(runs: Runs) -> Row:
+    """Return the row of the first metric that has diverged, or else that of the evaluation's loss."""
     expected = _list_scores([runs.stock])
     found = _list_scores(runs.shared)
     begun = [one.loss for one in runs.stock.find("loss")[:1]]  # there may be no evaluation of the initial model

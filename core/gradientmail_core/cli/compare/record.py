@@ -99,10 +99,12 @@ class Runs:
 
 
 def count_samples(records: Iterable[Record]) -> Counter[int]:
+    """Return how often these machines have trained each sample."""
     return Counter(sample for one in find_all(records, "batch") for sample in one.samples)
 
 
 def are_close(found: Sequence[float], right: Sequence[float]) -> bool:
+    """Return whether two lists of rates or scores differ only by rounding."""
     pairs = zip_longest(found, right, fillvalue=math.nan)
     return all(math.isclose(one, other, rel_tol=TOLERANCE, abs_tol=1e-12) for one, other in pairs)
 

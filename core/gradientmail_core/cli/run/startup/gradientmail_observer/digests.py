@@ -57,6 +57,7 @@ def split_batch(batch: Any, loaders: Any) -> list[Any]:
 
 
 def list_trained(model: Any) -> list[Any]:
+    """Return the trainable tensors of a model of PyTorch or MLX, and none for another object."""
     if isinstance(model, dict) and hasattr(model, "trainable_parameters"):
         return _flatten(model.trainable_parameters())
     find: Any = getattr(model, "parameters", None)

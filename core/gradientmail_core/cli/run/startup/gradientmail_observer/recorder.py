@@ -166,6 +166,7 @@ class Recorder:
 
 
 def find_numbers(values: Mapping[str, Any]) -> dict[str, float]:
+    """Return the values that are single numbers."""
     numbers = {}
     for name, value in values.items():
         with contextlib.suppress(TypeError, ValueError, RuntimeError):
