@@ -58,6 +58,14 @@ def test_step_under_another_number_proves_nothing(shifted, text, verdict):
     assert (row.shared, row.verdict) == (f"{text}, {shifted} unproven", verdict)
 
 
+@pytest.mark.parametrize(("steps", "verdict"), [(6, "agrees"), (3, UNJUDGED)])
+def test_steps_after_an_own_early_stop_are_unproven(steps, verdict):
+    stock = make_record("stock", range(1, steps + 1))
+    stock.find("end")[0].is_early = True
+    row = check_gradients(Runs(stock, [make_record("late", range(1, steps + 2))]), 8)
+    assert (row.shared, row.verdict) == (f"{steps} equal, {8 - steps} unproven", verdict)
+
+
 def test_step_that_no_machine_trains_is_found():
     row = check_gradients(Runs(make_noisy("stock", 0), [make_record("late", [1, 2, 4, 5, 6, 7, 8])]))
     assert (row.verdict, row.step) == (DIFFERS, 3)

@@ -55,7 +55,7 @@ def check_ends(runs: Runs) -> list[Row]:
 
 def _check_training(moving: Runs, still: Runs | None) -> Iterator[Row]:
     if still is not None:
-        yield check_gradients(still)
+        yield check_gradients(still, len(moving.stock.find("batch")))
     yield _check_steps(moving)
     if overflows := _check_overflows(moving):
         yield overflows

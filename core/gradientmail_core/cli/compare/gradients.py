@@ -43,12 +43,13 @@ class Step:
         return 0 < math.hypot(*self.sketch) < math.inf
 
 
-def check_gradients(runs: Runs) -> Row:
-    """Judge one training of the still runs."""
+def check_gradients(runs: Runs, batches: int = 0) -> Row:
+    """Judge one training of the still runs. Its own early stopping may end it before the moving run's ``batches``."""
     stock = {one.number: one for one in list_steps(runs.stock)}
     shared = sorted((one for record in runs.shared for one in list_steps(record)), key=lambda one: one.number)
     expected = [one for one in stock.values() if one.gradients]
-    row = Row("gradients", f"{len(expected)} steps", "")
+    steps = max(len(expected), round(len(expected) * batches / max(len(runs.stock.find("batch")), 1)))
+    row = Row("gradients", f"{steps} steps", "")
     if not expected:
         return row.doubt("No optimizer of PyTorch or MLX has made a step.", "Use one for the comparison.")
     tolerance = ROUGH_TOLERANCE if any(one.is_rough for one in runs.stock.find("gradient")) else TOLERANCE
@@ -58,9 +59,13 @@ def check_gradients(runs: Runs) -> Row:
         tolerance = max(tolerance, NOISE_FACTOR * noise)
     # Steps from before the stock run's checkpoint are dropped when the machine with that checkpoint arrives.
     in_place = [one for one in shared if not one.is_shifted and one.number >= min(stock)]
+    gaps = len(find_all(runs.shared, "gap"))
+    if any(one.is_early for one in runs.stock.find("end")):  # the machines are at other steps when they hear of it
+        in_place = [one for one in in_place if one.number <= max(stock)]
+        gaps = steps
     if wrong := [one for one in in_place if measure_distance(one, stock.get(one.number)) > tolerance]:
         return _explain(replace(row, shared=f"{len(wrong)} others"), wrong, stock, runs, noise)
-    return _check_coverage(row, expected, shared, len(find_all(runs.shared, "gap")), tolerance)
+    return _check_coverage(row, expected, shared, steps, gaps, tolerance)
 
 
 def list_steps(record: Record) -> list[Step]:
@@ -121,6 +126,9 @@ def _explain(row: Row, wrong: Sequence[Step], stock: dict[int, Step], runs: Runs
                 GO_BY_STEP,
                 one.number,
             )
+    if min(stock) > 1:
+        reason = "The stock run resumes with other batches. Lightning, for example, repeats the first of an epoch."
+        return row.doubt(reason, "Compare without the checkpoint.", first.number)
     has_sizes = all(len(one.samples) == len(stock[one.number].samples) for one in wrong)
     if has_sizes and _is_reordered(count_samples([runs.stock]), count_samples(runs.survivors)):
         reason = "The batches have another order, so the sampler or dataset remembers its earlier epochs."
@@ -139,8 +147,10 @@ def _is_reordered(expected: Counter[int], found: Counter[int]) -> bool:
     return found.keys() <= expected.keys() and max(found.values(), default=0) <= max(expected.values(), default=0)
 
 
-def _check_coverage(row: Row, expected: Sequence[Step], shared: Sequence[Step], gaps: int, tolerance: float) -> Row:
-    """No step in its place is wrong. Check that enough of them were seen."""
+def _check_coverage(
+    row: Row, expected: Sequence[Step], shared: Sequence[Step], steps: int, gaps: int, tolerance: float
+) -> Row:
+    """No step in its place is wrong. Check that enough of all ``steps`` were seen."""
     trained = [one for one in shared if one.gradients and not one.has_overflow]
     equal = {one.number for one in trained if not one.is_shifted}
     unseen = gaps + sum(one.has_overflow for one in shared)
@@ -151,13 +161,16 @@ def _check_coverage(row: Row, expected: Sequence[Step], shared: Sequence[Step], 
         equal.update(sorted(twins - equal)[:1])
     missing = [one for one in expected if one.number not in equal]
     proven = sum(one.is_telling for one in expected if one.number in equal)
-    rest = f", {len(expected) - proven} unproven" if proven < len(expected) else ""
+    rest = f", {steps - proven} unproven" if proven < steps else ""
     row = replace(row, shared=f"{proven} equal{rest}")
     if len(missing) > unseen:
         return row.reject(f"No machine has trained {len(missing) - unseen} of the steps.", REPORT, missing[0].number)
     if (empty := sum(not one.is_telling for one in expected)) > LEAST_PROVEN * len(expected):
         reason = f"At the initial weights, {empty} gradients are all zero or not finite, which proves nothing."
         return row.doubt(reason, "Begin with a model that has a gradient, such as a checkpoint of this training.")
-    if proven < LEAST_PROVEN * len(expected):
+    if proven < LEAST_PROVEN * steps and len(expected) < steps:
+        reason = f"The scores of still weights don't improve, so the script has stopped after {len(expected)} steps."
+        return row.doubt(reason, "Raise its patience for the comparison.")
+    if proven < LEAST_PROVEN * steps:
         return row.doubt("Too few steps could be compared.", "Give the training about 60 steps.")
     return row

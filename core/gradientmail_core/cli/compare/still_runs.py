@@ -61,8 +61,9 @@ def run_still(
         if record is None:
             record = run_alone(command, command.make_disk(folder / name / "disk", moving.needed_copies), timeout, show)
             _clear(command, folder / name)
-        if len(record.find("end")) != command.still_trainings or len(record.find("batch")) < len(moving.find("batch")):
-            cause = f"fails:\n\n{record.output}" if record.code else "ends early. Turn its own early stopping off."
+        is_short = len(record.find("batch")) < len(moving.find("batch"))
+        if len(record.find("end")) != command.still_trainings or (is_short and record.code):
+            cause = f"fails:\n\n{record.output}" if record.code else "makes another number of trainings."
             raise GradientMailError(f"The command {cause}")
         return replace(record, needed_copies=moving.needed_copies)
 

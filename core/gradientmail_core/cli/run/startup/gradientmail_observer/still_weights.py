@@ -30,6 +30,9 @@ class StillWeights:
         """Whether fp16 scales the loss. Each machine has its own scale, and so its own rounding."""
         self.changes: dict[str, Callable[[Any], None]] = {
             "torch": self._watch_clipping,
+            # An average of still weights changes by rounding on some machines, which would wait for the others'.
+            "gradientmail_core.plugin.job_end": lambda module: _mute(module.JobEnd, "exchange"),
+            # The scores never improve, so early stopping would hide the later steps.
             "transformers.trainer_callback": lambda module: _mute(module.EarlyStoppingCallback, "on_evaluate"),
             "lightning.pytorch": lambda module: _mute(module.callbacks.EarlyStopping, "_run_early_stopping_check"),
             "pytorch_lightning": lambda module: _mute(module.callbacks.EarlyStopping, "_run_early_stopping_check"),
@@ -130,5 +133,4 @@ def _to_dense(tensor: Any) -> Any:
 
 
 def _mute(owner: object, name: str) -> None:
-    """The scores of still weights never improve, so early stopping would hide the later steps."""
     around(owner, name)(lambda *_, **__: None)
