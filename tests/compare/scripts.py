@@ -156,6 +156,14 @@ WRONG = {
     ),
     "state that begins late": make("hf", "y = y * (0.9 ** next(calls) if step > 18 else 1)"),
     "targets that each machine draws": make("hf", "y = y + own", setup="own = numpy.random.default_rng().normal()"),
+    "counter in the collator of a divided stream": make(
+        "loop",
+        setup="""
+        import datasets
+        rows, options = datasets.Dataset.from_list(rows * 3).to_iterable_dataset(8).with_format("torch"), {}
+        collate = lambda r: {name: one * 0.99 ** next(calls) for name, one in default_collate(r).items()}
+        """,
+    ),
     "counter in the loss of mlx-lm": MLX,
 }
 AUGMENTED = "self.rows[index] | {'x': self.rows[index]['x'] + random.random() * numpy.random.default_rng().random()}"

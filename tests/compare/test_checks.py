@@ -128,6 +128,15 @@ def test_converted_model_must_be_the_same_on_all_machines(late, weights, verdict
     assert [row.verdict for row in judge(stock, [partner, late]) if row.reason] == verdicts
 
 
+@pytest.mark.parametrize(("path", "verdicts"), [("ema.pt", [UNJUDGED]), ("optimizer.pt", [])])
+def test_own_average_must_be_the_same_on_all_machines(late, path, verdicts):
+    records = [make_record("stock", range(1, 9)), make_record("partner", [1, 2, 3, 5]), late]
+    for number, record in enumerate(records):
+        record.find("end")[0].weights = [8, 9]
+        record.files[path] = SavedFile(9, frozenset([10 + number, 20]))
+    assert [row.verdict for row in judge(records[0], records[1:]) if row.reason] == verdicts
+
+
 def test_missing_and_overwritten_files_are_found(late):
     assert find_faults(replace(late, files=late.files | {"step-2.pt": SavedFile(4)})) == {"saved files": (DIFFERS, 2)}
     del late.files["step-6.pt"]

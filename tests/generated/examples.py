@@ -86,10 +86,10 @@ class Example:
         if self.script.late_ranks:  # the Trainer saves one of these for each process
             stock = replace(stock, files={path: one for path, one in stock.files.items() if "rng_state" not in path})
         if self.script.late_ranks:
-            # On several processes, Lightning shuffles with another sampler, and three samples can't weigh the same.
-            data = "stream" if self.script.data == "stream" else "list"
-            in_order = program.replace(repr(self.script), repr(replace(self.script, data=data, shuffles=False)))
-            command = fork_command(in_order, cwd, self.script.ranks, self.script.late_ranks)
+            # On several processes, three samples can't weigh the same, and Lightning shuffles with another sampler.
+            even = program.replace("data='ragged'", "data='list'")
+            late_ranks = 0 if self.script.trainer == "lightning" else self.script.late_ranks
+            command = fork_command(even, cwd, self.script.ranks, late_ranks)
         still = run_still(command, cwd.with_name("still"), replace(self.fleet, has_latecomer=False), stock, 300)
         rows = [row for row in judge(Runs(stock, shared), still) if row.reason]
         if not any(one.find("batch") for one in shared) and any("ConfigurationError" in one.output for one in shared):

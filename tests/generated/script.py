@@ -40,7 +40,6 @@ class Script:
     """Whether the Accelerate loop has a progress bar and counts batches, unlike those of diffusers."""
     has_cli: bool = False
     """Whether ``LightningCLI`` makes the trainer. It saves its configuration, and refuses to overwrite one."""
-    shuffles: bool = True
     is_noisy: bool = False
     """Whether the model has dropout, and the samples of a list are augmented."""
 

@@ -59,7 +59,7 @@ def make_loader(script, seed):
     if script.data == "stream":  # Lightning leaves it to the script to divide that
         data = Stream(data.rows[int(os.environ.get("RANK", 0)) :: script.ranks])
     return torch.utils.data.DataLoader(
-        data, script.batch_size, shuffle=script.shuffles and script.data != "stream", drop_last=script.drop_last
+        data, script.batch_size, shuffle=script.data != "stream", drop_last=script.drop_last
     )
 
 

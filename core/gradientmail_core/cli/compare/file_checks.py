@@ -38,11 +38,15 @@ def check_best(runs: Runs) -> Row:
                 reason = f"On '{one.name}', {path} has weights that are neither scored nor final."
                 remedy = "Let the trainer keep the best model, and save the final one after the training."
                 return wrong.reject(reason, remedy, _find_batch(one, path).step)
-    # A script may convert the final model as it saves it. PyTorch's files may also hold a machine's own optimizer.
+    # A script may save a converted model, or an average. PyTorch's files may also hold a machine's own optimizer.
+    trained = len(set(stock.find("end")[-1].weights))
     for path in sorted(stock.files.keys() - results):
         is_final = not _is_numbered(path) and stock.files[path].time > stock.find("batch")[-1].time
         models = {one.files[path].tensors for one in runs.survivors if path in one.files}
-        if path.endswith(".safetensors") and is_final and len(models) > 1:
+        is_model = path.endswith(".safetensors") or (
+            "optim" not in path and 1 < trained <= len(stock.files[path].tensors)
+        )
+        if is_model and is_final and len(models) > 1:
             reason = f"Each machine has saved other weights in {path}, and they aren't the trained ones."
             return Row(row.name, "", "unequal").doubt(reason, "Evaluate the file that you keep.")
     return row if claims or results else Row.skip(row.name, "none recognized")

@@ -63,7 +63,7 @@ class Recorder:
         self.orders, self.fleet, self._on_begin = orders, Path(orders.folder).parent, on_begin
         self.model: Any = None
         self.memory = PeakMemory()
-        self.seeds = Seeds(orders.is_still)
+        self.seeds = Seeds(orders.is_still, orders.is_shared)
         self.weights = StillWeights(orders.is_still)
         self.may_step = False
         """Whether something has begun that a run can share."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import copy
+import functools
 import importlib
 import sys
 import zlib
@@ -20,7 +22,8 @@ class Seeds:
     So all epochs have one order, unless the sampler is told their number.
     """
 
-    def __init__(self, is_active: bool) -> None:
+    def __init__(self, is_active: bool, is_shared: bool) -> None:
+        self._is_shared = is_shared
         self._is_active = is_active
         self._seeded_classes: set[type] = set()
         self._has_begun = False
@@ -106,13 +109,15 @@ class Seeds:
     def _seed_torch(self, torch: Any) -> None:
         torch.manual_seed(0)
         data = torch.utils.data
+        self._seeded_classes |= {data.BatchSampler, data.SequentialSampler}  # they draw nothing
         self.seed_passes(data.RandomSampler([None]))
 
         @around(data.DataLoader, "__init__")
         def create(stock: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
             stock(loader, *args, **kwargs)
-            self.seed_passes(loader.sampler)
-            self.seed_passes(loader.batch_sampler)
+            for one in (loader.sampler, loader.batch_sampler):
+                self.seed_passes(one)
+                self.seed_passes(getattr(one, "sampler", None))
 
         @around(data.dataloader._DatasetKind, "create_fetcher")
         def create_fetcher(
@@ -121,6 +126,8 @@ class Seeds:
             self._has_begun = True
             own = self._find_generators(dataset) + self._find_generators(collate)
             stream = _make_state(getattr(data.get_worker_info(), "id", 0), own)
+            if self._is_shared and has_batches and getattr(dataset, "n_shards", 0) > 1:
+                collate = functools.partial(_collate_twice, collate, own)
             with stream:
                 fetcher = stock(kind, dataset, has_batches, collate, *args)
 
@@ -131,6 +138,13 @@ class Seeds:
                     return stock(indices)
 
             return fetcher
+
+
+def _collate_twice(collate: Any, own: list[Any], rows: object) -> object:
+    """A real job divides this stream, so its collator gets another number of calls. Here all machines read all."""
+    with _make_state(None, own):
+        collate(copy.deepcopy(rows))
+    return collate(rows)
 
 
 def _drop_step_seeds(module: Any) -> None:
