@@ -137,6 +137,16 @@ def test_own_average_must_be_the_same_on_all_machines(late, path, verdicts):
     assert [row.verdict for row in judge(records[0], records[1:]) if row.reason] == verdicts
 
 
+@pytest.mark.parametrize(("time", "weights", "verdicts"), [(6, 6, []), (6, 5, [UNJUDGED]), (10, 6, [DIFFERS])])
+def test_unseen_validation_may_keep_an_earlier_model(late, time, weights, verdicts):
+    records = [make_record("stock", range(1, 9)), make_record("partner", [1, 2, 3, 5]), late]
+    for record, tensor in zip(records, (8, 6, weights), strict=True):
+        record.events[:] = [one for one in record.events if one.kind != "evaluation"]
+        vars(record.find("end")[0]).update(best={}, time=9)
+        record.files["best.pt"] = SavedFile(time, frozenset([tensor]))
+    assert [row.verdict for row in judge(records[0], records[1:]) if row.reason] == verdicts
+
+
 def test_missing_and_overwritten_files_are_found(late):
     assert find_faults(replace(late, files=late.files | {"step-2.pt": SavedFile(4)})) == {"saved files": (DIFFERS, 2)}
     del late.files["step-6.pt"]

@@ -35,6 +35,13 @@ def check_best(runs: Runs) -> Row:
             return wrong.reject(f"On '{one.name}', {path or 'the model'} lacks the weights that got its score.", REPORT)
         for path in sorted(one.files.keys() & results):
             if not _holds(one.files[path].tensors, [*scored, *one.find("end")]):
+                # A loop's own validation isn't seen, and its best epoch needn't be the last, as in the stock run.
+                if not scored and one.files[path].time < one.find("end")[-1].time:
+                    if len({other.files[path].tensors for other in runs.survivors if path in other.files}) == 1:
+                        row = replace(row, shared="earlier")
+                        continue
+                    reason = f"Each machine has saved other weights in {path}, and their scores weren't seen."
+                    return wrong.doubt(reason, "Evaluate the file that you keep.")
                 reason = f"On '{one.name}', {path} has weights that are neither scored nor final."
                 remedy = "Let the trainer keep the best model, and save the final one after the training."
                 return wrong.reject(reason, remedy, _find_batch(one, path).step)
