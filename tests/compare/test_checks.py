@@ -15,7 +15,7 @@ def make_record(name, steps, **more):
     events, files = [], {"final.pt": SavedFile(9, frozenset([8]))}
     for step in steps:
         values = {"samples": [step], "rates": [1 / step], "loss": 5 - step // 5 * 4, "metrics": {"loss": 1 / step}}
-        values |= {"shift": 0, "settings": {"momentum": [0.9]}, "has_scheduler": False}
+        values |= {"shift": 0, "settings": {"momentum": [0.9]}, "has_scheduler": False, "is_catching_up": False}
         values |= {"sketch": [step, 1], "unclipped": 1, "has_moved": False, "is_rough": False}
         kinds = ["batch", "loss", "gradient", "update"] + ["evaluation"] * (step % 2 == 0)
         events += [
@@ -88,6 +88,11 @@ def test_plateau_cuts_the_rate_once_its_result_has_come(arrivals, faults):
     for record, times in ((stock, [4.5]), (late, arrivals)):
         record.events.extend(Event(kind="plateau", rank=0, training=1, step=5, time=time) for time in times)
     assert [row.name for row in judge(stock, [late]) if row.reason] == faults
+
+
+def test_step_in_an_epoch_that_is_over_may_have_its_rate(late):
+    vars(late.find("update")[1]).update(rates=[1 / 5], is_catching_up=True)
+    assert find_faults(late) == {}
 
 
 def test_rows_without_evidence_say_so():

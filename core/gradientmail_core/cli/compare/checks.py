@@ -205,17 +205,20 @@ def _find_wrong_rates(row: Row, runs: Runs) -> Iterator[Row]:
             if not any(are_close(values, right.get(name, [])) for right in allowed):
                 found, right = (_join(f"{value:.6g}" for value in run) for run in (values, allowed[0].get(name, [])))
                 remedy = OWN_COUNTER
-                if one.has_scheduler and name == "rate":
+                if name == "rate" and runs.stock.find("plateau"):
+                    remedy = "Let ReduceLROnPlateau go by a validation that all machines share."
+                elif one.has_scheduler and name == "rate":
                     remedy = f"If only a stock scheduler sets it, the fault is ours. {REPORT}"
-                yield row.reject(f"The {name} is {found}, instead of {right}.", remedy, one.step)
+                groups = " of each parameter group" if len(values) > 1 else ""
+                yield row.reject(f"The {name}{groups} is {found}, instead of {right}.", remedy, one.step)
 
 
 def _drop_uninformed(record: Record, first_cut: float) -> Record:
-    """Leave out the steps that a machine made while the result that cuts their rate was still on its way."""
+    """Leave out the steps that a machine made in an earlier epoch, or before the result that cuts their rate."""
     cuts = [(one.step, one.time) for one in record.find("plateau")]
     if record.is_replaced:
         cuts.append((first_cut, math.inf))
-    updates = record.find("update")
+    updates = [one for one in record.find("update") if not one.is_catching_up]
     return replace(
         record, events=[one for one in updates if all(one.step < step or one.time > at for step, at in cuts)]
     )

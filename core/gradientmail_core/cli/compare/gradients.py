@@ -113,7 +113,8 @@ def _explain(row: Row, wrong: Sequence[Step], stock: dict[int, Step], runs: Runs
         return row.doubt(reason, "Seed your own generators, and let nothing depend on the time.", first.number)
     if any(one.has_moved for one in runs.stock.find("gradient")):
         reason = "The script changes trained weights outside of the optimizer's step, so they can't be held still."
-        return row.doubt(reason, "Turn that off for the comparison.", first.number)
+        remedy = "Check that this code remembers nothing from earlier steps. Then turn it off to compare the rest."
+        return row.doubt(reason, remedy, first.number)
     for one in wrong:
         if one.number not in stock:
             return row.reject(f"Machine '{one.machine}' makes a step that the stock run lacks.", REPORT, one.number)
@@ -132,9 +133,8 @@ def _explain(row: Row, wrong: Sequence[Step], stock: dict[int, Step], runs: Runs
     has_sizes = all(len(one.samples) == len(stock[one.number].samples) for one in wrong)
     if has_sizes and _is_reordered(count_samples([runs.stock]), count_samples(runs.survivors)):
         reason = "The batches have another order, so the sampler or dataset remembers its earlier epochs."
-        return row.doubt(
-            reason, "Draw each order from a fresh copy, and take the epoch from set_epoch().", first.number
-        )
+        remedy = "That is harmless if it only shuffles one list again, but not if it goes by this machine's losses."
+        return row.doubt(reason, remedy, first.number)
     return row.reject(
         f"Machine '{first.machine}' gets another batch than the stock run. So the dataset, sampler or collator uses "
         "something that differs between machines, such as a count of its calls.",

@@ -53,11 +53,19 @@ class LoopProbes:
         """Whether a plain loop makes a step after the job's end, which is taken back."""
         return getattr(self._loop, "_is_idling", False)
 
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a plain loop makes its one step in an epoch that is over, or to repeat its best validation."""
+        loop = self._loop
+        if getattr(loop, "_state", None) is None:
+            return False
+        return loop._state.repeated is not None or (loop._has_epochs and loop.position > loop._epoch_end)
+
     def note_gradient(self, loss: object = None) -> None:
         """Note that the latest batch is trained."""
         if self.is_training and not self.is_idling:
             if self._samples is not None:
-                if getattr(getattr(self._loop, "_state", None), "repeated", None) is not None:
+                if self.is_catching_up:
                     self._recorder.shift = self._recorder.shift or -1
                 self._recorder.note_samples(self._samples, self._loop.steps)
             self._samples = None

@@ -141,7 +141,8 @@ class OptimizerProbes:
     def _note_update(self, rates: list[float], settings: dict[str, list[float]], has_scheduler: bool) -> None:
         self._loops.note_step()
         step = self._recorder.find_step()
-        self._recorder.note("update", step=step, rates=rates, settings=settings, has_scheduler=has_scheduler)
+        kind = {"has_scheduler": has_scheduler, "is_catching_up": self._loops.is_catching_up}
+        self._recorder.note("update", step=step, rates=rates, settings=settings, **kind)
 
     def _require_training(self, lines: str) -> None:
         if not self._recorder.may_step and not self._recorder.orders.is_shared:
