@@ -191,6 +191,26 @@ def test_all_processes_end_with_one_average(job):
     assert a.get("end", "sum") == b.get("end", "sum") == [a.end["sum"]] * 2
 
 
+@pytest.mark.parametrize("plugin", ["hf"])
+def test_machine_that_joins_as_the_others_unfreeze_follows_at_its_next_step(job, monkeypatch):
+    job.configure(hooks=["Watcher"], unfreezes_at=99)
+    job.run_here("first", leaves_at=5)
+    catch_up, change_stage, changes = Training._catch_up, Training._change_stage, []
+
+    def join(training, *args):
+        catch_up(training, *args)
+        training.job.shared.data.agree("unfrozen", "extra")  # as another machine does
+
+    def change(training, names):
+        changes.append(training.job.shared.position)
+        return change_stage(training, names)
+
+    monkeypatch.setattr(Training, "_catch_up", join)
+    monkeypatch.setattr(Training, "_change_stage", change)
+    assert job.run_here("late").end["step"] == STEPS
+    assert changes in ([5], [6])
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("plugin", TORCH_TRAINERS)
 def test_unfreezing_waits_for_the_step_of_a_slow_node(job):

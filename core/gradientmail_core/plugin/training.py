@@ -29,7 +29,9 @@ _UNFROZEN, _UNSHARED = "unfrozen", "unshared"
 _SHORT_EPOCH = "hook has ended an epoch early, but split_work must know the batches of each step in advance."
 _SHORT_EPOCH_REMEDY = "Shorten the loader instead, or train without split_work. Use another mailbox for that."
 STAGE_CHECK_STEPS = 25
-"""A late node's hooks may count from its join, and unfreeze too late. So it asks the run every few steps."""
+"""A late node's hooks may count from its join, and unfreeze too late. So it asks the run every few steps.
+
+Until then it asks at each, because the others may just be unfreezing at a step that it has missed."""
 SETTLING_STEPS = 4
 """After this many steps beside other nodes, a script's hooks have run, and a late node has thrown its switches."""
 
@@ -55,6 +57,7 @@ class Training:
         self._resumed_at: int | None = None
         self._has_hooks, self._is_late, self._steps = False, False, 0
         self._elders, self._first_step = dict[str, str](), 0
+        self._joined_at = 0
         self._end: JobEnd | None = None
 
     def join(
@@ -163,11 +166,14 @@ class Training:
                 self._move_to_checkpoint(trainer, job)
             if self._resumed_at is not None:
                 self._catch_up(trainer, job, self._resumed_at)
-            elif self._is_late and job.shared.position % STAGE_CHECK_STEPS == 0:
+            elif self._is_late and self._is_stage_check_due(job.shared.position):
                 self._follow_stages(trainer, job)
             if self._has_hooks or not job.shared.is_behind:  # it visits all parameters
                 self.follow_unfreezing()
             return job.shared.wait_for_step()
+
+    def _is_stage_check_due(self, position: int) -> bool:
+        return position < self._joined_at + STAGE_CHECK_STEPS or position % STAGE_CHECK_STEPS == 0
 
     def _is_replaced(self) -> bool:
         node = self.node
@@ -201,6 +207,7 @@ class Training:
             raise ConfigurationError(f"In this run, a {_SHORT_EPOCH}", _SHORT_EPOCH_REMEDY)
         self._elders = self._find_elders() if job.shared.position > self._first_step else {}
         self._resumed_at, self._is_late = None, job.shared.position > 0 and self._has_hooks
+        self._joined_at = job.shared.position
         if job.shared.position > resumed_at and (unknown := job.find_unknown()):
             trainer.tell(
                 f"this machine joins after step {job.shared.position:,}, as if it resumed there. Earlier steps and "
