@@ -45,7 +45,7 @@ class LoopSchedules(ScriptSchedules):
         }
 
     def restore(self, described: object, step: int) -> None:
-        """Before the first step, move to what another machine has ``described`` after ``step``."""
+        """Before the first step, take the state that another machine has ``described`` after ``step``."""
         match described:
             case {"steps": steps, "counts": list(counts), "rates": rates}:
                 for one, count in zip(self._schedulers, counts, strict=False):

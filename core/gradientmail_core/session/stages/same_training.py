@@ -1,6 +1,6 @@
 """The rule: two trainings are the same if they have the same model, data and settings.
 
-What belongs to a machine is no difference. A finished model also needs an equal command.
+A machine's paths, GPUs and versions don't count. A finished model also needs an equal command.
 """
 
 import math
@@ -96,11 +96,11 @@ class Comparison:
         return [name for name in compare_values(own.settings, other.settings) if not is_explained(name)]
 
     def compare_details(self) -> list[str]:
-        """Return the other hyperparameters that differ, for whatever reason."""
+        """Return the other hyperparameters that differ, even by chance."""
         return _compare_details(self.own, self.other)
 
     def compare_rest(self) -> list[str]:
-        """Return all that differs beside the main settings, for whatever reason."""
+        """Return all differences beside the main settings, even those by chance."""
         names = self.compare_details() + compare_values(self.own.circumstances, self.other.circumstances)
         return [*names, COMMAND] if self.own.command != self.other.command else names
 

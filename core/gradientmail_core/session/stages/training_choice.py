@@ -53,7 +53,7 @@ class TrainingChoice:
         return min((one for one in self._list_candidates() if one.after == self.after), key=rank, default=None)
 
     def find_unfinished(self) -> TrainingRecord | None:
-        """Return the training that a script with our own line continues, whatever differs."""
+        """Return the training that a script with our own line continues, even if it differs."""
         here = (one for one in self._list_candidates() if one.after == self.after)
         return next((one for one in here if self.is_active(one) or not self.find_progress(one.training).is_over), None)
 
