@@ -18,7 +18,7 @@ from typing import TypeAlias
 from benchmarks.finetune.rows import read_rows
 from benchmarks.finetune.tables import TABLES as FINETUNE_TABLES
 from benchmarks.quality import rows as gossip_rows
-from gradientmail_core.cli.number_formatting import format_bytes, format_count
+from gradientmail_core.number_formatting import format_bytes, format_count
 
 Figures: TypeAlias = Mapping[str, object]
 

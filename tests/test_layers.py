@@ -15,7 +15,12 @@ ROOT = Path(__file__).resolve().parent.parent
 CORE = ROOT / "core" / "gradientmail_core"
 FRAMEWORKS = ("accelerate", "jax", "lightning", "mlx", "mlx_lm", "pytorch_lightning", "torch", "transformers")
 INTERFACE = ("gradientmail_core.plugin", "gradientmail_core.plugin.mlx", "gradientmail_core.plugin.torch")
-WITH_FRAMEWORKS = ("gradientmail_core.adapters.", *INTERFACE[1:])
+WITH_FRAMEWORKS = (
+    "gradientmail_core.adapters.",
+    "gradientmail_core.selftest.torch_",
+    "gradientmail_core.selftest.mlx_",
+    *INTERFACE[1:],
+)
 PLUGINS = ("gradientmail_hf", "gradientmail_lightning", "gradientmail_mlx")
 
 IMPORT_WITHOUT_FRAMEWORKS = """

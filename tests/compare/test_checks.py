@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from gradientmail_core.cli.compare.checks import judge as judge_runs
-from gradientmail_core.cli.compare.record import Event, Record, Runs, SavedFile
+from gradientmail_core.compare.checks import judge as judge_runs
+from gradientmail_core.compare.record import Event, Record, Runs, SavedFile
 
 DIFFERS, UNJUDGED = "differs", "can't judge"
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail_core.cli.compare import project_copy
-from gradientmail_core.cli.compare.fleet import run_stock
 from gradientmail_core.cli.main import run_command
+from gradientmail_core.compare import project_copy
+from gradientmail_core.compare.fleet import run_stock
 from gradientmail_core.errors import GradientMailError
 from tests.generated.examples import fork_command
 from tests.launcher.commands import PIPES, finish, make_environment

@@ -6,10 +6,10 @@ import mlx.core as mx
 import pytest
 import torch
 
-from gradientmail_core.cli.compare.gradients import check_gradients
-from gradientmail_core.cli.compare.record import Runs
-from gradientmail_core.cli.run.startup.gradientmail_observer import still_weights
-from gradientmail_core.cli.run.startup.gradientmail_observer.digests import digest_samples
+from gradientmail_core.compare.gradients import check_gradients
+from gradientmail_core.compare.record import Runs
+from gradientmail_core.compare.startup.gradientmail_observer import still_weights
+from gradientmail_core.compare.startup.gradientmail_observer.digests import digest_samples
 from tests.compare.test_checks import DIFFERS, UNJUDGED, make_record
 
 

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail_core.cli.compare import landlock, project_copy
-from gradientmail_core.cli.compare.fleet import run_stock
-from gradientmail_core.cli.compare.machine import Command
-from gradientmail_core.cli.compare.protection import can_enforce, describe_protection
 from gradientmail_core.cli.main import run_command
+from gradientmail_core.compare import landlock, project_copy
+from gradientmail_core.compare.fleet import run_stock
+from gradientmail_core.compare.machine import Command
+from gradientmail_core.compare.protection import can_enforce, describe_protection
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 
 needs_landlock = pytest.mark.skipif(not can_enforce(), reason="needs Landlock")
@@ -114,6 +114,21 @@ def test_no_link_leaves_an_unguarded_copy(volume, monkeypatch):
     run(volume, "cat ../beside/model last/model linked/in/model runs/first/model")
     disk = volume.with_name("stock") / "disk"
     assert all(path.resolve().is_relative_to(disk) for path in disk.rglob("*"))
+
+
+@pytest.mark.parametrize("name", ["passing", "project/passing"])
+def test_link_may_vanish_while_the_folder_is_copied(volume, monkeypatch, name):
+    link, read_link = volume / name, os.readlink
+    link.symlink_to(volume / "beside")
+
+    def remove_and_read(path):
+        if str(path) == str(link):
+            link.unlink()
+        return read_link(path)
+
+    monkeypatch.setattr(os, "readlink", remove_and_read)
+    assert (run(volume, "echo new > note") / "note").read_text() == "new\n"
+    assert not link.is_symlink()
 
 
 @needs_landlock

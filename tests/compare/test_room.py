@@ -8,13 +8,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from gradientmail_core.cli.compare import limits, room
-from gradientmail_core.cli.compare.checks import judge
-from gradientmail_core.cli.compare.fleet import TURNS, run_shared, run_stock
-from gradientmail_core.cli.compare.machine import Command
-from gradientmail_core.cli.compare.record import Event, Record, Runs, SavedFile
-from gradientmail_core.cli.compare.still_runs import FOLLOWING, run_still
-from gradientmail_core.cli.run.startup.gradientmail_observer.peak_memory import PeakMemory
+from gradientmail_core.compare import limits, room
+from gradientmail_core.compare.checks import judge
+from gradientmail_core.compare.fleet import TURNS, run_shared, run_stock
+from gradientmail_core.compare.machine import Command
+from gradientmail_core.compare.record import Event, Record, Runs, SavedFile
+from gradientmail_core.compare.startup.gradientmail_observer.peak_memory import PeakMemory
+from gradientmail_core.compare.still_runs import FOLLOWING, run_still
 from gradientmail_core.errors import GradientMailError
 from tests.compare.test_command import LOOP
 from tests.compare.test_protection import write_files

@@ -2,8 +2,8 @@
 
 import pytest
 
-from gradientmail_core.cli.compare.file_checks import check_files
-from gradientmail_core.cli.compare.record import Record, Runs, SavedFile
+from gradientmail_core.compare.file_checks import check_files
+from gradientmail_core.compare.record import Record, Runs, SavedFile
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,8 @@ import os
 import pytest
 import torch
 
-from gradientmail_core.cli.compare.saved_tensors import digest_tensors
-from gradientmail_core.cli.run.startup.gradientmail_observer.digests import digest_weights
+from gradientmail_core.compare.saved_tensors import digest_tensors
+from gradientmail_core.compare.startup.gradientmail_observer.digests import digest_weights
 
 
 @pytest.mark.parametrize(("dtype", "protocol"), [(torch.float32, 2), (torch.bfloat16, 5)])

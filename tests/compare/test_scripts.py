@@ -2,8 +2,8 @@
 
 import pytest
 
-from gradientmail_core.cli.compare.checks import judge
-from gradientmail_core.cli.compare.comparison import compare
+from gradientmail_core.compare.checks import judge
+from gradientmail_core.compare.comparison import compare
 from tests.compare.scripts import SOUND, UNJUDGED, WRONG
 from tests.generated.examples import fork_command
 

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from gradientmail_core.cli.hosts.settings import parse_hosts
 from gradientmail_core.cli.main import _pack_command, build_app
+from gradientmail_core.hosts.settings import parse_hosts
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.sim.stored_run import read_commit_log
 from gradientmail_core.units import parse_seconds

@@ -10,11 +10,11 @@ from pathlib import Path
 from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 
-from gradientmail_core.cli.compare.checks import judge
-from gradientmail_core.cli.compare.fleet import Fleet, run_shared, run_stock
-from gradientmail_core.cli.compare.machine import Command
-from gradientmail_core.cli.compare.record import Runs
-from gradientmail_core.cli.compare.still_runs import run_still
+from gradientmail_core.compare.checks import judge
+from gradientmail_core.compare.fleet import Fleet, run_shared, run_stock
+from gradientmail_core.compare.machine import Command
+from gradientmail_core.compare.record import Runs
+from gradientmail_core.compare.still_runs import run_still
 from tests.forked_python import ForkedPython
 from tests.generated.script import EPOCH_STEPS, Script
 from tests.launcher.commands import START, make_environment

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.cli.hosts.agent import uv
-from gradientmail_core.cli.hosts.agent.environment import Environment
-from gradientmail_core.cli.hosts.agent.tools import Tools
-from gradientmail_core.cli.hosts.packages import LIBRARY, Package, Packages
+from gradientmail_core.hosts.agent import uv
+from gradientmail_core.hosts.agent.environment import Environment
+from gradientmail_core.hosts.agent.tools import Tools
+from gradientmail_core.hosts.packages import LIBRARY, Package, Packages
 from tests.hosts.lab import write_program
 
 UV = Path(sys.prefix, "bin", "uv")

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core import GradientMailError
-from gradientmail_core.cli.hosts import transfer
-from gradientmail_core.cli.hosts.agent.agent import Agent
-from gradientmail_core.cli.hosts.project import read_project
-from gradientmail_core.cli.hosts.results import fetch_results
-from gradientmail_core.cli.hosts.settings import Settings, parse_hosts
-from gradientmail_core.cli.hosts.store import Store
-from gradientmail_core.cli.hosts.variables import collect_credentials, select_settings
+from gradientmail_core.hosts import transfer
+from gradientmail_core.hosts.agent.agent import Agent
+from gradientmail_core.hosts.project import read_project
+from gradientmail_core.hosts.results import fetch_results
+from gradientmail_core.hosts.settings import Settings, parse_hosts
+from gradientmail_core.hosts.store import Store
+from gradientmail_core.hosts.variables import collect_credentials, select_settings
 from gradientmail_core.ssh.address import parse_address
 from gradientmail_core.ssh.link import Message
 from gradientmail_core.ssh.streams import link_socket

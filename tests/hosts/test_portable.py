@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from gradientmail_core.cli.hosts.agent import node
-from gradientmail_core.cli.hosts.host import AGENT
+from gradientmail_core.hosts.agent import node
+from gradientmail_core.hosts.host import AGENT
 from gradientmail_core.mailbox import directory_server
 from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.session.launcher_report import REPORT

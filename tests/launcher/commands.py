@@ -5,7 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from gradientmail_core.cli.run.process import STARTUP
+from gradientmail_core.launcher.process import STARTUP
 from gradientmail_core.session.environment_variables import LAUNCHED
 from tests.forked_python import ForkedPython
 

@@ -14,9 +14,10 @@ import pytest
 from cyclopts import CycloptsError
 
 from gradientmail_core import DirectoryMailbox, GradientMailError, Session
+from gradientmail_core.cli import run as command
 from gradientmail_core.cli.main import run_command
-from gradientmail_core.cli.run import command, process, store_check, watcher
-from gradientmail_core.cli.run.next_machine import hide_secrets
+from gradientmail_core.launcher import process, store_check, watcher
+from gradientmail_core.launcher.next_machine import hide_secrets
 from gradientmail_core.mailbox.base import CreateOutcome
 from gradientmail_core.session.environment_variables import LAUNCHED, read_switch
 from gradientmail_core.sim.node import ToyModel

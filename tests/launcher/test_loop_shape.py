@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from gradientmail_core.cli.run.startup.gradientmail_loops.loop_checks import OtherShape
-from gradientmail_core.cli.run.startup.gradientmail_loops.loop_editor import LoopEditor
-from gradientmail_core.cli.run.startup.gradientmail_loops.loop_edits import edit_loops
+from gradientmail_core.launcher.startup.gradientmail_loops.loop_checks import OtherShape
+from gradientmail_core.launcher.startup.gradientmail_loops.loop_editor import LoopEditor
+from gradientmail_core.launcher.startup.gradientmail_loops.loop_edits import edit_loops
 from tests.launcher.commands import ROOT
 
 DIFF = re.search(r"```diff\n(.*?)```", (ROOT / "docs" / "accelerate.md").read_text(), re.S)[1]

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from gradientmail_core.cli.hosts.variables import select_settings
+from gradientmail_core.hosts.variables import select_settings
 from tests.launcher.commands import finish, fork, launch
 from tests.launcher.test_trainings import SAMPLES, Process, count_steps
 from tests.toys.plugins import PLUGINS

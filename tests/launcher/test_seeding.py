@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
-from gradientmail_core.cli.run.process import add_hooks
-from gradientmail_core.cli.run.startup.gradientmail_hooks import OLDER_SEEDS, VARIABLE
-from gradientmail_core.cli.run.store_check import check_store
+from gradientmail_core.launcher.process import add_hooks
+from gradientmail_core.launcher.startup.gradientmail_hooks import OLDER_SEEDS, VARIABLE
+from gradientmail_core.launcher.store_check import check_store
 from tests.forked_python import ForkedPython
 from tests.launcher.commands import PIPES, START, describe_run, finish, make_environment
 from tests.released.stored_runs import unpack

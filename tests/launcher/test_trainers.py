@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from gradientmail_core.adapters.selftest_job import Trained, find_fault
+from gradientmail_core.selftest.job import Trained, find_fault
 from tests.launcher.commands import finish, fork, launch, make_environment
 from tests.tiny_pretrained import save_tiny_model
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 TWO = ("--min-nodes=2", "--prefer=speed", "--")
 JOB = """
 import json, multiprocessing, os, sys
-from gradientmail_core.adapters import torch_selftest_job as job
+from gradientmail_core.selftest import torch_job as job
 multiprocessing.set_start_method("fork", force=True)
 trainer, name = sys.argv[1:]
 job.find_spec = lambda package: trainer == "transformers"
@@ -28,7 +28,7 @@ with open(f"{name}{os.environ.get('RANK', '')}.json", "w") as file:
 MODELS = """
 import importlib, os, sys, torch, transformers
 from gradientmail_core import Session
-from gradientmail_core.adapters.torch_selftest_job import NextWord
+from gradientmail_core.selftest.torch_job import NextWord
 from gradientmail_hf import GradientMailCallback
 from gradientmail_lightning import GradientMailStrategy
 

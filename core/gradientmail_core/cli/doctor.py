@@ -7,9 +7,9 @@ from typing import Annotated, Final
 from cyclopts import Parameter
 from rich.text import Text
 
-from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.shared_options import JsonFile, Url, convert_with
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.console import console, write_json
 from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.mailbox.doctor_checks import CHECKS, Diagnosis, Finding, Verdict, explain_verdict, run_checks
 from gradientmail_core.protocol.keys import MANIFEST

@@ -19,8 +19,8 @@ from cyclopts import Parameter
 from numpy.typing import DTypeLike, NDArray
 from safetensors.numpy import save
 
-from gradientmail_core.cli.console import console
 from gradientmail_core.cli.shared_options import Index, Url, dtype_among, parse_file
+from gradientmail_core.console import console
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.model_files import VOCABULARY, ModelFiles
 from gradientmail_core.session.download_without_joining import CommittedModel, download_model

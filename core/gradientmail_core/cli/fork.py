@@ -1,7 +1,7 @@
 """``gradientmail fork URL NEW_URL --step N``: goes back to a kept model, in a new run."""
 
-from gradientmail_core.cli.console import console
 from gradientmail_core.cli.shared_options import Index, Url
+from gradientmail_core.console import console
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.urls import clean_address, find_scheme
 from gradientmail_core.session.forking import fork_run

@@ -9,9 +9,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 
-from gradientmail_core.cli.console import console, write_json
-from gradientmail_core.cli.number_formatting import format_bytes
 from gradientmail_core.cli.shared_options import DEFAULT_LEASE, Duration, JsonFile, LeaseTimeout, Url
+from gradientmail_core.console import console, write_json
 from gradientmail_core.errors import MailboxError, RunMismatch
 from gradientmail_core.inspect.gc_rules import (
     CHECKPOINT_RETENTION_SECONDS,
@@ -22,6 +21,7 @@ from gradientmail_core.inspect.gc_rules import (
     read_mailbox,
 )
 from gradientmail_core.mailbox.store_info import SupportsUnfinishedWrites, UnfinishedWrites
+from gradientmail_core.number_formatting import format_bytes
 from gradientmail_core.session.command_timeouts import Connection, run_connected
 from gradientmail_core.session.stages.stage import StoredStage
 

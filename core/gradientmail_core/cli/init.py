@@ -8,11 +8,11 @@ from typing import Annotated, Final, Literal, TypeAlias, TypeVar
 from cyclopts import Parameter
 from rich.syntax import Syntax
 
-from gradientmail_core.cli.console import console
 from gradientmail_core.cli.doctor import EXIT_CODES, check_store
-from gradientmail_core.cli.launch_files import EXAMPLE_MAILBOX, STORE_VARIABLES, quote_for_shell, read_launch_file
-from gradientmail_core.cli.run.startup.gradientmail_hooks import TORCH_LOOP
+from gradientmail_core.console import console
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.launcher.launch_files import EXAMPLE_MAILBOX, STORE_VARIABLES, quote_for_shell, read_launch_file
+from gradientmail_core.launcher.startup.gradientmail_hooks import TORCH_LOOP
 from gradientmail_core.mailbox.urls import clean_address, find_profile_variables, find_scheme
 from gradientmail_core.user_text import clean_text, read_variable
 

@@ -10,11 +10,11 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.state_labels import STATE_LABELS
 from gradientmail_core.events import DATA_UNIT
 from gradientmail_core.inspect.report import MergeReport, NodeReport, RunReport
 from gradientmail_core.inspect.status_data import format_age
+from gradientmail_core.number_formatting import format_bytes, format_count
 
 MIN_CURVE_HEIGHT, MAX_CURVE_HEIGHT = 3, 14
 CURVE_POINTS = 60

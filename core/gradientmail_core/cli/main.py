@@ -15,8 +15,8 @@ FAILED, USAGE_ERROR, INTERRUPTED = 1, 2, 130
 
 OPTIONS: Final = "Options"
 COMMANDS: Final = {
-    "run": "run.command:share_command",
-    "compare": "compare.command:compare_command",
+    "run": "run:share_command",
+    "compare": "compare:compare_command",
     "init": "init:prepare_training",
     "status": "status:show_status",
     "doctor": "doctor:check_store",

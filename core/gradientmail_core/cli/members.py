@@ -5,8 +5,8 @@ from typing import Annotated, TypeAlias
 
 from cyclopts import Parameter
 
-from gradientmail_core.cli.console import console
 from gradientmail_core.cli.shared_options import DEFAULT_LEASE, Url
+from gradientmail_core.console import console
 from gradientmail_core.session.command_timeouts import run_connected
 from gradientmail_core.session.members import expel, invite
 

@@ -3,12 +3,12 @@
 import asyncio
 from dataclasses import replace
 
-from gradientmail_core.cli.console import console
 from gradientmail_core.cli.shared_options import DEFAULT_LEASE, LeaseTimeout, Url
+from gradientmail_core.console import console
 from gradientmail_core.events import join_names
+from gradientmail_core.older.conversion import Conversion, convert_run
+from gradientmail_core.older.converted_mailbox import CONVERTED_FOLDER
 from gradientmail_core.session.command_timeouts import Connection, run_connected
-from gradientmail_core.session.migration.conversion import Conversion, convert_run
-from gradientmail_core.session.migration.converted_mailbox import CONVERTED_FOLDER
 
 
 def migrate_run(url: Url, /, *, lease_timeout: LeaseTimeout = DEFAULT_LEASE) -> None:

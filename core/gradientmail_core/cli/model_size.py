@@ -14,8 +14,8 @@ from typing import Final
 from urllib.parse import quote
 from urllib.request import urlopen
 
-from gradientmail_core.cli.number_formatting import format_count
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.number_formatting import format_count
 from gradientmail_core.units import parse_count
 from gradientmail_core.user_text import MAX_TEXT_BYTES, clean_text, read_saved_text
 

@@ -13,9 +13,7 @@ from rich.table import Table
 
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
-from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.model_size import find_model_size
-from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.plan_limits import check_request
 from gradientmail_core.cli.shared_options import (
     Bandwidth,
@@ -28,6 +26,7 @@ from gradientmail_core.cli.shared_options import (
     quantity,
 )
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.console import console, write_json
 from gradientmail_core.diloco.job_traffic import USUAL_RENT, advise_on_bill
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import BudgetLimitsMerges, count_of
@@ -41,6 +40,7 @@ from gradientmail_core.mailbox.doctor_checks import (
     run_checks,
 )
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
+from gradientmail_core.number_formatting import format_bytes, format_count
 from gradientmail_core.sim.forecast import Forecast, Rhythm, forecast_budget_limit, forecast_job
 from gradientmail_core.sim.processor_speed import measure_slowdown
 from gradientmail_core.sim.settings_search import (

@@ -16,10 +16,10 @@ from typing import Annotated, Final, Literal, NamedTuple
 from cyclopts import Parameter
 
 from gradientmail_core import large_arrays
-from gradientmail_core.cli import selftest_checks
-from gradientmail_core.cli.console import console, write_json
 from gradientmail_core.cli.shared_options import JsonFile, convert_with
+from gradientmail_core.console import console, write_json
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.selftest import checks
 from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.units import parse_count
 
@@ -81,9 +81,9 @@ def find_devices() -> list[str]:
     """Return the devices to test. Raises :class:`ConfigurationError` without a training framework."""
     devices = ["mlx"] if find_spec("mlx") is not None else []
     if find_spec("torch") is not None:
-        from gradientmail_core.adapters import torch_selftest_models
+        from gradientmail_core.selftest import torch_models
 
-        devices.insert(0, torch_selftest_models.find_devices()[0])
+        devices.insert(0, torch_models.find_devices()[0])
     if not devices:
         raise ConfigurationError("Neither PyTorch nor MLX is installed.", "Install the framework that you train with.")
     return devices
@@ -105,7 +105,7 @@ def check_disk(parameters: int) -> Result:
 
 def run_checks(device: str) -> Iterator[Result]:
     """Run all checks in another process. If one kills that process or hangs, a new one runs the rest."""
-    left = list(selftest_checks.CHECKS)
+    left = list(checks.CHECKS)
     while left:
         for result in _run_worker(device, list(left)):
             left.remove(result.check)
@@ -122,13 +122,13 @@ def _run_worker(device: str, names: list[str]) -> Iterator[Result]:
         if not name.lstrip("_").startswith("GRADIENTMAIL_") and name not in LAUNCHER_VARIABLES
     }
     variables["PYTHONFAULTHANDLER"] = "1"
-    command = [*selftest_checks.WORKER, device, *names]
+    command = [*checks.WORKER, device, *names]
     with (
         tempfile.TemporaryFile("w+", errors="replace") as log,
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, env=variables, errors="replace") as worker,
     ):
         assert worker.stdout is not None
-        lines = (line for line in worker.stdout if line.startswith(selftest_checks.RESULT_MARK))
+        lines = (line for line in worker.stdout if line.startswith(checks.RESULT_MARK))
         for name in names:
             timer = threading.Timer(CHECK_SECONDS, worker.kill)
             timer.start()
@@ -142,7 +142,7 @@ def _run_worker(device: str, names: list[str]) -> Iterator[Result]:
                 problem = f"hung for {CHECK_SECONDS:.0f} s" if is_overdue else f"ended with the code {code}"
                 yield Result(device, name, "failed", f"The process {problem}.\n{log.read()[-3000:]}".rstrip())
                 return
-            yield Result(device, name, *json.loads(line.removeprefix(selftest_checks.RESULT_MARK)))
+            yield Result(device, name, *json.loads(line.removeprefix(checks.RESULT_MARK)))
 
 
 def _show(result: Result) -> Result:

@@ -8,8 +8,8 @@ from typing import Annotated, Final, TypeAlias, TypeVar, get_args
 
 from cyclopts import Parameter, Token
 
-from gradientmail_core.cli.number_formatting import format_bandwidth, format_count, format_duration
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.number_formatting import format_bandwidth, format_count, format_duration
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.units import parse_bandwidth, parse_count, parse_index, parse_seconds
 

@@ -13,8 +13,6 @@ from typing import Annotated
 from cyclopts import Group, Parameter
 
 from gradientmail_core.algorithms.diloco import DiLoCo
-from gradientmail_core.cli.console import console, write_json
-from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.shared_options import (
     DEFAULT_LEASE,
     Bandwidth,
@@ -25,8 +23,10 @@ from gradientmail_core.cli.shared_options import (
     Positive,
     convert_with,
 )
+from gradientmail_core.console import console, write_json
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox.prices import S3
+from gradientmail_core.number_formatting import format_bytes, format_count
 from gradientmail_core.sim.fleet import Fleet, FleetResult, draw_crashes, run_fleet
 from gradientmail_core.sim.random_runs import RunResult
 from gradientmail_core.sim.search import Progress, explain_seed, search

@@ -10,9 +10,7 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.live import Live
 
-from gradientmail_core.cli.console import console, write_json, write_text
 from gradientmail_core.cli.live_view import render_report
-from gradientmail_core.cli.number_formatting import format_bytes, format_count
 from gradientmail_core.cli.report_page import render_page
 from gradientmail_core.cli.report_server import ReportServer
 from gradientmail_core.cli.shared_options import (
@@ -25,6 +23,7 @@ from gradientmail_core.cli.shared_options import (
     parse_file,
 )
 from gradientmail_core.cli.state_labels import STATE_LABELS
+from gradientmail_core.console import console, write_json, write_text
 from gradientmail_core.errors import DirectoryNotFound, MailboxDenied, MailboxUnavailable, RunNotFound
 from gradientmail_core.events import count_of
 from gradientmail_core.inspect.history import HistoryReader
@@ -32,8 +31,9 @@ from gradientmail_core.inspect.job_outcome import JobOutcome
 from gradientmail_core.inspect.report import RunReport, describe_history
 from gradientmail_core.inspect.status_data import NodeStatus, RoundStatus, RunStatus, format_age, read_status
 from gradientmail_core.inspect.store_clock import observe_clock_offset
+from gradientmail_core.number_formatting import format_bytes, format_count
+from gradientmail_core.older.tape_view import read_any_layout, view_tape_run
 from gradientmail_core.session.command_timeouts import Connection, run_connected
-from gradientmail_core.session.migration.tape_view import read_any_layout, view_tape_run
 
 REFRESH_SECONDS = 5.0
 SHOWN_EVALUATIONS = 10

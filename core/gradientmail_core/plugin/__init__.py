@@ -8,10 +8,6 @@ from gradientmail_core.adapters.data_loading.batch_source import Ranks
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource, fingerprint
 from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
 from gradientmail_core.adapters.description.initial_weights import Samples
-from gradientmail_core.adapters.step_counters.epoch_loop import EpochLoop, read_epochs
-from gradientmail_core.adapters.step_counters.missed_steps import MissedSteps, find_last_periods, find_switches
-from gradientmail_core.adapters.step_counters.script_loop import find_consumer
-from gradientmail_core.adapters.step_counters.step_condition import find_conditions
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.events import Callback, combine_callbacks, join_names
@@ -19,6 +15,7 @@ from gradientmail_core.job.evaluation_plan import EvaluationPlan
 from gradientmail_core.job.position import AwaitedSteps, Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.old_members import keep_old_members
+from gradientmail_core.older.translation import translate_progress
 from gradientmail_core.patterns.shared_passes import SharedPasses
 from gradientmail_core.plugin.attributes import do_nothing, replacing
 from gradientmail_core.plugin.name_after_restart import new_node_name, resume_node_name
@@ -39,6 +36,10 @@ from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.protocol.saved_state import Array
 from gradientmail_core.protocol.step_shape import StepShape, refuse_step
 from gradientmail_core.protocol.training_records import Identity
+from gradientmail_core.script.epoch_loop import EpochLoop, read_epochs
+from gradientmail_core.script.missed_steps import MissedSteps, find_last_periods, find_switches
+from gradientmail_core.script.script_loop import find_consumer
+from gradientmail_core.script.step_condition import find_conditions
 from gradientmail_core.session.callback_states import Stateful
 from gradientmail_core.session.deprecated import accept_old_arguments, rename_flags
 from gradientmail_core.session.download_without_joining import CommittedModel, download_remote_checkpoint
@@ -56,7 +57,6 @@ from gradientmail_core.session.evaluator import Evaluator, Outcome, copy_metrics
 from gradientmail_core.session.first_day import make_clock
 from gradientmail_core.session.loop_variables import LoopVariables
 from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
-from gradientmail_core.session.migration.translation import translate_progress
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
 from gradientmail_core.session.once import Once
 from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval

@@ -18,7 +18,7 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.gossip.context import GossipRun
 from gradientmail_core.gossip.node import GossipNode, load_newest_model
 from gradientmail_core.inspect.status_data import count_job_steps
-from gradientmail_core.session.migration.tape_view import find_tape_step
+from gradientmail_core.older.tape_view import find_tape_step
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import Schema
 

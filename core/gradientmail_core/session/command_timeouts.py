@@ -22,9 +22,9 @@ from gradientmail_core.mailbox import DirectoryMailbox, Mailbox, MeteredMailbox,
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.mailbox.store_info import StoreInfo, SupportsStoreInfo
+from gradientmail_core.older.converted_mailbox import follow_conversion
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
-from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.session.stages.stage import StoredStage, open_stages
 

@@ -17,7 +17,7 @@ from gradientmail_core.algorithms.alignment import Overwrite
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.old_members import Gone, add_attributes, describe, rename_keywords, warn
-from gradientmail_core.session.migration.translation import translate_session_state
+from gradientmail_core.older.translation import translate_session_state
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -21,6 +21,8 @@ from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.older.converted_mailbox import follow_conversion
+from gradientmail_core.older.tape_view import read_any_layout
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
@@ -30,8 +32,6 @@ from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.session.algorithm_dispatch import download_parameters
 from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.borrowed_mailbox import BorrowedMailbox
-from gradientmail_core.session.migration.converted_mailbox import follow_conversion
-from gradientmail_core.session.migration.tape_view import read_any_layout
 from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.session.stages.stage import open_newest_stage, open_stages
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode

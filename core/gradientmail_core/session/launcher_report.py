@@ -1,6 +1,6 @@
 """Tells a ``gradientmail run`` that watches over this node how far it is.
 
-Each report is a line of JSON in a file, with changed fields of ``cli/hosts/agent/node_state.py``. ``steps`` are added.
+Each report is a line of JSON in a file, with changed fields of ``hosts/agent/node_state.py``. ``steps`` are added.
 """
 
 import json

@@ -17,12 +17,12 @@ from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import
 )
 from gradientmail_core.adapters.framework_choice import framework_of
 from gradientmail_core.adapters.instances import find_instances
-from gradientmail_core.adapters.step_counters.script_loop import ScriptLoop, find_consumer, read_loop
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.events import logger
 from gradientmail_core.job.position import AwaitedSteps, Interval
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
+from gradientmail_core.script.script_loop import ScriptLoop, find_consumer, read_loop
 from gradientmail_core.session.earlier_files import EarlierFiles
 from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.session.joining import check_steps_left

@@ -17,12 +17,12 @@ from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.prices import OWN_STORE, find_prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
+from gradientmail_core.older.converted_mailbox import follow_conversion
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader
 from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.session.event_counts import SessionStatistics
-from gradientmail_core.session.migration.converted_mailbox import follow_conversion
 from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.session.traffic_price import add_traffic_price
 from gradientmail_core.tensors.model import Model

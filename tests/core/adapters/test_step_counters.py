@@ -11,15 +11,15 @@ import pytest
 import torch
 
 from gradientmail_core.adapters import instances
-from gradientmail_core.adapters.step_counters.missed_steps import (
+from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers
+from gradientmail_core.script.missed_steps import (
     MAX_REPEATS,
     MissedSteps,
     find_last_periods,
     find_switches,
 )
-from gradientmail_core.adapters.step_counters.script_loop import read_loop
-from gradientmail_core.adapters.step_counters.step_condition import StepCondition, find_conditions
-from gradientmail_core.adapters.torch_lr_schedules import ScriptSchedules, find_schedulers
+from gradientmail_core.script.script_loop import read_loop
+from gradientmail_core.script.step_condition import StepCondition, find_conditions
 
 LATE = 17
 

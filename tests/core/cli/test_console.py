@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from gradientmail_core.cli.console import console, write_json
+from gradientmail_core.console import console, write_json
 from gradientmail_core.errors import ConfigurationError
 
 

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from gradientmail_core.cli import init
-from gradientmail_core.cli.console import console
-from gradientmail_core.cli.launch_files import read_launch_file
 from gradientmail_core.cli.main import run_command
+from gradientmail_core.console import console
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.launcher.launch_files import read_launch_file
 from tests.core.cli.test_launch_files import find_mailboxes
 
 

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gradientmail_core.cli.init import LAUNCH_FILES
-from gradientmail_core.cli.launch_files import read_launch_file
+from gradientmail_core.launcher.launch_files import read_launch_file
 
 NAMES = sorted({files.names[-1] for files in LAUNCH_FILES.values()})
 AWKWARD = [

@@ -1,4 +1,4 @@
-from gradientmail_core.cli.number_formatting import format_bandwidth, format_bytes, format_count, format_duration
+from gradientmail_core.number_formatting import format_bandwidth, format_bytes, format_count, format_duration
 
 
 def test_format() -> None:

@@ -8,8 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from gradientmail_core.cli import selftest, selftest_checks
+from gradientmail_core.cli import selftest
 from gradientmail_core.cli.main import run_command
+from gradientmail_core.selftest import checks
 
 WORKER = """
 import os, sys, time
@@ -36,11 +37,11 @@ def test_this_machine_passes(tmp_path, device):
 def test_dead_process_fails_only_its_check(monkeypatch, capsys, fault, text):
     monkeypatch.setenv("GRADIENTMAIL_SPLIT_WORK", "1")
     monkeypatch.setattr(selftest, "CHECK_SECONDS", 2.0)
-    monkeypatch.setattr(selftest_checks, "WORKER", [sys.executable, "-S", "-c", WORKER.format(fault=fault)])
+    monkeypatch.setattr(checks, "WORKER", [sys.executable, "-S", "-c", WORKER.format(fault=fault)])
     assert run_command(["selftest", "--device", "cpu", "--parameters", "1M"]) == 1
     report = capsys.readouterr().out
     assert text in report and "last words" in report and "noise" not in report
-    assert report.count("fine") == len(selftest_checks.CHECKS) - 1
+    assert report.count("fine") == len(checks.CHECKS) - 1
     assert "Result: failed: fingerprint (cpu)." in report
 
 

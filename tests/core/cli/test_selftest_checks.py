@@ -11,17 +11,17 @@ from gradientmail_core import Session
 from gradientmail_core.adapters import optimizer_step_hooks, torch_device_copies
 from gradientmail_core.adapters.description import torch_fingerprint
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.adapters.torch_selftest_models import TorchTrials
-from gradientmail_core.cli import selftest_checks
-from gradientmail_core.cli.selftest_checks import run_check
+from gradientmail_core.selftest import checks
+from gradientmail_core.selftest.checks import run_check
+from gradientmail_core.selftest.torch_models import TorchTrials
 
 DEVICES = ["cpu", *(["mlx"] if importlib.util.find_spec("mlx") else [])]
 
 
 @pytest.fixture(autouse=True)
 def small_sizes(monkeypatch):
-    monkeypatch.setitem(selftest_checks.SHAPES, "large", (41, 25))
-    monkeypatch.setattr(selftest_checks, "COST_WIDTH", 256)
+    monkeypatch.setitem(checks.SHAPES, "large", (41, 25))
+    monkeypatch.setattr(checks, "COST_WIDTH", 256)
 
 
 def assert_fails(check, text, device="cpu"):
@@ -80,7 +80,7 @@ def test_compiled_step_that_misses_merges_fails(monkeypatch):
 
 
 def test_slow_session_fails(monkeypatch):
-    monkeypatch.setattr(Session, "step", lambda session: time.sleep(1.5 * selftest_checks.MAX_STEP_SECONDS))
+    monkeypatch.setattr(Session, "step", lambda session: time.sleep(1.5 * checks.MAX_STEP_SECONDS))
     assert_fails("cost", "too much")
 
 
@@ -103,8 +103,8 @@ def test_session_that_fills_the_device_fails(monkeypatch):
 def test_faulty_nodes_fail(monkeypatch, check, fault, text):
     program = (
         "import sys, torch; from gradientmail_core.adapters.torch import TorchModel; "
-        f"from gradientmail_core.cli.selftest_checks import Session, main; {fault}; main(*sys.argv[1:])"
+        f"from gradientmail_core.selftest.checks import Session, main; {fault}; main(*sys.argv[1:])"
     )
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(selftest_checks, "WORKER", [sys.executable, "-c", program])
+    monkeypatch.setattr(checks, "WORKER", [sys.executable, "-c", program])
     assert_fails(check, text)

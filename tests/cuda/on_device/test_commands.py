@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from gradientmail_core.cli import selftest_checks
 from gradientmail_core.cli.main import run_command
+from gradientmail_core.selftest import checks
 from tests.cuda.emulation.build import ROOT
 from tests.device import GPUS, IS_EMULATED
 from tests.generated.script import Script
@@ -15,7 +15,7 @@ from tests.generated.script import Script
 
 @pytest.mark.parametrize("check", ["device", "copies", "fingerprint", "overflow"])
 def test_quick_check_passes(check):
-    assert selftest_checks.CHECKS[check]("cuda")
+    assert checks.CHECKS[check]("cuda")
 
 
 @pytest.mark.soak

@@ -12,11 +12,11 @@ from gradientmail_core.diloco.commit_reader import load_latest_commits
 from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_lookup import find_run
+from gradientmail_core.older.conversion import convert_run
+from gradientmail_core.older.converted_mailbox import follow_conversion
+from gradientmail_core.older.tape_view import view_tape_run
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import digest
-from gradientmail_core.session.migration.conversion import convert_run
-from gradientmail_core.session.migration.converted_mailbox import follow_conversion
-from gradientmail_core.session.migration.tape_view import view_tape_run
 from tests.released.stored_runs import TAPE, read_objects, unpack
 
 

@@ -5,8 +5,8 @@ import pytest
 from gradientmail_core import MemoryMailbox, RunMismatch
 from gradientmail_core.engine.run import Host
 from gradientmail_core.inspect.history import HistoryReader
+from gradientmail_core.older.tape_view import view_tape_run
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
-from gradientmail_core.session.migration.tape_view import view_tape_run
 from tests.released.stored_runs import TAPE, read_objects, unpack
 
 

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from gradientmail_core.older import translation
 from gradientmail_core.protocol.records import RoundRecord, parse_round
 from gradientmail_core.protocol.strict_json import canonical_json
-from gradientmail_core.session.migration import translation
 from tests.released.stored_runs import TAPE, unpack
 
 WORDS = st.sampled_from(["theta", "algorithm", "outer", "name", "sections", "tracks", "trainer", "dict", "others"])

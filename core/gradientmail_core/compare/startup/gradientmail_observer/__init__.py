@@ -1,0 +1,50 @@
+"""The part of ``gradientmail compare`` that runs in each Python process of the user's command.
+
+Like the launcher's hooks, it imports no framework. A stock run works in an environment without GradientMail.
+"""
+
+import functools
+import gc
+import json
+import os
+
+from .hooks import ImportHooks, install_launcher
+from .loop_probes import LoopProbes
+from .old_optimizers import drop_old_optimizers
+from .optimizer_probes import OptimizerProbes
+from .recorder import ORDERS, Orders, Recorder
+from .redirects import Redirects
+from .run_probes import RunProbes
+from .step_order import StepOrder
+from .trainer_probes import TrainerProbes
+from .writes import Writes
+
+STARTUP_GC_THRESHOLD = 100_000
+"""With Python's default, the garbage collector takes a sixth of the time that the frameworks need to be imported."""
+
+
+@functools.lru_cache(maxsize=1)
+def install() -> None:
+    """Observe this process by its orders, and keep it from doing harm. A second call does nothing."""
+    threshold = gc.get_threshold()[0]
+    gc.set_threshold(STARTUP_GC_THRESHOLD)
+
+    def begin() -> None:
+        if gc.get_threshold()[0] == STARTUP_GC_THRESHOLD:
+            gc.set_threshold(threshold)
+
+    orders = Orders(**json.loads(os.environ[ORDERS]))
+    recorder = Recorder(orders, begin)
+    if orders.is_shared:
+        install_launcher()
+    ImportHooks(Writes(recorder).changes).install()
+    ImportHooks(Redirects(recorder).changes).install()
+    if orders.drops_optimizers and not orders.is_replaced:  # a replacement resumes from them
+        ImportHooks({"transformers.trainer": functools.partial(drop_old_optimizers, orders.disk)}).install()
+    loops = LoopProbes(recorder)
+    for probes in (TrainerProbes(recorder), loops, OptimizerProbes(recorder, loops), RunProbes(recorder)):
+        ImportHooks(probes.changes).install()
+    if orders.is_still:
+        ImportHooks(recorder.seeds.changes).install()
+        ImportHooks(recorder.weights.changes).install()
+        ImportHooks(StepOrder(recorder).changes).install()

@@ -1,0 +1,118 @@
+"""The entry point on a host. It passes the ssh connection to the folder's daemon, and starts that if needed."""
+
+from __future__ import annotations
+
+import array
+import fcntl
+import hashlib
+import json
+import os
+import shutil
+import socket
+import stat
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+
+from gradientmail_core.errors import ConfigurationError, GradientMailError
+from gradientmail_core.hosts.agent.agent import Agent, explain_disk_error
+from gradientmail_core.hosts.agent.daemon import BUSY, POLL_SECONDS, TAKEN, Caller, Daemon
+from gradientmail_core.ssh.link import PING, Link, Message
+from gradientmail_core.ssh.streams import open_pipe
+
+
+def main(folder: str, slot: str, python: str | None, patience: float, caller: dict[str, str], home: str) -> None:
+    """Work in ``folder/slot`` until the connection ends. ``home`` is the home folder on the user's computer."""
+    folder = _restore_tilde(folder, home)
+    python = python and _restore_tilde(python, home)
+    shared = Path.home() / os.path.expanduser(folder)
+    try:
+        shared.mkdir(0o700, parents=True, exist_ok=True)
+        (shared / slot).mkdir(0o700, parents=True, exist_ok=True)
+        root = (shared / slot).resolve()
+        while not _hand_over(root, shared, python, patience, Caller(**caller)):
+            os.write(1, PING)  # an earlier start's nodes may need their whole grace period
+            time.sleep(POLL_SECONDS)
+    except OSError as error:
+        _refuse_all(explain_disk_error(error, shared))
+    except GradientMailError as error:
+        _refuse_all(error)
+
+
+def _restore_tilde(path: str, home: str) -> str:
+    """The user's shell has turned ``~/venv`` into a path that this host may lack."""
+    is_foreign = path.startswith(f"{home}/") and not os.access(home, os.X_OK)
+    return "~" + path[len(home) :] if is_foreign else path
+
+
+def _hand_over(root: Path, shared: Path, python: str | None, patience: float, caller: Caller) -> bool:
+    """Pass the connection to a daemon, and wait for its end. Return False if no daemon can take it yet."""
+    # Not in the home: that may be shared, hold no sockets, or make their paths too long.
+    private = Path(f"/tmp/gradientmail-{os.getuid()}-{hashlib.sha256(os.fsencode(root)).hexdigest()[:12]}")
+    with socket.socket(socket.AF_UNIX) as daemon, suppress(FileNotFoundError, ConnectionError):
+        lock = _lock(private)
+        if lock is None:
+            daemon.connect(str(private / "login"))
+        else:
+            with _listen(private / "login") as logins, _listen(private / "mailbox") as relay:
+                daemon.connect(str(private / "login"))
+                if os.fork() == 0:
+                    try:
+                        daemon.close()
+                        _detach()
+                        Daemon(Agent(root, shared, private, python), caller, patience, logins, relay).serve()
+                    finally:
+                        shutil.rmtree(private, ignore_errors=True)
+                        os._exit(0)
+            os.close(lock)
+        streams = (socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", [0, 1]))
+        daemon.sendmsg([json.dumps(asdict(caller)).encode()], [streams])
+        answer = daemon.recv(1)
+        if answer == BUSY:
+            raise ConfigurationError(
+                "It still works on another run of this project.",
+                "Wait for its end, or stop it with Ctrl-C. If its terminal is closed, run its command again first.",
+            )
+        if answer == TAKEN:
+            with suppress(ConnectionError):
+                daemon.recv(1)
+            return True
+    return False
+
+
+def _lock(private: Path) -> int | None:
+    """Return a descriptor that holds the folder; None if a daemon has it."""
+    private.mkdir(0o700, exist_ok=True)
+    found = private.lstat()
+    if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
+        raise ConfigurationError(f"{private} isn't your private folder.", "Delete it, or use another --host-folder.")
+    descriptor = os.open(private, os.O_RDONLY)
+    with suppress(BlockingIOError, FileNotFoundError):
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.path.samestat(os.fstat(descriptor), private.lstat()):  # a daemon deletes it when it ends
+            return descriptor
+    os.close(descriptor)
+    return None
+
+
+def _listen(path: Path) -> socket.socket:
+    path.unlink(missing_ok=True)
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(path))
+    listener.listen()
+    return listener
+
+
+def _detach() -> None:
+    os.setsid()
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for stream in (0, 1, 2):
+        os.dup2(nothing, stream)
+
+
+def _refuse_all(error: GradientMailError) -> None:
+    def answer(call: Message) -> Message:
+        raise error
+
+    Link(open_pipe(0, "r"), open_pipe(1, "w"), answer).ended.wait()

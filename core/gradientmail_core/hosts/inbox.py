@@ -1,0 +1,72 @@
+"""Lets a second ``gradientmail run --on`` hand its hosts to the one that runs, so that one terminal has them all."""
+
+import fcntl
+import hashlib
+import json
+import os
+import secrets
+import time
+from dataclasses import asdict
+from typing import Final
+
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.hosts.settings import MachineSettings, Settings, make_own_folder
+
+ANSWER_SECONDS: Final = 10.0
+"""A running command looks ten times a second, unless it is ending."""
+
+
+class Inbox:
+    """A folder for one project and mailbox. The command that ``is_owner`` holds it until its process ends."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._folder = make_own_folder("inbox", _digest(settings.mailbox))
+        self._lock = os.open(self._folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+        self._command = _digest([settings.words, settings.include, settings.exclude])
+        self.is_owner = True
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            self.is_owner = False
+        except OSError:  # a file system without locks
+            pass
+        if self.is_owner:
+            self.take()
+            (self._folder / "command").write_text(self._command)
+
+    def hand_over(self) -> None:
+        """Give the owner this command's hosts, or raise :class:`ConfigurationError`."""
+        if not self._settings.hosts or (self._folder / "command").read_text() != self._command:
+            raise ConfigurationError(
+                "A training of this folder is already running in this mailbox.",
+                "To add a host to it, repeat its command, with the same --include and --exclude, and with --on HOST. "
+                "For another training, stop that one, or name another mailbox.",
+            )
+        draft = self._folder / secrets.token_hex(8)
+        draft.write_text(json.dumps([self._settings.hosts, asdict(self._settings.machine)]))
+        request = draft.rename(draft.with_suffix(".json"))
+        deadline = time.monotonic() + ANSWER_SECONDS
+        try:
+            while request.exists():
+                if time.monotonic() > deadline:
+                    raise ConfigurationError("The running training is about to end.", "Start again after its end.")
+                time.sleep(0.05)
+        finally:
+            request.unlink(missing_ok=True)
+
+    def take(self) -> list[tuple[str, MachineSettings]]:
+        """Return the hosts that were handed over since the last call."""
+        hosts = []
+        for request in self._folder.glob("*.json"):
+            try:
+                names, settings = json.loads(request.read_text())
+                request.unlink()
+            except FileNotFoundError:
+                continue
+            hosts += [(name, MachineSettings(**settings)) for name in names]
+        return hosts
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:16]

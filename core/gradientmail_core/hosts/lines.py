@@ -1,0 +1,107 @@
+"""What the terminal shows of the other nodes, between the output of the user's own script."""
+
+import os
+import re
+import signal
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from gradientmail_core.events import count_of
+from gradientmail_core.hosts.agent.node_state import KILLED, NodeState
+from gradientmail_core.hosts.agent.tools import quote_end
+from gradientmail_core.polling import Polling
+from gradientmail_core.ssh.failures import make_printable
+
+PROGRESS: Final = Polling(share=0.5, floor=5.0)
+"""A long wait is shown often enough that nobody takes it for a hang, and then more rarely."""
+LONGEST_SILENCE: Final = 300.0
+_REMEDIES: Final = {
+    "No space left|Disk quota": "Its disk is full. Free some space, or choose another disk with --host-folder PATH.",
+    "(?i)out of memory": "Its memory is too small for the script. Use a smaller batch with more accumulation.",
+    r"(?i)gated repo|\b401 |token is required|api[_ ]key": "If it lacks a key, send that, as in --env HF_TOKEN.",
+    "reads the variable": "Send it with --env NAME, so that all machines train alike.",
+    "activate: No such|open .*activate|conda: (command )?not found": "Remove the line that activates an environment, "
+    "and activate that before `gradientmail run`.",
+    "No module named": "If the module is yours, add --include PATH. With --python, install it in that environment.",
+    "FileNotFoundError|No such file": "If the file is outside of this folder, add --include PATH, and give the script "
+    "a relative path or an argument.",
+    "KeyError: '[A-Z_0-9]+'": "If that is a variable, send it with --env NAME.",
+}
+_printing = threading.Lock()
+
+
+def tell(text: str) -> None:
+    """Print a line. On a terminal, it replaces a progress bar, which is drawn again below it."""
+    with _printing, suppress(OSError):  # the terminal may be closed
+        start = "\r\x1b[K" if sys.stderr.isatty() else ""
+        sys.stderr.write(f"{start}GradientMail: {make_printable(text)}\n")
+        sys.stderr.flush()
+
+
+class Lines:
+    """The lines of the machine with this ``name``."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._last = ""
+        self._began_at = 0.0
+        self._due_at = 0.0
+
+    def say(self, text: str) -> None:
+        """Show that something has happened, unless it is the same as before."""
+        if text != self._last:
+            self._last = text
+            self._began_at = time.monotonic()
+            self._due_at = self._began_at + PROGRESS.floor
+            tell(f"{self._name}: {text}")
+
+    def show_progress(self, text: str) -> None:
+        """Show how far that is, if the last line was long enough ago."""
+        now = time.monotonic()
+        if now >= self._due_at:
+            self._due_at = now + PROGRESS.pause(now - self._began_at, LONGEST_SILENCE)
+            tell(f"{self._name}: {text}")
+
+    def follow(self, before: NodeState, now: NodeState, log: Path) -> None:
+        """Show what has changed about a node."""
+        texts = []
+        if now.restarts > before.restarts:
+            texts.append("was killed, and starts again.")
+        if now.has_joined and not before.has_joined:
+            texts.append("has joined the run.")
+        if now.warning and now.warning != before.warning:
+            texts.append(f"warning: {now.warning}")
+        if before.is_running and not now.is_running:
+            texts.append(_describe_end(now, log))
+        for text in texts:
+            self.say(f"{now.label}: {text}" if now.label else text)
+
+
+def _describe_end(state: NodeState, log: Path) -> str:
+    steps = count_of(state.steps, "step")
+    if state.has_result:
+        return f"finished, and has trained {steps}."
+    if state.is_released:
+        return f"has left after {steps}, because the job doesn't need it."
+    if state.is_stopped or state.code == 128 + signal.SIGTERM:
+        return f"stopped after {steps}."
+    output = ""
+    with suppress(OSError), log.open("rb") as file:
+        file.seek(max(log.stat().st_size - (1 << 16), 0))
+        output = file.read().decode(errors="replace")
+    cause = f"the script has failed with exit code {state.code}"
+    if state.code == 0:
+        cause = "the script has ended " + ("before the job" if state.has_joined else "without joining the run")
+    elif state.code == KILLED:
+        cause = "the script was killed, perhaps for lack of memory"
+    # Tools such as trl and torchrun add a traceback of their own, after the one that shows the cause.
+    error = re.search(r"(?s).*?Traceback \(most.*?\n(\[rank\d+\]: )?[\w.]+(Error|Exception)\b[^\n]*", output)
+    if error and re.search("CalledProcessError|ChildFailedError", output):
+        output = error[0]
+    said = quote_end(output, 6)
+    remedy = next((text for pattern, text in _REMEDIES.items() if re.search(pattern, said)), "Mend that.")
+    return f"{cause}:{said} {remedy} Then run the same command again. All its output is in {os.path.relpath(log)}."

@@ -1,0 +1,86 @@
+"""The nodes on this computer. The first one has the terminal."""
+
+import os
+import signal
+import subprocess
+from dataclasses import replace
+
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.hosts.agent.gpus import divide_by_gpu, list_gpus
+from gradientmail_core.hosts.agent.node import Node, NodeCommand
+from gradientmail_core.hosts.agent.node_state import NodeState, is_machine_done
+from gradientmail_core.hosts.lines import Lines, tell
+from gradientmail_core.hosts.packages import find_python
+from gradientmail_core.hosts.settings import Settings, make_own_folder
+from gradientmail_core.launcher.process import add_hooks
+
+
+class LocalMachine:
+    """Starts them at once; none with ``--no-local``. ``states`` are those of the last :meth:`poll`."""
+
+    def __init__(self, settings: Settings) -> None:
+        self._nodes = [Node(command) for command in _make_commands(settings)]
+        self._lines = Lines("this computer")
+        self.states = [NodeState() for _ in self._nodes]
+
+    @property
+    def is_running(self) -> bool:
+        return any(one.is_running for one in self.states)
+
+    @property
+    def code(self) -> int:
+        """After the end, the exit code: 0 if any node has saved the result, and otherwise that of the first."""
+        return 0 if is_machine_done(self.states) or not self.states else self.states[0].code or 0
+
+    def poll(self) -> None:
+        """Show what has changed."""
+        states = [node.state for node in self._nodes]
+        for node, before, now in zip(self._nodes, self.states, states, strict=True):
+            if node.command.log is not None:
+                self._lines.follow(before, now, node.command.log)
+            elif before.is_running and not now.is_running and now.is_released:
+                tell("This node has left, because the job doesn't need it.")
+            elif before.is_running and now.code == 0 and not now.has_joined:
+                tell("The command has ended without joining the run, so this machine has shared nothing.")
+        self.states = states
+
+    def stop(self, number: int) -> None:
+        """Signal all nodes."""
+        for node in self._nodes:
+            node.stop(number)
+
+    def suspend(self, *_: object) -> None:
+        """Handle Ctrl-Z, which the nodes don't get from the terminal. Returns when the user continues."""
+        for node in self._nodes:
+            node.pause(True)
+        try:
+            os.kill(os.getpid(), signal.SIGSTOP)
+        finally:
+            for node in self._nodes:
+                node.pause(False)
+
+    def release(self, command: str) -> None:
+        """Run the command of ``--when-done``."""
+        self._lines.say("is no longer needed, so the command of --when-done runs.")
+        if code := subprocess.run(["sh", "-c", command], check=False).returncode:
+            self._lines.say(f"--when-done has failed with exit code {code}. If you rent it, end it yourself.")
+
+
+def _make_commands(settings: Settings) -> list[NodeCommand]:
+    if not settings.trains_here:
+        return []
+    machine = settings.machine
+    variables = add_hooks(settings.variables)
+    commands = [
+        NodeCommand(settings.words, variables, os.getcwd(), settings.grace, leaves_if_spare=machine.leave_if_spare)
+    ]
+    if machine.each_gpu:
+        gpus = list_gpus(find_python(settings.words[0]), settings.variables)
+        if not gpus and not settings.hosts:
+            raise ConfigurationError(
+                "--each-gpu needs GPUs, and PyTorch finds none.", "Check CUDA_VISIBLE_DEVICES, or leave out the flag."
+            )
+        commands = divide_by_gpu(commands[0], gpus, make_own_folder("logs"))
+    if settings.hosts:  # one node must stay, to save the model here
+        commands[0] = replace(commands[0], leaves_if_spare=False)
+    return commands

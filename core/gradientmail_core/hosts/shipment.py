@@ -1,0 +1,185 @@
+"""Brings a host what the script needs, and starts it."""
+
+import os
+import platform
+import sys
+import threading
+from collections import Counter
+from concurrent.futures import wait
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Final
+
+from packaging.utils import canonicalize_name
+
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.events import count_of, join_names
+from gradientmail_core.hosts.lines import Lines
+from gradientmail_core.hosts.local_package import PACKAGES, LocalPackage, read_local_package
+from gradientmail_core.hosts.packages import LIBRARY, Package, Packages, find_python, read_packages
+from gradientmail_core.hosts.project import FILES, Project
+from gradientmail_core.hosts.settings import MachineSettings, Settings
+from gradientmail_core.hosts.store import Access, Store
+from gradientmail_core.hosts.transfer import Transfer
+from gradientmail_core.hosts.variables import collect_credentials, list_withheld, select_settings
+from gradientmail_core.launcher.process import STARTUP
+from gradientmail_core.launcher.startup.gradientmail_hooks import WITHHELD
+from gradientmail_core.number_formatting import format_bytes
+from gradientmail_core.ssh.address import Address
+from gradientmail_core.ssh.link import Link, Message
+from gradientmail_core.ssh.program import PACKAGE
+from gradientmail_core.user_text import ENV_PREFIX
+
+TRAINERS: Final = ("torch", "transformers", "trl", "peft", "accelerate", "lightning", "pytorch-lightning", "mlx-lm")
+"""Other versions of these may have other defaults."""
+
+
+class Supplies:
+    """What all hosts get. Packages are read once, when the first host asks, so that this computer trains sooner."""
+
+    def __init__(self, settings: Settings, project: Project, store: Store) -> None:
+        self.settings = settings
+        self.project = project
+        self.store = store
+        self._reading = threading.RLock()
+        self._read_packages = cache(lambda: read_packages(find_python(settings.words[0])))
+        self._local: dict[str, LocalPackage] = {}
+
+    @property
+    def packages(self) -> Packages:
+        with self._reading:
+            return self._read_packages()
+
+    def read_local(self, package: Package) -> LocalPackage:
+        """Return the files of a package that no index has."""
+        with self._reading:
+            if package.name not in self._local:
+                self._local[package.name] = read_local_package(package, self.project, self.settings)
+            return self._local[package.name]
+
+
+@dataclass(frozen=True, slots=True)
+class Recipient:
+    """A host at ``address``, whose nodes are called ``node`` in the run."""
+
+    address: Address
+    settings: MachineSettings
+    node: str
+
+
+class Shipment:
+    """One attempt, over one ``link``. ``greeting`` is what the host's agent has said of itself."""
+
+    def __init__(self, supplies: Supplies, host: Recipient, link: Link, greeting: dict[str, Any], lines: Lines):
+        self._supplies = supplies
+        self._host = host
+        self._link = link
+        self._greeting = greeting
+        self._lines = lines
+        self._root = str(greeting["root"])
+        self._transfer: Transfer | None = None
+
+    def deliver(self, access: Access) -> None:
+        """Return when the host's nodes have started."""
+        chosen = self._choose_packages()
+        local = {one.name: self._supplies.read_local(one) for one in chosen if one.is_local}
+        requirements = [one.requirement for one in chosen if not one.is_local]
+        call = {"do": "install", "version": self._supplies.packages.python, "requirements": requirements}
+        installation = self._link.call(Message(call))
+        self._send_files(local)
+        while wait([installation], timeout=1).not_done:
+            self._lines.say(f"installing {count_of(len(requirements), 'package')}, in your versions.")
+            doing = self._link.ask("poll", offsets=[]).head["doing"]
+            is_progress = doing.startswith(("Download", "Building", "Built"))
+            self._lines.show_progress(f"still installing. {doing:.60}" if is_progress else "still installing.")
+        installation.result()
+        self._start(access, [path for one in local.values() for path in one.paths])
+
+    def stop(self) -> None:
+        """Give up the transfer."""
+        if self._transfer is not None:
+            self._transfer.stop()
+
+    def _choose_packages(self) -> list[Package]:
+        system = self._greeting["platform"]
+        skipped = {canonicalize_name(name) for name in self._host.settings.skip_package} - {LIBRARY}
+        if self._host.settings.python is None:
+            chosen = self._supplies.packages.choose_all(system, skipped)
+        else:
+            found = self._link.ask("describe").head["packages"]
+            present = {str(canonicalize_name(name)): version for name, version in reversed(found)}
+            self._compare_trainers(present)
+            extra = "obstore" if self._supplies.store.is_bucket else ""
+            chosen = self._supplies.packages.choose_missing(system, present, skipped, extra)
+        is_alike = (system["sys_platform"], system["platform_machine"]) == (sys.platform, platform.machine())
+        for one in chosen:
+            if one.is_local and not (is_alike or one.is_pure or one.name == LIBRARY):
+                raise ConfigurationError(
+                    f"The package {one.name} was compiled for this computer, and the host has another system.",
+                    f"Add --skip-package {one.name}. If the script needs it, install it there, and add --python PATH.",
+                )
+        return chosen
+
+    def _compare_trainers(self, present: dict[str, str]) -> None:
+        own = self._supplies.packages.by_name
+        differences = [
+            f"{name} {present[name]} instead of {own[name].version}"
+            for name in TRAINERS
+            if name in own and name in present and present[name].split("+")[0] != own[name].version.split("+")[0]
+        ]
+        if differences:
+            self._lines.say(f"warning: its environment has {', '.join(differences)}.")
+
+    def _send_files(self, local: dict[str, LocalPackage]) -> None:
+        def show(sent: int, size: int) -> None:
+            self._lines.show_progress(f"sent {format_bytes(sent)} of {format_bytes(size)}. --exclude leaves files out.")
+
+        listing = self._supplies.project.listing
+        for one in local.values():
+            listing |= one.listing
+        self._transfer = transfer = Transfer(self._link, listing, show)
+        own = [file for name, file in transfer.missing.items() if name in self._supplies.project.listing.files]
+        size = sum(file.size for file in own)
+        parts = [f"{count_of(len(own), 'file')} ({format_bytes(size)})"] if own else []
+        if len(own) < len(transfer.missing):
+            parts.append(f"{join_names(list(local))} ({format_bytes(transfer.size - size)})")
+        if parts:
+            self._lines.say(f"sending {' and '.join(parts)} to {self._root}")
+        transfer.send(self._host.address, self._root, has_rsync=self._greeting["has_rsync"])
+        changed = [os.path.relpath(path) for path in transfer.find_changed() if not path.endswith((".log", ".out"))]
+        if changed:
+            self._lines.say(f"warning: it got newer files than the training began with: {join_names(changed)}.")
+
+    def _start(self, access: Access, package_paths: list[str]) -> None:
+        settings = self._supplies.settings
+        project = self._supplies.project
+        machine = self._host.settings
+        keys, key_files = collect_credentials(settings.mailbox, settings.variables)
+        variables = select_settings(settings.variables) | keys
+        variables |= {name: project.translate(value, self._root) for name, value in machine.env.items()}
+        variables[ENV_PREFIX + "MAILBOX"] = access.url or self._greeting["relay"]
+        variables[ENV_PREFIX + "NODE"] = self._host.node
+        variables["PYTHONUNBUFFERED"] = "1"  # its output goes to a file
+        variables[WITHHELD] = " ".join(list_withheld(settings.variables, project.left_out))
+        own_paths = map(os.path.abspath, filter(None, settings.variables.get("PYTHONPATH", "").split(os.pathsep)))
+        paths = [f"{PACKAGES}/{STARTUP.relative_to(PACKAGE.parent)}"]
+        paths += [f"{FILES}{path}" for path in own_paths if project.holds(path)]
+        reply = self._link.ask(
+            "start",
+            command={
+                "words": project.translate_command(settings.words, self._root),
+                "variables": variables,
+                "folder": f"{self._root}/{FILES}{project.folder}",
+                "grace": settings.grace,
+                "leaves_if_spare": machine.leave_if_spare,
+            },
+            paths=[f"{self._root}/{path}" for path in (*paths, PACKAGES, *package_paths)],
+            credentials=key_files,
+            each_gpu=machine.each_gpu,
+            needs_launcher=access.url is None,
+            when_done=None if access.holds else machine.when_done,
+        )
+        names = sorted({*keys, *key_files, *machine.env})
+        text = "starts the script" + (f", with your {', '.join(names)}." if names else ".")
+        gpus = ", ".join(f"{count} x {name}" for name, count in Counter(reply.head.get("gpus", ())).items())
+        self._lines.say(f"{text} NVIDIA GPUs: {gpus or 'none found'}.")

@@ -1,0 +1,83 @@
+"""The command that adds another machine, without secrets: users paste it into chats, and logs keep it."""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.launcher.launch_files import STORE_VARIABLES, quote_for_shell
+from gradientmail_core.session.environment_variables import SHARED_VARIABLES
+from gradientmail_core.user_text import ENV_PREFIX, read_variable
+
+HIDDEN: Final = "..."
+MIN_SECRET_LENGTH: Final = 8
+"""A shorter value of a variable, such as ``true``, would be found in harmless arguments."""
+MIN_KEY_LENGTH: Final = 16
+"""Services issue no shorter keys. A shorter value of ``--dataset_key`` or ``--placeholder_token`` is a plain word."""
+
+_SECRET_NAME: Final = re.compile(
+    r"(?i)(token|secret|passw(or)?d|passphrase|credentials?|auth|authorization|\bsig|signature|key|key.id|connection.string)$"
+)
+_HARMLESS_NAME: Final = re.compile(
+    r"(?i)(?<![a-z])((bos|eos|pad|unk|sep|cls|mask|stop|image|per).token|(text|input|output|label|prompt).key)$"
+)
+_AMBIGUOUS_NAME: Final = re.compile(r"(?i)[a-z][ _.-](key|token)$")
+_ACCESS_WORD: Final = re.compile(r"(?i)api|access|account|auth|crypt|hf|hub|license|private|sas|secret|session|wandb")
+_ASSIGNMENT: Final = re.compile(r"""((?:\b[A-Za-z]+ (?=\w+: ))?[\w.-]+)["']?(?:=|: *)|(--[\w.-]+) +""")
+_VALUE: Final = re.compile(r""""[^"]*"|'[^']*'|(Bearer )?[^\s&]+""")
+_KNOWN_FORMS: Final = re.compile(
+    r"\b(hf_[A-Za-z0-9]{20,}|sk-[\w-]{20,}|gh[pos]_\w{20,})|(?<=://)(?:(?<!ssh://)|(?=[^/\s@]*:))[^/\s]+(?=@)"
+)
+
+
+def describe_next_machine(words: Sequence[str], environment: Mapping[str, str]) -> str:
+    """Return the message with the command line ``words``, and with the variables that all machines need."""
+    values = {name: read_variable(name, environment) for name in (*STORE_VARIABLES, *SHARED_VARIABLES)}
+    settings = [f"{name}={quote_for_shell(_hide_within(value))}" for name, value in values.items() if value]
+    if ENV_PREFIX + "SECRET" in environment:
+        settings.append(f"{ENV_PREFIX}SECRET={HIDDEN}")
+    line = " ".join([*settings, *map(quote_for_shell, hide_secrets(words, environment))])
+    text = f"To add a machine, give it the same files and access to the mailbox, and run there:\n\n    {line}\n"
+    if line.count(HIDDEN) > sum(word.count(HIDDEN) for word in words):
+        text += f"\nValues that may be secret are hidden. Replace each {HIDDEN} by the value on this machine.\n"
+    return text
+
+
+def check_filled_in(words: Sequence[str]) -> None:
+    """Raise :class:`ConfigurationError` if ``words`` were pasted with an option whose value is still hidden."""
+    for before, word in zip(["", *words], words, strict=False):
+        name, _, value = word.partition("=") if "=" in word else (before, "", word)
+        if value == HIDDEN and _SECRET_NAME.search(name) and not _HARMLESS_NAME.search(name):
+            raise ConfigurationError(f"The value of {name} is {HIDDEN}", "Fill in the one from the first machine.")
+
+
+def hide_secrets(words: Sequence[str], environment: Mapping[str, str]) -> list[str]:
+    """Return ``words`` without what its name, its form or a variable of the ``environment`` shows to be secret."""
+    secrets = [read_variable(name, environment) or "" for name in environment if _is_secret(name, environment[name])]
+    shown = []
+    for before, word in zip(["", *words], words, strict=False):
+        name, equals, value = word.partition("=")
+        if re.fullmatch(r"-[\w.-]+", before) and _is_secret(before, word) and not word.startswith("--"):
+            word = HIDDEN
+        elif equals and name.startswith("-") and _is_secret(name, value):
+            word = f"{name}={HIDDEN}"
+        for secret in secrets:
+            word = word.replace(secret, HIDDEN) if len(secret) >= MIN_SECRET_LENGTH else word
+        shown.append(_hide_within(word))
+    return shown
+
+
+def _hide_within(text: str) -> str:
+    """Hide the secrets in a URL, a JSON object or a line for a shell."""
+    text = _KNOWN_FORMS.sub(HIDDEN, text)
+    for name in reversed(list(_ASSIGNMENT.finditer(text))):
+        if (value := _VALUE.match(text, name.end())) and _is_secret(name[1] or name[2], value[0]):
+            text = text[: value.start()] + HIDDEN + text[value.end() :]
+    return text
+
+
+def _is_secret(name: str, value: str) -> bool:
+    is_word = len(value) < MIN_KEY_LENGTH and _AMBIGUOUS_NAME.search(name) and not _ACCESS_WORD.search(name)
+    if is_word or value.lower() in ("", "true", "false", "none"):
+        return False
+    return bool(_SECRET_NAME.search(name)) and not _HARMLESS_NAME.search(name)
