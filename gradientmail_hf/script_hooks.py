@@ -141,6 +141,7 @@ class ScriptHooks(plugin.StepHooks):
                         else plugin.find_switches(found, missed, self._tell)
                     )
                     calls += [(step - shift / 2, step, method) for step in steps]
+        self._resumed = state.global_step
         for _, step, method in sorted(calls, key=lambda call: call[0]):
             with replacing(state, global_step=step):
                 method(trainer.args, state, TrainerControl(), **parts)

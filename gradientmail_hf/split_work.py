@@ -13,7 +13,19 @@ from typing import cast
 from torch import Tensor
 from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
 
-from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan, Saving, Training, replacing
+from gradientmail_core.plugin import (
+    AwaitedSteps,
+    Follow,
+    Interval,
+    Job,
+    JobLoop,
+    JobPlan,
+    Jump,
+    Saving,
+    Train,
+    Training,
+    replacing,
+)
 from gradientmail_core.plugin.torch import (
     TorchAccess,
     TrainerSchedules,
@@ -149,29 +161,28 @@ class TrainerJob(JobLoop):
     def take_batches(self) -> list[object] | None:
         """Begin this node's next step, and return its batches; [] if an epoch ends first, None if the job does."""
         self.hooks.release()
-        if not self.shared.has_trained and self._training.wait_for_step():
-            self._skip_to_job()
-            self.hooks.throw_switches(self._parts)
-        while self._training.wait_for_step():
-            if not self.shared.is_behind:
-                if batches := self._begin_step():
-                    return batches
-                continue
-            self._follow_step()
-            if self.is_at_epoch_end:
-                return []
+        for turn in self.shared.turns():
+            match turn:
+                case Train():
+                    return self._begin_step(turn)
+                case Jump():
+                    self._skip_to_job()
+                    self.hooks.throw_switches(self._parts)
+                case Follow():
+                    self._follow_step()
+                    if self.is_at_epoch_end:
+                        return []
         self._move_to(self.shared.position)
         self._trainer.control.should_training_stop = True
         self._training.conclude()
         return None
 
-    def _begin_step(self) -> list[object]:
-        self._before, batches = self.shared.position, list(self.shared.begin_step().batches)
-        if not batches:
-            return []
+    def _begin_step(self, turn: Train) -> list[object]:
+        self._before = turn.before
+        batches = list(turn.batches)
         if len(batches) > self._shape.accumulate:  # it has the batches that a short epoch has left over
             self._in_step.enter_context(replacing(self._trainer.args, gradient_accumulation_steps=len(batches)))
-        self._in_step.enter_context(self._completions.training(self.shared.current_step, self._job.epoch_steps))
+        self._in_step.enter_context(self._completions.training(turn.number, self._job.epoch_steps))
         self._schedules.begin_step(self.shared.position)
         self._move_counters(self.shared.position - 1)
         self.is_following, self._loss = False, -get_loss_sum(self._trainer)
@@ -180,8 +191,8 @@ class TrainerJob(JobLoop):
 
     def _follow_step(self) -> None:
         trainer, handler = self._trainer, self._trainer.callback_handler
-        self._before, self.is_following = self.shared.position, True
-        self.shared.position += 1
+        self._before = self.shared.position - 1
+        self.is_following = True
         for event in (handler.on_step_begin, handler.on_optimizer_step):
             trainer.control = event(trainer.args, trainer.state, trainer.control)
         self._move_to(self.shared.position)
@@ -199,7 +210,7 @@ class TrainerJob(JobLoop):
         super().finish_step()
 
     def wait_at_end(self) -> None:
-        self.shared.wait_for_step()
+        self.shared.wait_for_end()
         if self.shared.position < self._job.steps:
             self._trainer.control.should_training_stop = False
             self._take_back_step()

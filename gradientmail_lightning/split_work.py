@@ -11,7 +11,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.plugin import AwaitedSteps, Interval, Job, JobLoop, JobPlan, Saving, Training, replacing
+from gradientmail_core.plugin import (
+    AwaitedSteps,
+    Follow,
+    Interval,
+    Job,
+    JobLoop,
+    JobPlan,
+    Saving,
+    Train,
+    Training,
+    replacing,
+)
 from gradientmail_core.plugin.torch import (
     LoaderGroup,
     ScriptSchedules,
@@ -160,7 +171,7 @@ class TrainerJob(JobLoop):
     def catch_up(self) -> None:
         """When all callbacks have begun, give them the job's results so far, and wait for the first step."""
         self._until_start.close()
-        if not self._training.wait_for_step():  # a checkpoint of the last step still has the end of its epoch to come
+        if not self.shared.wait_for_step():  # a checkpoint of the last step still has the end of its epoch to come
             self._trainer.should_stop |= self.shared.position != self._resumed or self.shared.stop_step is not None
         self._skip_to_job()
         self.hooks.throw_epoch_switches()
@@ -200,18 +211,12 @@ class TrainerJob(JobLoop):
         self.shared.finish_step()
 
     def wait_at_end(self) -> None:
-        if not self.shared.wait_for_step():
+        if self.shared.wait_for_end():
             self._end()
         elif (position := self.shared.position) < self._position:
             self._move_to(position)
             self._move_batches(position + 1, 1)
             internals.continue_epoch(self._trainer)
-
-    def _wait_for_step(self) -> bool:
-        self._release()
-        if not (has_step := self._training.wait_for_step()):
-            self._end()
-        return has_step
 
     def _end(self) -> None:
         # In manual optimization, the counter lacks the steps that an optimizer has left out.
@@ -227,7 +232,9 @@ class TrainerJob(JobLoop):
         if self._trainer.fit_loop.done:
             return
         has_further = self._trainer.current_epoch < internals.count_trained_epochs(self._trainer)
-        if not self._wait_for_step():  # a stop mustn't come when the next epoch has begun
+        self._release()
+        if not self.shared.wait_for_step():  # a stop mustn't come when the next epoch has begun
+            self._end()
             self._trainer.should_stop |= has_further
         elif self.shared.has_trained and self._loop.batch_progress.current.completed < self._batches:
             self._training.continue_unshared()
@@ -258,21 +265,26 @@ class TrainerJob(JobLoop):
         return self._access.watch_end(end, processes, has_hooks=bool(hooked), has_average=has_average)
 
     def _read_batches(self) -> Iterator[object]:
-        while self._wait_for_step():
-            if self.shared.is_behind:
-                self.shared.position += 1
-                yield from self._follow_batches(self._begin_step(), 0)
-                continue
-            if not (step := self.shared.begin_step()).count:
-                continue
-            usual = self._begin_step()
-            if self.shared.data.has_jumped and self._last_batch is not None:  # an epoch's short step can come anywhere
-                yield from self._follow_batches(usual, step.count)
-            self._move_batches(self._position, step.count)
-            self.is_following, self.hooks.shown = False, self.hooks.missed.begin_step(self._trainer.global_step)
-            for self._batches_read, batch in enumerate(step.batches, 1):
-                self.batches_left = step.count - self._batches_read
-                yield from self._data.split(batch)
+        self._release()
+        for turn in self.shared.turns():
+            match turn:
+                case Follow():
+                    yield from self._follow_batches(self._begin_step(), 0)
+                case Train():
+                    yield from self._train_batches(turn)
+            self._release()
+        self._end()
+
+    def _train_batches(self, turn: Train) -> Iterator[object]:
+        usual = self._begin_step()
+        if self.shared.data.has_jumped and self._last_batch is not None:  # an epoch's short step can come anywhere
+            yield from self._follow_batches(usual, turn.count)
+        self._move_batches(self._position, turn.count)
+        self.is_following = False
+        self.hooks.shown = self.hooks.missed.begin_step(self._trainer.global_step)
+        for self._batches_read, batch in enumerate(turn.batches, 1):
+            self.batches_left = turn.count - self._batches_read
+            yield from self._data.split(batch)
 
     def _begin_step(self) -> int:
         """Move the trainer to the start of the step, and return how many batches that has on one machine."""

@@ -8,7 +8,19 @@ from typing import Any, cast
 import mlx.core as mx
 from mlx_lm.tuner import trainer as stock
 
-from gradientmail_core.plugin import Interval, Job, JobLoop, JobPlan, Ranks, Saving, StepShape, StreamSource, Training
+from gradientmail_core.plugin import (
+    Follow,
+    Interval,
+    Job,
+    JobLoop,
+    JobPlan,
+    Ranks,
+    Saving,
+    StepShape,
+    StreamSource,
+    Train,
+    Training,
+)
 from gradientmail_mlx.data import Batch
 from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Report, Schedules, copy_train
@@ -115,14 +127,14 @@ class TrainerJob(JobLoop):
         shared, furthest = self.shared, 0
         if not shared.position:
             self._validate()
-        while self._training.wait_for_step():
-            if shared.is_behind:
-                shared.position += 1
+        for turn in shared.turns():
+            if isinstance(turn, Follow):
                 self._schedules.move_to(shared.position)
                 self.follow(shared.position * self._accumulate)
                 self._validate()
+            if not isinstance(turn, Train):
                 continue
-            self._batches = shared.begin_step().batches
+            self._batches = turn.batches
             furthest = max(furthest, shared.position)  # a step may follow what seemed to be this node's last one
             self._schedules.move_to(furthest - 1)
             self._updates_before = self._schedules.count_updates()
@@ -141,7 +153,7 @@ class TrainerJob(JobLoop):
     def finish(self) -> bool:
         """After the last known step of this node, wait for the job's end. Return False if another step turns up."""
         self._count_step()
-        self._has_ended = not self.shared.wait_for_step()
+        self._has_ended = self.shared.wait_for_end()
         if self._has_ended:
             self._validate()
             self._training.conclude()

@@ -113,26 +113,25 @@ class SharedLoop:
 
         A step of another machine comes once, with this machine's latest batch.
         """
-        job, accelerator = self._job, self._accelerator
+        job = self._job
         with self._aborting(), ExitStack() as after_hooks:
             after_hooks.callback(lambda: job.share_averages(self._training.take_end()))  # also at the closing break
             if getattr(loader, "dataset", None) is not self._loader.dataset:
                 raise ConfigurationError("The loop reads other data than SharedLoop has got.", USE_SESSION)
             while self.position < self._epoch_end:
                 self._store_scores(ends_epoch=False)
-                self._training.wait_for_step()
-                if not job.shared.has_trained and self._skip_to_job():
-                    continue
+                turn = job.shared.next_turn()
                 self._before = self.position
-                if not job.shared.is_behind:
-                    yield from self._train_step()
-                    continue
-                job.shared.position += 1
-                with plugin.replacing(accelerator, log=partial(_log_without_zeros, accelerator.log)):
-                    place = min((self._before % job.shape.epoch_steps + 1) * job.shape.accumulate, len(self._loader))
-                    yield self._before, place - 1, copy.copy(self._batch)
-                if self.position != job.shared.position:
-                    raise ConfigurationError(_SKIPPED, USE_SESSION)
+                match turn:
+                    case plugin.Train():
+                        yield from self._train_step(turn)
+                    case plugin.Follow():
+                        yield from self._follow_step()
+                    case plugin.Jump():
+                        self._skip_to_job()
+                    case _:
+                        self._skip_to_job()
+                        return
 
     def accumulate(self, *models: object) -> Iterator[None]:
         """Stands for ``with accelerator.accumulate(*models)``. The block is left out for another machine's step."""
@@ -166,7 +165,7 @@ class SharedLoop:
         self._training.join(job, self._name, from_checkpoint=start > 0)
         job.warn_about_buffers()
         self._scores.restore(start)
-        if self._training.wait_for_step():
+        if job.shared.wait_for_step():
             reached, script = job.shared.position, job.script
             epochs = range(self._epochs.start, reached // job.shape.epoch_steps)
             missed = [text for text, epoch in script.epoch_switches if epoch in epochs]
@@ -188,28 +187,33 @@ class SharedLoop:
         if self._training.node is not None:  # after the job's last step, a restart validates that model again
             self._scores.store(self._training.node, ends_epoch=ends_epoch)
 
-    def _skip_to_job(self) -> bool:
-        """Move to the job's position, and leave the run at its end. Return whether that was a move."""
-        job, before = self._job, self.position
-        is_over = job.shared.position == self.steps and not self._training.wait_for_step()
+    def _skip_to_job(self) -> None:
+        """Move to the job's position, and leave the run at its end."""
+        job = self._job
+        is_over = job.shared.position == self.steps and not job.shared.wait_for_step()
         job.skip_to(job.shared.position)
         if is_over:
             self._training.finish(job)
             self._assign_outputs(self.steps)
-        return self.position != before
 
     def _assign_outputs(self, last_step: int | None) -> None:
         choose = partial(self._outputs.choose, last_step, self._training.ask, self._training.stage_number)
         # PyTorch can deadlock if a script that ends frees its own Gloo group right after a broadcast in it.
         self._outputs.apply(ask_leader(self._accelerator.num_processes, choose))
 
-    def _train_step(self) -> Iterator[tuple[int, int, Any]]:
+    def _follow_step(self) -> Iterator[tuple[int, int, Any]]:
         job = self._job
-        if not (step := job.shared.begin_step()).count:
-            return
+        with plugin.replacing(self._accelerator, log=partial(_log_without_zeros, self._accelerator.log)):
+            place = min((self._before % job.shape.epoch_steps + 1) * job.shape.accumulate, len(self._loader))
+            yield self._before, place - 1, copy.copy(self._batch)
+        if self.position != job.shared.position:
+            raise ConfigurationError(_SKIPPED, USE_SESSION)
+
+    def _train_step(self, step: plugin.Train) -> Iterator[tuple[int, int, Any]]:
+        job = self._job
         job.position, self._batches_left = job.shared.position, step.count
         job.schedules.begin_step(job.position)
-        first = job.shared.current_step % job.shape.epoch_steps * job.shape.accumulate
+        first = step.number % job.shape.epoch_steps * job.shape.accumulate
         for place, batch in enumerate(step.batches):
             self._batch = copy.copy(batch)  # the script may take it apart
             yield self._before, first + place, batch

@@ -26,7 +26,7 @@ from gradientmail_core.plugin.step_fit import StepFit
 from gradientmail_core.plugin.step_hooks import StepHooks, overrides
 from gradientmail_core.plugin.stop_causes import OWN_STOP, WatchedMetrics
 from gradientmail_core.plugin.tested_versions import check_internals, warn_if_untested
-from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
+from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
 from gradientmail_core.plugin.training import Training
 from gradientmail_core.protocol.decision_log import Call, Monitor, Result, rank_results
 from gradientmail_core.protocol.description_record import Description
@@ -43,6 +43,7 @@ from gradientmail_core.script.step_condition import find_conditions
 from gradientmail_core.session.callback_states import Stateful
 from gradientmail_core.session.deprecated import accept_old_arguments, rename_flags
 from gradientmail_core.session.download_without_joining import CommittedModel, download_remote_checkpoint
+from gradientmail_core.session.driver import Follow, JobPlan, Jump, Train
 from gradientmail_core.session.environment_variables import (
     LAUNCHED,
     SettingValue,

@@ -3,51 +3,76 @@
 import json
 import tempfile
 from collections.abc import Callable
-from dataclasses import astuple, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
 
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.plugin.options import TrainerOptions
 from gradientmail_core.plugin.trainer_access import TrainerAccess
-from gradientmail_core.protocol.training_records import MAX_WEIGHTS, Beginning, parse_decisions
+from gradientmail_core.protocol.training_records import MAX_WEIGHTS, parse_decisions
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.session import Session
+from gradientmail_core.session.stages.arrival import Arrival
 from gradientmail_core.session.stages.evidence import add_data, add_evidence
-from gradientmail_core.session.stages.run_finder import Destination, Request, RunFinder
-from gradientmail_core.session.stages.stage import Stage
+from gradientmail_core.session.stages.route import Route
+from gradientmail_core.session.stages.run_finder import Request, RunFinder
+
+T = TypeVar("T")
 
 
-class JobRoute:
-    """The way of one training. All processes call the methods in the same order."""
+class JobRoute(Route):
+    """The route of a trainer. All processes call the methods in the same order.
 
-    def __init__(self, options: TrainerOptions, trainer: TrainerAccess) -> None:
-        self._stages, self._trainer, self._past = options.stages, trainer, trainer.make_past()
+    ``join_stage`` joins the current stage. ``saved`` is the session's state in the trainer's checkpoint.
+    """
+
+    def __init__(
+        self,
+        options: TrainerOptions,
+        trainer: TrainerAccess,
+        saved: object,
+        join_stage: Callable[[NodeProcesses, Arrival, object], NodeSession],
+    ) -> None:
         place = options.mailbox, options.fixed_name, options._secret
-        self.finder = RunFinder(*place, options.lease_timeout, trainer.tell, encrypt=options._encrypt)
-        self.destination = Destination(options.stages.current)
+        super().__init__(RunFinder(*place, options.lease_timeout, trainer.tell, encrypt=options._encrypt), trainer.tell)
+        self._stages = options.stages
+        self._trainer = trainer
+        self._past = trainer.make_past()
+        self._saved = saved
+        self._join_stage = join_stage
         self._compares_data = options.own_order
-        self._request: Request | None = None
-        self._step, self._has_restored = trainer.count_steps()[0], False
+        self._step = trainer.count_steps()[0]
+        self._has_restored = False
+        self._processes = trainer.open_stage()
 
-    def find(self, processes: NodeProcesses, saved: object) -> None:
-        """Choose the stage. Call it again if that is replaced. ``saved`` is the session's state in the checkpoint."""
+    def enter_next_stage(self) -> None:
+        """After the node has left a stage, join the one with more trainable parameters."""
+        self._processes = self._trainer.open_stage()
+        with self._trainer.waiting():
+            self._node = self._join_stage(self._processes, self.begin_stage(), None)
 
-        def find() -> Destination:
-            if self._request is not None:
-                return self.finder.follow(self._request)
-            self._request = self._make_request(processes, saved)
-            return self.finder.find(self._request)
+    def _ask_leader(self, work: Callable[[], T]) -> T:
+        return self._processes.run(work)
 
-        stage, first, *flags = processes.run(lambda: astuple(find()))
-        self.destination = Destination(Stage(*stage), first and Beginning(*first), *flags)
+    def _enter(self, arrival: Arrival) -> None:
         self._stages.current = self.destination.stage
         if (beginning := self.destination.beginning) is not None and self._step < beginning.step:
             self._past.adopt(parse_decisions(beginning))
+        self._node = self._join_stage(self._processes, arrival, self._saved)
+        self._saved = None
 
-    def _make_request(self, processes: NodeProcesses, saved: object) -> Request:
+    def _leave(self, reason: str) -> None:
+        self._node.run_on_leader(lambda session: session.abort(reason))
+        self._node.close()
+        self._processes = self._trainer.open_stage()
+
+    def _describe(self) -> Request:
+        processes = self._processes
+        saved = self._saved
         own, step = self._trainer.identify(), self._step
         weights = self._trainer.sample_weights().values()
         # Biases and scales are constant at first, so the last tensor that isn't shows most.
@@ -61,23 +86,18 @@ class JobRoute:
             own = add_data(own, self._trainer.find_data())
         return Request(own, self._stages.current, processes.model, self._stages.is_next, run, decisions)
 
-    def count_earlier(self, position: int) -> int:
-        """Return the steps before the run, for a trainer at ``position``."""
-        first = self.destination.beginning
-        return first.step if first is not None and first.stage == self._stages.current.number else position
-
-    def confirm(self, node: NodeSession) -> None:
+    def confirm(self) -> None:
         """When the job has accepted the node, upload the best models if it begins at this node's checkpoint."""
+        super().confirm()
         first = self.destination.beginning
 
-        def confirm(session: Session) -> None:
-            self.finder.confirm()
-            if first and self._request and first.step and self._request.decisions == first.decisions:
+        def upload(session: Session) -> None:
+            if first and self.request and first.step and self.request.decisions == first.decisions:
                 for number, find in enumerate(self._past.list_files()):
                     with session.pause(), session._get_job().timer.waiting():
                         self._upload(first.stage, number, find)
 
-        node.run_on_leader(confirm)
+        self._node.run_on_leader(upload)
 
     def _upload(self, stage: int, number: int, find: Callable[[Path], Path]) -> None:
         try:
@@ -91,14 +111,14 @@ class JobRoute:
                 "the result from this machine."
             )
 
-    def restore_best(self, node: NodeSession) -> None:
+    def restore_best(self) -> None:
         """At the end, get the models from before the checkpoint that are still the best. Safe to call twice."""
         first, has_restored, self._has_restored = self.destination.beginning, self._has_restored, True
         if first is None or not first.step or has_restored:
             return
 
         def download(number: int, path: Path) -> bool:
-            is_whole = node.run_on_leader(lambda _: self.finder.download(first.stage, number, path))
+            is_whole = self._ask_leader(lambda: self.finder.download(first.stage, number, path))
             if not is_whole:
                 self._trainer.tell(
                     f"the best model is from before step {first.step:,}, and the machine with the checkpoint hasn't "

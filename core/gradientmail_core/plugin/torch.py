@@ -90,8 +90,8 @@ from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.step_shape import StepShape
 from gradientmail_core.protocol.training_records import Identity
+from gradientmail_core.session.driver import Driver
 from gradientmail_core.session.evaluator import Evaluator
-from gradientmail_core.session.shared_job import SharedJob
 from gradientmail_core.session.stages.machine_options import select_values
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS
 
@@ -253,7 +253,7 @@ class TorchEvaluator(Evaluator):
             yield
 
 
-def check_schedules(shared: SharedJob, own: StepShape, schedulers: Iterable[object]) -> None:
+def check_schedules(shared: Driver, own: StepShape, schedulers: Iterable[object]) -> None:
     """Raise :class:`RunMismatch` if the script has computed another schedule from this machine's devices."""
     if shared.data.shape is None or not (lengths := describe_lengths(schedulers)):
         return

@@ -1,49 +1,23 @@
 """What a plugin implements, so that a :class:`Training` can take its trainer through a run."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass
 
-from gradientmail_core.adapters.data_loading.batch_source import BatchSource
 from gradientmail_core.adapters.description.initial_weights import Samples
-from gradientmail_core.job.position import Interval
-from gradientmail_core.job.saving import Saving
 from gradientmail_core.plugin.past import Past
 from gradientmail_core.plugin.stages import TrainerStages
-from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.training_records import Identity
+from gradientmail_core.session.driver import Driver, JobPlan
 from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.remote_checkpoint import Checkpointable
-from gradientmail_core.session.shared_job import SharedJob
-
-
-@dataclass(frozen=True, slots=True)
-class JobPlan:
-    """A trainer's ``job``, its batches, the ``intervals`` at which it logs, evaluates and saves, and its counter.
-
-    A trainer whose counter always begins at 0 says whether it ``is_restored`` from a checkpoint.
-    """
-
-    job: Job
-    source: BatchSource
-    intervals: Sequence[Interval]
-    position: int = 0
-    is_restored: bool = False
-    saving: Saving | None = None
-    block_steps: int = 1
-    """The steps that one node should train in a row."""
 
 
 class JobLoop(ABC):
-    """Feeds a trainer's loop with ``shared.begin_step()``, and keeps its counters at ``shared.position``.
+    """Translates the turns of the :class:`Driver` for a trainer's loop, and keeps its counters at the position."""
 
-    Before each step, it calls :meth:`Training.wait_for_step`. While ``shared.is_behind``, it runs only the hooks.
-    """
-
-    shared: SharedJob
-    """The job in the current stage, which the training sets."""
+    shared: Driver
+    """The training sets it before :meth:`adopt`."""
     evaluator: Evaluator | None = None
     """The trainer's evaluations. The job makes them if there are ``shared.evaluations``."""
 
@@ -64,7 +38,7 @@ class JobLoop(ABC):
 
     def wait_at_end(self) -> None:
         """After the node's last step, wait for the job's end. If another step turns up, take back the trainer's end."""
-        self.shared.wait_for_step()
+        self.shared.wait_for_end()
 
     def find_unknown(self) -> list[str]:
         """Return the names of the script's own hooks that run between steps."""
@@ -72,7 +46,7 @@ class JobLoop(ABC):
 
     def close(self) -> None:
         """Release the loader's workers, and undo changes to the trainer."""
-        self.shared.close()
+        self.shared.leave()
 
 
 class TrainerAccess(ABC):

@@ -11,14 +11,15 @@ from gradientmail_core.events import join_names
 from gradientmail_core.plugin.job_end import JobEnd
 from gradientmail_core.plugin.job_route import JobRoute
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions
-from gradientmail_core.plugin.trainer_access import JobLoop, JobPlan, TrainerAccess
+from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session import once
+from gradientmail_core.session.driver import Driver
 from gradientmail_core.session.environment_variables import LAUNCHED, resolve_min_nodes
 from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.session import Session
-from gradientmail_core.session.shared_job import SharedJob
+from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.stages.arrival import Arrival
 from gradientmail_core.session.stages.earlier_trainings import Recipe
 from gradientmail_core.session.stages.stage import Stage, describe_next_stage
@@ -40,7 +41,7 @@ class Training:
     """The trainings of one callback or strategy. All processes of a node call the methods in the same order.
 
         training.join(trainer, name)
-        for each step, in a job while training.wait_for_step():
+        for each step, in a job for each of the driver's turns to train:
             training.finish_step(may_unfreeze=training.step())
         training.finish(trainer)  # after an exception: training.abort(error)
 
@@ -84,33 +85,45 @@ class Training:
             trainer.tell(notice)
         if not trainer.handles_sigterm:
             sigterm.exit_on_sigterm()
-        has_route = is_job and not isinstance(self._options, SessionOptions)
-        self._route = route = JobRoute(self._options, trainer) if has_route else None
-        node = self._join_stage(trainer, saved, route)
+        self._route = None
+        if is_job and not isinstance(self._options, SessionOptions):
+            self._route = JobRoute(self._options, trainer, saved, self._join_stage)
+            with trainer.waiting():
+                self._route.join()
+        else:
+            self._join_without_route(trainer, saved)
+        assert self.node is not None, "it has joined"
         self._stages.begin(trainer.sample_weights())
         if is_job:
-            job = trainer.make_job()
-            plan = job.describe()
-            earlier = StepSet.between(0, route.count_earlier(plan.position) if route else plan.position)
-            with trainer.waiting():
-                job.shared, self.job = self._share(node, plan, earlier), job
+            self._begin_job(trainer, self.node)
+        return self.node
+
+    def _begin_job(self, trainer: TrainerAccess, node: NodeSession) -> None:
+        route = self._route
+        job = trainer.make_job()
+        plan = job.describe()
+        driver = Driver(own_order=self._options.own_order, between_steps=self._follow_job, waiting=trainer.waiting)
+        self._first_step = route.count_earlier(plan.position) if route else plan.position
+        with trainer.waiting():
+            driver.open(node.reach_job(), plan, StepSet.between(0, self._first_step), trainer.adapter)
+            job.shared = driver
+            self.job = job
+            if route is not None:
+                route.confirm()
+            driver.follow_all_steps(is_founder=resolve_min_nodes(self._options.min_nodes, os.environ) > 1)
+            self._resumed_at = plan.position
+            self._has_hooks = bool(job.find_unknown())
+            self._steps = 0
+            self._elders = {}
+            job.adopt()
+            self._share_evaluations(trainer, job)
+            may_pass = route.destination.may_pass if route else LAUNCHED in os.environ
+            if driver.stop_step is not None or (may_pass and driver.position >= driver.job.steps):
                 if route is not None:
-                    route.confirm(node)
-                is_founder = resolve_min_nodes(self._options.min_nodes, os.environ) > 1
-                job.shared.follow(plan.position, has_trained=False, is_founder=is_founder)
-                self._resumed_at, self._has_hooks, self._steps = plan.position, bool(job.find_unknown()), 0
-                self._elders, self._first_step = {}, len(earlier)
-                job.adopt()
-                self._share_evaluations(trainer, job)
-                shared = job.shared
-                may_pass = route.destination.may_pass if route else LAUNCHED in os.environ
-                if shared.stop_step is not None or (may_pass and shared.position >= shared.job.steps):
-                    if route is not None:
-                        trainer.tell(route.finder.describe_pass())
-                elif not (shared.evaluations and shared.evaluations.is_under_way):
-                    self._check_steps_left(shared.position, plan.position or plan.is_restored, shared.job.steps)
-                job.begin()
-        return node
+                    route.tell_pass()
+            elif not (driver.evaluations and driver.evaluations.is_under_way):
+                self._check_steps_left(driver.position, plan.position or plan.is_restored, driver.job.steps)
+            job.begin()
 
     def open(self, trainer: TrainerAccess) -> NodeSession:
         """Set up the node without joining, which is enough for an :meth:`evaluation` of the merged model."""
@@ -123,7 +136,7 @@ class Training:
             is_restorable = trainer.restores_later_stages or not self._stages.current.number
             session = options.make_session(model, self._name, trainer.checkpoint, is_restorable=is_restorable)
             if not isinstance(options, SessionOptions):
-                session._arrival, session._finder = arrival, None
+                session._arrive(arrival)
             return session
 
         self.node = NodeSession(
@@ -154,46 +167,39 @@ class Training:
                 job.wait_at_end()
         return None
 
-    def wait_for_step(self) -> bool:
-        """When all hooks of a step have run, return whether the job has a further one. Evaluates meanwhile."""
-        trainer, job = self._trainer, self.job
-        if trainer is None or job is None:
-            return False
-        with trainer.waiting():
-            if job.shared.evaluations is not None:
-                job.shared.evaluations.release()
-            if not job.shared.is_behind and job.shared.position < job.shared.job.steps and self._is_replaced():
-                self._move_to_checkpoint(trainer, job)
-            if self._resumed_at is not None:
-                self._catch_up(trainer, job, self._resumed_at)
-            elif self._is_late and self._is_stage_check_due(job.shared.position):
-                self._follow_stages(trainer, job)
-            if self._has_hooks or not job.shared.is_behind:  # it visits all parameters
-                self.follow_unfreezing()
-            return job.shared.wait_for_step()
+    def _follow_job(self) -> None:
+        """Between two steps, move to the run in which the job continues."""
+        trainer = self._trainer
+        job = self.job
+        assert trainer is not None and job is not None, "the driver leaves with them"
+        driver = job.shared
+        if driver.evaluations is not None:
+            driver.evaluations.release()
+        if not driver.is_behind and driver.position < driver.job.steps and self._is_replaced():
+            self._move_to_checkpoint(trainer, job)
+        if self._resumed_at is not None:
+            self._catch_up(trainer, job, self._resumed_at)
+        elif self._is_late and self._is_stage_check_due(driver.position):
+            self._follow_stages(trainer, job)
+        if self._has_hooks or not driver.is_behind:  # it visits all parameters
+            self.follow_unfreezing()
 
     def _is_stage_check_due(self, position: int) -> bool:
         return position < self._joined_at + STAGE_CHECK_STEPS or position % STAGE_CHECK_STEPS == 0
 
     def _is_replaced(self) -> bool:
-        node = self.node
-        return node is not None and node.is_joined and node.run_on_leader(lambda one: one._arrival.is_replaced)
-
-    def _leave_replaced(self) -> None:
-        assert self.node is not None, "join comes first"
-        self.node.run_on_leader(lambda session: session.abort("the job moves to a checkpoint"))
-        self.node.close()
+        is_joined = self.node is not None and self.node.is_joined
+        return is_joined and self._route is not None and self._route.is_replaced()
 
     def _move_to_checkpoint(self, trainer: TrainerAccess, job: JobLoop) -> None:
         """Give up what the job has trained, because a machine has come with a checkpoint that is further."""
         assert self._route is not None, "only a route is replaced"
         job.shared.close()
-        self._leave_replaced()
-        node = self._join_stage(trainer, None, self._route)
+        self._route.move()
         step = self._route.count_earlier(0)
         if job.evaluator is not None:
             job.evaluator.decided_step = step
-        self._continue_job(trainer, node, job, StepSet.between(0, step))
+        self._continue_job(trainer, job, StepSet.between(0, step))
 
     def _follow_stages(self, trainer: TrainerAccess, job: JobLoop) -> None:
         """Go through the stages that the job has left behind."""
@@ -217,7 +223,7 @@ class Training:
 
     def _find_elders(self) -> dict[str, str]:
         assert self.node is not None, "join comes first"
-        return self.node.run_on_leader(lambda session: session._get_job().find_elders())
+        return self.node.reach_job()(SessionJob.find_elders)
 
     def follow_unfreezing(self) -> None:
         """If parameters became trainable, leave the run, and continue in one that merges them, too."""
@@ -264,17 +270,23 @@ class Training:
         self._stages.advance(trainer.count_steps()[0])
         if unfrozen:
             trainer.tell(describe_next_stage(unfrozen))
-        node = self._join_stage(trainer, None)
+        if self._route is None:
+            self._join_without_route(trainer, None)
+        else:
+            self._route.enter_next_stage()
         if job is not None:
-            self._continue_job(trainer, node, job, done)
+            self._continue_job(trainer, job, done)
+        elif self._route is not None:  # the trainer has got its own loop back
+            self._follow_run(trainer)
         return True
 
-    def _continue_job(self, trainer: TrainerAccess, node: NodeSession, job: JobLoop, done: StepSet) -> None:
-        plan, has_trained = job.describe(), job.shared.has_trained
+    def _continue_job(self, trainer: TrainerAccess, job: JobLoop, done: StepSet) -> None:
+        assert self.node is not None, "it has joined the next run"
+        plan = job.describe()
         self._elders = dict.fromkeys(self._elders, "")  # each stage has new incarnations
         plan.source.continue_after(job.shared.source)
-        job.shared = self._share(node, plan, done)
-        job.shared.follow(plan.position, has_trained=has_trained, is_founder=False)
+        job.shared.open(self.node.reach_job(), plan, done, trainer.adapter)
+        job.shared.follow_all_steps(is_founder=False)
         self._share_evaluations(trainer, job)
 
     def evaluation(self) -> AbstractContextManager[object]:
@@ -290,7 +302,7 @@ class Training:
             with trainer.waiting():
                 evaluations.conclude()
                 if self._route is not None and self.node is not None:
-                    self._route.restore_best(self.node)
+                    self._route.restore_best()
 
     def report_numbers(self, logs: Mapping[str, object], step: int) -> None:
         """Show the means that the trainer logs after ``step`` in ``gradientmail status``. Only rank 0's count."""
@@ -355,7 +367,7 @@ class Training:
         self.leave()
         route, self._route = self._route, None
         if route is not None:
-            route.finder.finish()
+            route.finish()
         self._stages.finish(trainer.count_steps()[0], trainer.module, trainer.sample_weights())
 
     def abort(self, reason: str | BaseException) -> None:
@@ -371,27 +383,20 @@ class Training:
             self._route = None
             self._forget_run()
 
-    def _join_stage(self, trainer: TrainerAccess, saved: object, route: JobRoute | None = None) -> NodeSession:
-        """Join the current stage, or the one that ``route`` finds."""
-        processes = trainer.open_stage()
-        with trainer.waiting():
-            if route is not None:
-                route.find(processes, saved)
-                patience = route.destination.patience
-            elif self._route is not None:  # in the middle of a job, some of the nodes that began it may be gone
-                patience = 0.0
-            else:
-                patience = self._options.progress_timeout if self.stage_number else math.inf
-            is_ahead = route is not None and route.destination.is_left_behind
-            arrival = Arrival(patience, can_move=self._route is not None, is_ahead=is_ahead)
-            node = self._open(trainer, processes, arrival)
-            node.join(saved if isinstance(saved, dict) else None)
-        if route is not None and self._is_replaced():
-            self._leave_replaced()
-            return self._join_stage(trainer, None, route)
-        if not self._options.split_work:
-            self._follow_run(trainer, node)
+    def _join_stage(self, processes: NodeProcesses, arrival: Arrival, saved: object) -> NodeSession:
+        assert self._trainer is not None, "join comes first"
+        node = self._open(self._trainer, processes, arrival)
+        node.join(saved if isinstance(saved, dict) else None)
         return node
+
+    def _join_without_route(self, trainer: TrainerAccess, saved: object) -> None:
+        """Join the stage that this process knows: without ``split_work``, or in a session that the user has made."""
+        processes = trainer.open_stage()
+        patience = self._options.progress_timeout if self.stage_number else math.inf
+        with trainer.waiting():
+            self._join_stage(processes, Arrival(patience), saved)
+        if not self._options.split_work:
+            self._follow_run(trainer)
 
     def _share_evaluations(self, trainer: TrainerAccess, job: JobLoop) -> None:
         evaluator, mode = job.evaluator, self._options.evaluate
@@ -405,8 +410,10 @@ class Training:
                 "merged model, in spite of evaluate='local'."
             )
 
-    def _follow_run(self, trainer: TrainerAccess, node: NodeSession) -> None:
+    def _follow_run(self, trainer: TrainerAccess) -> None:
         """Let a trainer that makes all steps itself start at the run's step, and end with the run."""
+        node = self.node
+        assert node is not None, "join comes first"
         (trained, last), follows_run = trainer.count_steps(), self._options.follows_run
         if follows_run and (step := trainer.find_run_step(node, self._stages)) > trained:
             self._check_steps_left(step, trained, last)
@@ -427,22 +434,8 @@ class Training:
         if trainer is not None and not trainer.handles_sigterm:
             sigterm.restore_default_sigterm()  # any sooner, the signal would end the process while it leaves
 
-    def _share(self, node: NodeSession, plan: JobPlan, earlier: StepSet) -> SharedJob:
-        return SharedJob(
-            lambda work: node.run_on_leader(lambda session: work(session._get_job())),
-            plan.job,
-            plan.source,
-            earlier=earlier,
-            position=plan.position,
-            intervals=plan.intervals,
-            saving=plan.saving,
-            block_steps=plan.block_steps,
-            own_order=self._options.own_order,
-            adapter=self._trainer and self._trainer.adapter,
-        )
 
-
-def _check_same_stage(shared: SharedJob, unfrozen: list[str]) -> None:
+def _check_same_stage(shared: Driver, unfrozen: list[str]) -> None:
     if shared.data.agree(_UNFROZEN, own := " ".join(sorted(unfrozen))) != own:
         raise RunMismatch(
             f"This machine has unfrozen {unfrozen[0]}, and another one other parameters, so their models would differ.",

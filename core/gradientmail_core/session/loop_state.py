@@ -15,11 +15,11 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import logger
 from gradientmail_core.protocol.decision_log import Monitor, Result
 from gradientmail_core.protocol.strict_json import Rejected
+from gradientmail_core.session.driver import Driver
 from gradientmail_core.session.evaluator import copy_metrics
 from gradientmail_core.session.loop_variables import LoopNames, LoopVariables
 from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.shared_evaluations import choose_model, hold_model
-from gradientmail_core.session.shared_job import SharedJob
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch_loop_schedules import LoopSchedules
@@ -46,7 +46,7 @@ class LoopState:
     """The state of a loop that is about to begin. All processes call the methods in the same order."""
 
     def __init__(
-        self, shared: SharedJob, names: LoopNames, variables: LoopVariables, schedules: "LoopSchedules | None"
+        self, shared: Driver, names: LoopNames, variables: LoopVariables, schedules: "LoopSchedules | None"
     ) -> None:
         self._shared = shared
         self._names = names

@@ -12,13 +12,14 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, Final, Protocol, SupportsFloat, TypeVar
+from typing import Any, Final, Protocol, SupportsFloat, TypeVar, cast
 
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.download_without_joining import load_latest
 from gradientmail_core.session.session import Session
+from gradientmail_core.session.session_job import OnLeader, SessionJob
 from gradientmail_core.tensors.model import Model, RestorableModel, backup_parameters
 
 T = TypeVar("T")
@@ -226,6 +227,11 @@ class NodeSession:
         result, self._batch_share, *part = self._processes.run(run)
         self.batch_part = BatchPart(tuple(part[0]), part[1]) if part else None  # other processes get lists
         return result
+
+    def reach_job(self) -> OnLeader:
+        """Return the way from any process to the leader's part in the shared job."""
+        job = cast(SessionJob, self._session and self._session._get_job())  # only the leader uses it
+        return lambda work: self._processes.run(lambda: work(job))
 
     def close(self, *, within: float | None = None) -> None:
         """Wait for the rounds in flight, load the newest commit into the model, and leave. Safe to call twice."""

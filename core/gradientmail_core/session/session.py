@@ -14,7 +14,6 @@ import time
 import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import partial
 from types import TracebackType
 from typing import Any, ClassVar, Self, SupportsFloat, TypeVar, cast
@@ -33,7 +32,7 @@ from gradientmail_core.errors import ConfigurationError, RunMismatch, SessionClo
 from gradientmail_core.events import Callback, Event
 from gradientmail_core.job.checks import SplitWorkHint, check_splitting
 from gradientmail_core.limits import MAX_WHOLE, check_limit
-from gradientmail_core.mailbox import Mailbox, MeteredMailbox
+from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.patterns.shared_passes import SharedPasses
@@ -41,7 +40,7 @@ from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
 from gradientmail_core.protocol.node_names import check_node_id, default_node, name_node
 from gradientmail_core.protocol.training_records import Identity
-from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, create_node, with_budget
+from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, with_budget
 from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
 from gradientmail_core.session.background_thread import BackgroundLoop, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
@@ -57,7 +56,6 @@ from gradientmail_core.session.environment_variables import (
     resolve_switch,
 )
 from gradientmail_core.session.evaluation_weights import hold_merged_model
-from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.job_timer import is_on_processor
 from gradientmail_core.session.joining import join_run
 from gradientmail_core.session.launcher_report import LauncherReport, report
@@ -73,9 +71,9 @@ from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.split_data import SplitData
 from gradientmail_core.session.stages.arrival import Arrival
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
-from gradientmail_core.session.stages.loop_start import add_split, identify_loop, prepare_undo
+from gradientmail_core.session.stages.loop_route import LoopRoute, add_split
 from gradientmail_core.session.stages.notebook_reruns import note_optimizer, replace_earlier_sessions
-from gradientmail_core.session.stages.run_finder import Destination, Request, RunFinder
+from gradientmail_core.session.stages.run_finder import RunFinder
 from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.state import SessionState
 from gradientmail_core.session.stopping import unfinished_loops
@@ -83,7 +81,7 @@ from gradientmail_core.session.stopping.leaving import Exit, choose_close_timeou
 from gradientmail_core.session.stopping.program_end import call_after_fork, call_at_exit
 from gradientmail_core.session.stopping.sigterm import TERMINATION, read_grace
 from gradientmail_core.session.training_thread import Waiting
-from gradientmail_core.session.wiring import Parts, make_host
+from gradientmail_core.session.wiring import NodePlan
 from gradientmail_core.sinks.console_messages import Reporter
 from gradientmail_core.tensors.model import Model
 from gradientmail_core.units import parse_seconds
@@ -92,6 +90,7 @@ from gradientmail_core.user_text import ENV_PREFIX, read_variable
 T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
+_tell = partial(logger.warning, "GradientMail: %s")
 
 
 class Session:
@@ -158,8 +157,6 @@ class Session:
     """The subclass for a node of several processes, which enters itself here."""
     _process_count = 1
     _saved_run: object = None
-    _request: Request | None = None
-    _undo_join: Callable[[], None] | None = None
     _optimizer: Callable[[], object] = staticmethod(lambda: None)
     _loop: Callable[[], SplitData[Any] | None] = staticmethod(lambda: None)
 
@@ -195,7 +192,6 @@ class Session:
         encrypt: bool = False,
         start_step: int | None = None,
     ) -> None:
-        self._options = {name: value for name, value in locals().items() if name not in ("self", "model")}
         if mailbox is None and not (mailbox := read_variable(ENV_PREFIX + "MAILBOX")):
             raise ConfigurationError(
                 "The session has no mailbox.",
@@ -207,7 +203,8 @@ class Session:
         check_numbers(min_nodes, lease_timeout, progress_timeout, close_timeout=close_timeout, ranks=ranks)
         min_nodes = resolve_min_nodes(min_nodes, os.environ)
         encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
-        checkpointer = make_checkpointer(remote_checkpoint, remote_checkpoint_every, node)
+        open_checkpointer = partial(make_checkpointer, remote_checkpoint, remote_checkpoint_every, node)
+        open_checkpointer()  # checks these arguments
         split_work = resolve_split_work(split_work, os.environ)
         if split_work:
             check_splitting(algorithm or DiLoCo(), role, ranks)
@@ -228,57 +225,61 @@ class Session:
         self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
         algorithm = with_budget(algorithm or DiLoCo(), max_cost)
         algorithm = choose_algorithm(algorithm, self._model.schema)
-        self._store = store = resolve_mailbox(mailbox)
-        meter, statistics = MeteredMailbox(store), SessionStatistics(self.node)
-        self._arrival, self._finder = Arrival(), None
-        self._start_step, self._destination = start_step, Destination(Stage())
+        self._arrival = Arrival()
+        self._start_step = start_step
+        self._route: LoopRoute | None = None
         if split_work and (LAUNCHED in os.environ or start_step is not None):
-            tell = partial(logger.warning, "GradientMail: %s")
-            self._finder = RunFinder(mailbox, node, secret, lease_timeout, tell, encrypt=encrypt)
+            finder = RunFinder(mailbox, node, secret, lease_timeout, _tell, encrypt=encrypt)
+            is_remote = remote_checkpoint is not None
+            self._route = LoopRoute(finder, _tell, self, start_step, has_remote_checkpoint=is_remote)
         for sentence in find_overridden_run(os.environ, mailbox, secret):
             logger.warning("%s", sentence)
             report(warning=sentence)
         self._secret, self._encrypt = resolve_secret(secret, os.environ), encrypt
-        self._clock = SystemClock()
-        self._host = make_host(
-            self.node,
-            meter,
-            self._clock,
-            Timeouts(lease_timeout, progress_timeout),
-            (
-                statistics.add_event,
-                *((Reporter(),) if callbacks is None else callbacks),
-                self._note_merge,
-                LauncherReport(split_work),
-            ),
+        self._plan = NodePlan(
+            node=self.node,
+            model=self._model,
+            algorithm=algorithm,
+            timeouts=Timeouts(lease_timeout, progress_timeout),
             secret=secret,
             encrypt=encrypt,
-            outer=mailbox.outer if isinstance(mailbox, NestedMailbox) else store if self._finder else None,
-            framework=framework_of(self._model),
             splits_work=split_work,
             trains_on_cpu=is_on_processor(self._model),
-        )
-        self._engine = create_node(
-            algorithm,
-            self._host,
             min_nodes=min_nodes,
             role="learner" if is_invited else check_training_role(role),
             syncer=check_node_id(syncer) if syncer is not None else None,
+            is_invited=is_invited,
         )
-        self._parts = Parts(self._model, algorithm, self._host, self._engine, meter, statistics, is_invited)
-        self._resuming = Resuming(self._parts, checkpointer, self.state_dict)
+        self._mailbox = mailbox
+        self._callbacks = callbacks
+        self._open_checkpointer = open_checkpointer
         self._own_order, self._order = resolve_switch("own_order", own_order, os.environ), OwnOrder()
         self._new_model = NewModelGuard(self._model, node)
-        self._losses = LossReader(self._host.loss)
         self._same_batches: SameBatches | None = None
         self._ranks = ranks
         self._sigterm = sigterm
         self._grace = read_grace(os.environ) if grace is None else parse_seconds(grace, "grace")
         self._hint = SplitWorkHint(is_due=not split_work and ranks is None and algorithm.global_batch_size is None)
         self._pause_depth = 0
+        self._close_timeout = choose_close_timeout(check_limit("close_timeout", close_timeout), lease_timeout)
+        self._make_parts()
+
+    def _make_parts(self) -> None:
+        """Make all that serves one run."""
+        mailbox = self._mailbox
+        self._store = resolve_mailbox(mailbox)
+        self._clock = SystemClock()
+        outer = mailbox.outer if isinstance(mailbox, NestedMailbox) else self._store if self._route else None
+        callbacks: Sequence[Callback] = (Reporter(),) if self._callbacks is None else self._callbacks
+        listeners = (*callbacks, self._note_merge, LauncherReport(self._plan.splits_work))
+        parts = self._plan.build(self._store, outer, self._clock, listeners)
+        self._parts = parts
+        self._host = parts.host
+        self._engine = parts.engine
+        self._resuming = Resuming(parts, self._open_checkpointer(), self.state_dict)
+        self._losses = LossReader(parts.host.loss)
         self._state = SessionState()
-        timeout = choose_close_timeout(check_limit("close_timeout", close_timeout), lease_timeout)
-        self._exit = Exit(self, self._state, self._parts, self._resuming, self._new_model, self._clock, timeout)
+        self._exit = Exit(self, self._state, parts, self._resuming, self._new_model, self._clock, self._close_timeout)
         call_after_fork(self._state.end_forked_copy)
 
     # -- joining and leaving -------------------------------------------------------------------------------
@@ -305,11 +306,20 @@ class Session:
         if self._state.has_ended or self._state.joined is not None:
             raise SessionClosed("This session was already used.", "Make a new Session.")
         replace_earlier_sessions(self, self._model)
-        if self._finder is not None:
-            self._find_run(self._finder)
-        return self._enter_run()
+        if self._route is None:
+            self._enter_stage(Stage(), self._arrival)
+        else:
+            self._route.join()
+        return self
 
-    def _enter_run(self) -> Self:
+    def _arrive(self, arrival: Arrival) -> None:
+        """For the plugins: their route has found the run already."""
+        self._route = None
+        self._arrival = arrival
+
+    def _enter_stage(self, stage: Stage, arrival: Arrival) -> None:
+        if stage.number:
+            self._parts.meter._inner = stage.enter(self._store, self._model.schema)
         started_at = time.monotonic()
         self._state.waiting = Waiting(self._parts, BackgroundLoop(), self._exit.raise_failure)
         call_at_exit(self._exit.leave_at_exit)
@@ -318,7 +328,7 @@ class Session:
                 self._exit.watch_signals(self._grace)
             self._new_model.before_join()
             self._state.joined = joined = join_run(
-                self._parts, self._state.waiting, self._resuming, self._pause_and_wait, self._arrival
+                self._parts, self._state.waiting, self._resuming, self._pause_and_wait, arrival
             )
             is_resumed = self._parts.statistics.has_resumed
             self._new_model.after_join(self._engine.run_id, self.mailbox_url, is_resumed=is_resumed)
@@ -335,57 +345,28 @@ class Session:
         except BaseException as error:
             self.abort(f"{type(error).__name__} while joining")
             raise
-        if self._finder is not None and self._arrival.is_replaced:
-            self.abort("the job moves to a checkpoint")
-            Session.__init__(self, self._model, **self._options)
-            return self.join()
-        return self
 
-    def _find_run(self, finder: RunFinder) -> None:
-        """Turn to the run of this training, before the first request."""
-        optimizer = self._optimizer()
-        has_checkpoint = self._resuming.has_own_checkpoint or bool(getattr(optimizer, "state", None))
-        own = identify_loop(self._model, optimizer, self._start_step, has_checkpoint=has_checkpoint)
-        can_move = self._start_step is not None
-        self._request = Request(own, Stage(), self._model, saved_run=self._saved_run, can_move=can_move)
-        self._turn_to(finder.find(self._request))
-        if own.evidence is not None and finder.has_found:
-            is_remote = self._options["remote_checkpoint"] is not None
-            self._undo_join = prepare_undo(self._parts, has_checkpoint=has_checkpoint, has_remote_checkpoint=is_remote)
+    def _take_back_join(self, reason: str) -> None:
+        self.abort(reason)
+        self._make_parts()
 
-    def _turn_to(self, found: Destination) -> None:
-        self._destination = found
-        self._parts.meter._inner = found.stage.enter(self._store, self._model.schema)
-        self._arrival = Arrival(found.patience, can_move=self._start_step is not None)
-
-    def _show_data(self, describe: Callable[[Identity], Identity]) -> None:
-        """Under ``gradientmail run``, move to another run if the loop's data or length makes it another training."""
-        finder = self._finder
-        if finder is None or self._request is None or self._request.identity.evidence is None:
-            return
-        request = replace(self._request, identity=describe(self._request.identity))
-        undo = self._undo_join
-        self._request = self._undo_join = None
-        if not finder.complete(request) and undo is not None:
-            self.abort("this loop is another training")
-            undo()
-            Session.__init__(self, self._model, **self._options)
-            self._finder = finder
-            self._turn_to(finder.find_again(request))
-            self._enter_run()
-
-    def _count_start(self) -> tuple[int, int]:
-        """Return the steps in this loop's checkpoint, and those before the run."""
-        own, first = self._start_step or 0, self._destination.beginning
-        return own, own if first is None else first.step
+    def _show_data(self, describe: Callable[[Identity], Identity]) -> tuple[int, int]:
+        """Join the run of the loop's data. Return the steps in the loop's checkpoint, and those before the run."""
+        own = self._start_step or 0
+        if self._route is None:
+            return own, own
+        self._route.show_data(describe)
+        return own, self._route.count_earlier(own)
 
     def _note_split(self, *, is_over: bool) -> bool:
         """Note that the job has accepted the loop. Return whether that may pass through a job that ``is_over``."""
-        if self._finder is not None:
-            self._finder.confirm()
-            if is_over and self._destination.may_pass:
-                logger.warning("GradientMail: %s", self._finder.describe_pass())
-        return self._destination.may_pass
+        if self._route is None:
+            return False
+        self._route.confirm()
+        may_pass = self._route.destination.may_pass
+        if is_over and may_pass:
+            self._route.tell_pass()
+        return may_pass
 
     def attach(self, optimizer: object, samples: int = 1) -> Self:
         """Join the run, and count each step of ``optimizer`` from now on. Then don't call :meth:`step`.
@@ -423,8 +404,8 @@ class Session:
             job.model.write_final(is_last=True)
             if job.share.is_open and job.timer.is_over:
                 unfinished_loops.note_end(self.mailbox_url)
-            if self._finder is not None and job.share.is_open and within is None and not TERMINATION.is_requested:
-                self._finder.finish()
+            if self._route is not None and job.share.is_open and within is None and not TERMINATION.is_requested:
+                self._route.finish()
 
     def abort(self, reason: str = "aborted") -> None:
         """Leave the run at once and publish nothing more. The model keeps this node's own parameters.
@@ -468,7 +449,7 @@ class Session:
         try:
             self._new_model.check_step()
             self._check_step()
-            if self._finder is not None and self._arrival.is_replaced:
+            if self._route is not None and self._route.is_replaced():
                 raise RunMismatch(
                     "The job has moved to another machine's checkpoint, which is further than this loop.",
                     "Start this machine again, with the same command.",
@@ -635,11 +616,13 @@ class Session:
         if not self.is_joined:
             raise SessionClosed("The session is not joined.", "Use this between join() and close().")
         describe = partial(add_split, data=data, epochs=epochs, steps=steps, accumulate=accumulate)
-        self._run_on_leader(lambda session: session._show_data(partial(describe, compares_data=self._own_order)))
+        start = self._run_on_leader(
+            lambda session: session._show_data(partial(describe, compares_data=self._own_order))
+        )
         outputs = None
         if args is not None:
             check_outputs(args)
-            outputs = ScriptOutputs(args, self.node, partial(logger.warning, "GradientMail: %s"))
+            outputs = ScriptOutputs(args, self.node, _tell)
         loop = SplitData(
             lambda work: self._run_on_leader(lambda session: work(session._get_job())),
             data,
@@ -651,7 +634,7 @@ class Session:
             use_own_seeds=self._use_own_seeds,
             url=self.mailbox_url,
             abort=self.abort,
-            start=self._run_on_leader(Session._count_start),
+            start=start,
             note_split=lambda is_over: self._run_on_leader(lambda session: session._note_split(is_over=is_over)),
             adapter=getattr(self.model, "mirrored", self.model),
             outputs=outputs,

@@ -90,6 +90,20 @@ class SessionJob:
         self._run(self.share.open(job, earlier, position, intervals))
         self.timer.start(self._run(self.timer.read_background_clock()))
 
+    def expect_reading(self, depth: int, block_steps: int) -> None:
+        """Note how many steps the loader draws ahead, and how many the node should train in a row."""
+        self.share.expect_prefetching(depth)
+        self.share.expect_blocks(block_steps)
+
+    def follow_all_steps(self, position: int, *, is_founder: bool) -> None:
+        """Note that the trainer passes through every step. A founder begins with that after ``position``."""
+        self.share.follows = True
+        if is_founder:
+            self.share.begin_with_job(position)
+
+    def call_on_leave(self, function: Callable[["SessionJob", float], None]) -> None:
+        self.on_leave = function
+
     def list_others(self) -> list[str]:
         """Return the other nodes that work on the job now."""
         return sorted(self.call(self._claims.others.find_working_nodes))

@@ -23,6 +23,7 @@ from gradientmail_core.job.position import AwaitedSteps, Interval
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.script.script_loop import ScriptLoop, find_consumer, read_loop
+from gradientmail_core.session.driver import Driver, JobPlan, Train
 from gradientmail_core.session.earlier_files import EarlierFiles
 from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.session.joining import check_steps_left
@@ -32,7 +33,6 @@ from gradientmail_core.session.loop_variables import LoopCounter, LoopNames, Loo
 from gradientmail_core.session.output_warnings import find_output_warnings
 from gradientmail_core.session.script_outputs import ScriptOutputs
 from gradientmail_core.session.session_job import OnLeader
-from gradientmail_core.session.shared_job import SharedJob
 from gradientmail_core.session.stages.notebook_reruns import find_module
 from gradientmail_core.session.stopping import unfinished_loops
 
@@ -95,17 +95,10 @@ class SplitData(Generic[T]):
         # A loop may test its counter before or after it counts the step.
         lags = (0, 1) if names.counter else (0,)
         awaited = [AwaitedSteps(is_awaited=partial(self._is_awaited, lag)) for lag in lags]
-        job = Job(steps, epoch_steps, samples)
+        plan = JobPlan(Job(steps, epoch_steps, samples), source, [*awaited, Interval(names.every or 0)])
+        self._shared = Driver(own_order=own_order)
         try:
-            self._shared = SharedJob(
-                on_leader,
-                job,
-                source,
-                earlier=StepSet.between(0, start[1]),
-                own_order=own_order,
-                intervals=[*awaited, Interval(names.every or 0)],
-                adapter=adapter,
-            )
+            self._shared.open(on_leader, plan, StepSet.between(0, start[1]), adapter)
             may_pass = note_split(self._shared.stop_step is not None or self._shared.position >= self.steps)
             if self._shared.stop_step is not None and not may_pass:
                 raise RunFinished(
@@ -413,8 +406,8 @@ class SplitData(Generic[T]):
             self._finish_step()
         # Even an epoch that the other nodes have finished gets a step, because loops divide by their number of steps.
         has_trained = False
-        while shared.wait_for_step():
-            if not (step := shared.begin_step()).count:
+        for step in shared.turns():
+            if not isinstance(step, Train):
                 if has_trained and not is_last and self._epoch * shared.job.epoch_steps <= shared.position < self.steps:
                     return
                 continue
@@ -425,7 +418,7 @@ class SplitData(Generic[T]):
                 self._schedules.begin_step(shared.position)
             self._counter.show(self.position - 1)
             try:
-                first = shared.current_step % (shared.job.epoch_steps or self.steps) * self._accumulate
+                first = step.number % (shared.job.epoch_steps or self.steps) * self._accumulate
                 for place, batch in enumerate(self._unfinished):
                     self._begin_batch(first + place, is_last=place + 1 == step.count)
                     with shared.data.noise:

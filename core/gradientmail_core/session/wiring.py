@@ -5,11 +5,13 @@ import random
 import secrets
 import threading
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from gradientmail_core.adapters import framework_of
 from gradientmail_core.clock import Clock
 from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.node_base import NodeBase
+from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
 from gradientmail_core.events import Callback, Event, combine_callbacks
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
@@ -21,7 +23,7 @@ from gradientmail_core.older.converted_mailbox import follow_conversion
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader
-from gradientmail_core.session.algorithm_dispatch import Algorithm
+from gradientmail_core.session.algorithm_dispatch import Algorithm, create_node
 from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.session.traffic_price import add_traffic_price
@@ -39,6 +41,44 @@ class Parts:
     meter: MeteredMailbox
     statistics: SessionStatistics
     is_invited: bool
+
+
+@dataclass(frozen=True, slots=True)
+class NodePlan:
+    """A session's checked arguments. If the session moves to another run, it builds new parts from them."""
+
+    node: str
+    model: Model
+    algorithm: Algorithm
+    timeouts: Timeouts
+    secret: str | os.PathLike[str] | None = field(repr=False)
+    encrypt: bool
+    splits_work: bool
+    trains_on_cpu: bool
+    min_nodes: int
+    role: Role
+    syncer: str | None
+    is_invited: bool
+
+    def build(self, store: Mailbox, outer: Mailbox | None, clock: Clock, callbacks: Sequence[Callback]) -> Parts:
+        """Return the parts for a run in ``store``, which may be a folder of the ``outer`` mailbox."""
+        meter = MeteredMailbox(store)
+        statistics = SessionStatistics(self.node)
+        host = make_host(
+            self.node,
+            meter,
+            clock,
+            self.timeouts,
+            (statistics.add_event, *callbacks),
+            secret=self.secret,
+            encrypt=self.encrypt,
+            outer=outer,
+            framework=framework_of(self.model),
+            splits_work=self.splits_work,
+            trains_on_cpu=self.trains_on_cpu,
+        )
+        engine = create_node(self.algorithm, host, min_nodes=self.min_nodes, role=self.role, syncer=self.syncer)
+        return Parts(self.model, self.algorithm, host, engine, meter, statistics, self.is_invited)
 
 
 def make_host(

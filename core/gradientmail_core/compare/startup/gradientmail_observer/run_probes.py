@@ -23,7 +23,7 @@ class RunProbes:
             # Machines are held while the late one starts. If that looked like a hang, it would repeat their steps.
             "gradientmail_core.job.lateness": lambda module: setattr(module, "LEAST_PATIENCE", float("inf")),
             "gradientmail_core.session.session": self._watch_session,
-            "gradientmail_core.session.shared_job": self._watch_steps,
+            "gradientmail_core.session.driver": self._watch_steps,
             "gradientmail_core.sinks.console_messages": self._watch_messages,
             "gradientmail_core.events": self._watch_merges,
             "gradientmail_mlx.training": self._watch_prints,
@@ -47,12 +47,12 @@ class RunProbes:
             return joined
 
     def _watch_steps(self, module: Any) -> None:
-        @around(module.SharedJob, "begin_step")
+        @around(module.Driver, "next_turn")
         def begin(stock: Any, job: Any) -> Any:
-            batches = stock(job)
-            if batches.count:
-                self._recorder.shift = job.position - job.current_step - 1
-            return batches
+            turn = stock(job)
+            if isinstance(turn, module.Train):
+                self._recorder.shift = job.position - turn.number - 1
+            return turn
 
     def _watch_merges(self, module: Any) -> None:
         @around(module.RoundCommitted, "__init__")
