@@ -126,7 +126,6 @@ nav:
       - events.md
       - reference/messages.md
       - reference/same-model.md
-      - reference/special-cases.md
       - reference/patches.md
       - reference/limits.md
       - reference/public.md
@@ -134,12 +133,8 @@ nav:
       - glossary.md
   - Evidence:
       - time-to-finish.md
-      - performance/job.md
       - compatibility.md
-      - public-scripts.md
-      - performance/defaults.md
-      - performance/speed.md
-      - performance/memory.md
+      - performance/overhead.md
   - Project:
       - architecture.md
       - job-rules.md

@@ -1,4 +1,4 @@
-"""Draws the README's picture: two terminals that train one model, and the status of their run.
+"""Draws the picture of how-to/monitoring.md: two terminals that train one model, and the status of their run.
 
     python -m docs.draw_terminals
 

@@ -3,12 +3,14 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
-from typing import Final
+from typing import Final, TypeAlias
 
 from benchmarks.finetune.grid import ABLATIONS, FLEETS, GRID, SEEDS, WHOLE_GRID, Series, list_trials
 from benchmarks.finetune.rows import Result, Rows, Trial
-from benchmarks.finetune.tasks import TASKS
+from benchmarks.finetune.tasks import BERT, PYTHIA, TASKS
 from benchmarks.finetune.verdict import Verdict, average, judge
+
+Line: TypeAlias = tuple[str, ...]
 
 METHODS: Final = {
     "split_work": "`split_work`",
@@ -20,6 +22,8 @@ METHODS: Final = {
 }
 EFFECTS: Final = {"loss": "{:+.3f}", "accuracy": "{:+.1%}", "seconds": "{:+.0f}", "merges": "{:+.0f}"}
 HEADLINE: Final = WHOLE_GRID[1:4]
+SIZES: Final = {PYTHIA: "14 M", BERT: "4.4 M"}
+"""The parameters of the headline's models as published, before their unused tokens are dropped."""
 
 
 def judge_series(series: Series, rows: Rows, seed: int = 0) -> dict[Trial, Verdict]:
@@ -39,19 +43,17 @@ def judge_seeds(series: Series, rows: Rows) -> dict[Trial, list[Verdict]]:
 
 def format_summary(rows: Rows) -> str:
     """Return speed-up and loss of a few whole models."""
-    lines, fleets = [], sorted({nodes for series in HEADLINE for nodes in series.fleets})
+    lines = []
     for series in HEADLINE:
-        cells = {}
+        task = TASKS[series.task]
+        job = [task.title, SIZES[task.model], str(task.batch), f"{series.steps:,}"]
         for trial, seeds in judge_seeds(series, rows).items():
             mean = average(seeds)
-            cells[1] = f"{mean.alone.loss:.2f}"
-            cells[trial.nodes] = (
-                f"{mean.result.loss:.2f} ({mean.time_ratio:.1f}x{'' if mean.is_as_good else ', worse'})"
-            )
-        if cells:
-            title = f"{TASKS[series.task].title}, {series.steps:,} steps"
-            lines.append([title, *(cells.get(nodes, "") for nodes in (1, *fleets))])
-    return _format_table(["held-out loss (speed-up)", "1 machine", *map(str, fleets)], lines)
+            losses = f"{mean.alone.loss:.3f}", f"{mean.result.loss:.3f}"
+            lines.append([*job, str(trial.nodes), f"{mean.time_ratio:.1f}", *losses, _name_quality(seeds)])
+            job = [""] * len(job)
+    figures = ["simulated speed-up", "loss alone", "loss shared", "the model is"]
+    return _format_table(["job", "parameters", "batch", "steps", "machines", *figures], lines)
 
 
 def format_grid(rows: Rows, seed: int = 0) -> str:
@@ -80,14 +82,18 @@ def format_methods(rows: Rows, seed: int = 0) -> str:
 
 
 def format_whole(rows: Rows) -> str:
-    """Return a line for each cell of the whole models, with the means of its seeds."""
-    lines = []
+    """Return the means of each cell of the whole models, below one machine's and the limits for the same seeds."""
+    jobs: dict[tuple[Line, Line], list[Line]] = {}
     for trial, seeds in (cell for series in WHOLE_GRID for cell in judge_seeds(series, rows).items()):
-        mean, use = average(seeds), "confirms" if TASKS[trial.task].confirms else "decides"
-        each = (("good" if one.is_as_good else "worse") + ", warned" * bool(one.result.warning) for one in seeds)
-        quality = _format_limits(mean), _format_verdict(mean), "; ".join(each)
-        lines.append([_name_cell(trial), use, *quality, f"{mean.result.merges:.0f}"])
-    return _format_table(["cell", "use", "1 machine (limit)", "shared", "each seed", "merges"], lines)
+        mean = average(seeds)
+        task = TASKS[trial.task]
+        title = f"**{task.title}, {trial.steps:,} steps**{' †' if task.confirms else ''}"
+        alone = (title, f"{mean.alone.loss:.3f}", f"{mean.alone.accuracy:.1%}")
+        limit = ("limit", f"{mean.most_loss:.3f}", f"{mean.least_accuracy:.1%}")
+        jobs.setdefault((alone, limit), []).append(_format_fleet(trial, seeds))
+    head = ["job", "loss", "accuracy", "speed-up", "merges", "forgets more by", "mean", "each seed"]
+    lines = (line for job, fleets in jobs.items() for line in (*job, *fleets))
+    return _format_table(head, ([*line, *[""] * (len(head) - len(line))] for line in lines))
 
 
 def format_ablation(rows: Rows) -> str:
@@ -119,10 +125,36 @@ def _read_seeds(cell: Trial, rows: Rows) -> list[Result]:
     return [rows[trial] for trial in trials] if all(trial in rows for trial in trials) else []
 
 
+def _format_fleet(trial: Trial, seeds: Sequence[Verdict]) -> Line:
+    mean = average(seeds)
+    forgotten = (mean.result.untrained_loss or 0.0) - (mean.most_untrained_loss or 0.0)
+    each = (("good" if one.is_as_good else "worse") + (", warned" if one.result.warning else "") for one in seeds)
+    return (
+        f"on {trial.nodes}, {_name_link(trial)}",
+        f"{mean.result.loss:.3f}",
+        f"{mean.result.accuracy:.1%}",
+        f"{mean.time_ratio:.2f}",
+        f"{mean.result.merges:.0f}",
+        f"{forgotten:.3f}" if mean.forgets_more else "",
+        "good" if mean.is_as_good else "**worse**",
+        "; ".join(each),
+    )
+
+
+def _name_quality(seeds: Sequence[Verdict]) -> str:
+    if not average(seeds).is_as_good:
+        return "**worse**"
+    worse = sum(not one.is_as_good for one in seeds)
+    return f"worse in {worse} of {len(seeds)} seeds" if worse else "as good"
+
+
+def _name_link(trial: Trial) -> str:
+    return f"like {trial.like}" if trial.like else f"link {trial.steps_per_bit:g}"
+
+
 def _name_cell(trial: Trial) -> str:
-    link = f"like {trial.like}" if trial.like else f"link {trial.steps_per_bit:g}"
     fleet = f"{trial.nodes}" + " unequal machines" * (trial.method == "unequal")
-    return f"{TASKS[trial.task].title}: {trial.steps:,} steps on {fleet}, {link}"
+    return f"{TASKS[trial.task].title}: {trial.steps:,} steps on {fleet}, {_name_link(trial)}"
 
 
 def _format_limits(verdict: Verdict) -> str:

@@ -63,7 +63,7 @@ def test_forgetting_is_compared_at_the_same_loss(loss, most):
 def test_headline_has_only_whole_models(tmp_path):
     assert "Pythia" not in format_summary(ROWS)
     rows = {replace(trial, task=HEADLINE[0].task): result for trial, result in ROWS.items()}
-    assert "| 1.00 | 0.75 (1.2x) |" in format_summary(rows)
+    assert "| 14 M | 1 | 300 | 2 | 1.2 | 1.000 | 0.750 | as good |" in format_summary(rows)
     draw(rows, tmp_path / "picture.svg")
     picture = (tmp_path / "picture.svg").read_text(encoding="utf-8")
     assert "2 machines" in picture and "4 machines" not in picture
@@ -74,8 +74,10 @@ def test_good_mean_does_not_hide_a_worse_seed():
         replace(ALONE, steps=270, seed=1): Result(1.1, 0.5, 5.0),
         replace(TWO, seed=1): Result(1.25, 0.6, 5.0, 80, warning="!"),
     }
-    table = format_whole({replace(trial, task="whole-lora"): result for trial, result in rows.items()})
-    assert "| **1.25**: 1.000, 60.0%" in table and "| good; worse, warned |" in table
+    rows = {replace(trial, task="whole-lora"): result for trial, result in rows.items()}
+    table = format_whole(rows)
+    assert "| 1.000 | 60.0% | 1.25 |" in table and "| good | good; worse, warned |" in table
+    assert "| worse in 1 of 2 seeds |" in format_summary(rows)
 
 
 def test_each_rule_has_a_job_that_measures_it():
