@@ -15,7 +15,7 @@ from gradientmail_core.number_formatting import format_bytes
 MOST_MEMORY: Final = 0.4
 """The share that one node may use if two are to fit. The rest is for loader workers and the GPU's copies."""
 MERGE_BYTES: Final = 22
-"""What a node adds for each trained parameter, in memory or in files. See ``docs/performance/memory.md``."""
+"""What a node adds for each trained parameter, in memory or in files. See ``docs/performance/overhead.md``."""
 MAILBOX_BYTES: Final = 12
 """For each trained parameter: the first model in fp32, and the changes of about 30 merges."""
 SPARE_BYTES: Final = 1 << 27
