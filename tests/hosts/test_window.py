@@ -4,7 +4,7 @@ from collections import deque
 
 import pytest
 
-from gradientmail_core.ssh.window import Window
+from gradientmail_core.ssh.link import Window
 
 
 @pytest.mark.parametrize("speed", [6e4, 1e6, 12.5e6])

@@ -9,21 +9,20 @@ import numbers
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterator
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
 from gradientmail_core.adapters.optimizer_step_hooks import reports_steps
-from gradientmail_core.adapters.prodigy_scaling import ProdigyScaling, is_prodigy
-from gradientmail_core.adapters.torch_first_moments import FirstMoments
 from gradientmail_core.adapters.torch_optimizers import ModelOptimizers, is_wrapper, list_layers
-from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling
+from gradientmail_core.algorithms.job_rate import UNSCALED, Scaling, compute_moment_factor
 from gradientmail_core.events import logger
 from gradientmail_core.protocol.update_checks import Rate
 
@@ -32,6 +31,91 @@ _ADAM: Final = re.compile(r"_?(Fused|Paged|DeepSpeedCPU)?AdamW?(\d+bit|Fp8)?")
 _OWN_RATE_KEYS: Final = frozenset({"d", "lr_max", "line_search_fn", "etas"})
 """Prodigy, D-Adaptation, schedule-free optimizers, L-BFGS and Rprop find their own rates, or keep them in a state."""
 _untraced: Final[Callable[..., Any]] = torch.compiler.disable  # a compiled step must not trace into the hooks
+
+JUMP: Final = 1.2
+"""While it searches, ``d`` grows by more than this factor within a few steps. Later it only creeps."""
+SETTLING_STEPS: Final = 10
+"""After a jump, the second moment is nearly empty. Ten steps later, a step is only a third as long."""
+
+_SWITCHES: Final = ("bias_correction", "correct_bias", "use_bias_correction")
+"""With these, DeepSpeed, transformers and Prodigy turn the correction off."""
+_BIASED_STEPS: Final = 1000
+"""After these, no bias is left even with a ``beta1`` of 0.99, so a change needs no pass over the moments."""
+
+
+class FirstMoments:
+    """Keeps Adam's bias correction right when a shared job changes its ``beta1``.
+
+    It knows the power of ``beta1`` in each parameter's last step. A loaded state is taken to have the current one.
+    """
+
+    def __init__(self) -> None:
+        self._powers: dict[int, int] = {}  # by parameter, because ZeRO 3 steps a group in parts
+        self._steps: dict[int, int] = {}
+
+    @torch.no_grad()
+    def prepare_step(self, optimizer: Optimizer, group: dict[str, Any], power: int) -> None:
+        """Rescale the moments of a ``group`` whose ``beta1`` is about to be raised to another ``power`` than before."""
+        if not all(group.get(name, True) for name in _SWITCHES):
+            return
+        for parameter in group["params"]:
+            key = id(parameter)
+            state = optimizer.state.get(parameter, {})
+            before = self._powers.get(key, power)
+            self._powers[key] = power
+            self._steps[key] = self._steps.get(key, 0) + 1 if state else 0
+            if before == power or self._steps[key] > _BIASED_STEPS:
+                continue
+            moment = _find_moment(state)
+            steps = state.get("step", group.get("step"))
+            if moment is not None and steps is not None:
+                # A fused optimizer has a state without a step after an overflow.
+                steps = steps.clamp(min=1) if isinstance(steps, Tensor) else max(steps, 1)
+                moment.mul_(compute_moment_factor(group["betas"][0], steps, before, power))
+
+
+def _find_moment(state: dict[str, Any]) -> Tensor | None:
+    """Return the first moment, or its scales if bitsandbytes or torchao has quantized it."""
+    moment = next((state[name] for name in ("absmax1", "max1", "state1", "exp_avg") if name in state), None)
+    moment = getattr(moment, "_local_tensor", moment)
+    moment = getattr(moment, "scale", moment)
+    return moment if type(moment) is Tensor and moment.is_floating_point() else None
+
+
+@dataclass(frozen=True, slots=True)
+class ProdigyScaling:
+    """An optimizer at its ``step``, whose ``estimate`` has last jumped at the step ``jumped_at``.
+
+    Prodigy is Adam with the learning rate ``lr`` times its own estimate ``d``.
+    """
+
+    estimate: float = 0.0
+    jumped_at: int = 0
+    step: int = 0
+
+    def observe(self, group: Mapping[str, Any]) -> "ProdigyScaling":
+        step = int(group.get("k", group.get("step", self.step + 1)))  # packages name it differently, or have none
+        has_jumped = group["d"] > JUMP * self.estimate or step < self.step
+        return ProdigyScaling(group["d"], step, step) if has_jumped else replace(self, step=step)
+
+    def choose_values(self, group: Mapping[str, Any], scaling: Scaling) -> dict[str, object]:
+        """Return the values that replace those of the ``group`` during one step."""
+        (momentum, second), d_coef, factor = group["betas"], group["d_coef"], scaling.choose_rate_factor()
+        if not group.get("use_bias_correction"):
+            # Its steps are longer until the second moment has filled, which must take as many of the job's as alone.
+            second **= scaling.stride
+            # On stale weights, the longest ones overshoot. So they begin by cancelling the merge's factor.
+            settled = min((self.step - self.jumped_at) / SETTLING_STEPS, 1.0)
+            factor = settled * factor + (1 - settled) / math.sqrt(scaling.nodes)
+            if group.get("safeguard_warmup"):  # the estimate would shrink with the factor
+                d_coef = d_coef / factor
+        return {"betas": (scaling.fade_momentum(momentum), second), "lr": group["lr"] * factor, "d_coef": d_coef}
+
+
+def is_prodigy(optimizer: object, group: Mapping[str, Any]) -> bool:
+    """Return whether a group belongs to a class of that name, and has its values."""
+    is_named = any(kind.__name__ == "Prodigy" for kind in type(optimizer).__mro__)
+    return is_named and {"betas", "d", "d_coef"} <= group.keys()
 
 
 class ScaledOptimizers:

@@ -14,7 +14,6 @@ from rich.table import Table
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.cli.model_size import find_model_size
-from gradientmail_core.cli.plan_limits import check_request
 from gradientmail_core.cli.shared_options import (
     Bandwidth,
     Count,
@@ -41,6 +40,7 @@ from gradientmail_core.mailbox.doctor_checks import (
 )
 from gradientmail_core.mailbox.prices import BY_NAME, Prices, find_prices
 from gradientmail_core.number_formatting import format_bytes, format_count
+from gradientmail_core.protocol.records import MAX_PARTICIPANTS
 from gradientmail_core.sim.forecast import Forecast, Rhythm, forecast_budget_limit, forecast_job
 from gradientmail_core.sim.processor_speed import measure_slowdown
 from gradientmail_core.sim.settings_search import (
@@ -63,6 +63,39 @@ FEW_MERGES: Final = 10
 LONG_LEAVING_SHARE: Final = 0.2
 """If leaving takes more of the time, a wrong size of the initial model can make the forecast useless."""
 TIME_UNITS: Final = (("days", SECONDS_PER_DAY), ("hours", 3600.0), ("minutes", 60.0))
+
+MAX_PLANNED_PARAMETERS = 100 * 10**9
+"""Every machine holds the whole model and its optimizer: more than a terabyte at this size."""
+MAX_PLANNED_STEPS = 10**9
+
+
+def check_request(request: PlanRequest) -> None:
+    """Raise :class:`ConfigurationError` for the first value that is out of range. A typo could take hours."""
+    ranges = (
+        ("--parameters", request.parameters, 1, MAX_PLANNED_PARAMETERS, ""),
+        ("--nodes", request.nodes, 2, MAX_PARTICIPANTS, ""),
+        ("--steps", request.steps, 1, MAX_PLANNED_STEPS, ""),
+        ("--tokens", request.tokens, 1, 10**9, ""),
+        ("--step-seconds", request.step_seconds, 0.001, 3600, " s"),
+        ("--bandwidth", request.bandwidth * 8 / 1e6, 0.1, 10**6, " Mbit/s"),
+        ("--latency", request.latency, 0.0001, 10, " s"),
+        ("--write-latency", request.write_latency, 0.0001, 10, " s"),
+        ("--mtbf", request.mtbf, 10, 3650 * SECONDS_PER_DAY, " s"),
+        ("--down", request.down, 0, 30 * SECONDS_PER_DAY, " s"),
+        ("--max-cost", request.max_cost, 0.01, 10**6, " dollars a day"),
+        ("--eval-seconds", request.eval_seconds, 0, SECONDS_PER_DAY, " s"),
+    )
+    for option, value, least, most, unit in ranges:
+        if value is not None and not least <= value <= most:
+            raise ConfigurationError(
+                f"{option} is {value:,.15g}{unit}, and a plan covers {least:,} to {most:,}{unit}.",
+                "Check the number and its unit.",
+            )
+    if bool(request.eval_every) != bool(request.eval_seconds):
+        raise ConfigurationError(
+            "Evaluations need both an interval and a duration.",
+            "Give both, as in --eval-every 500 --eval-seconds 2min.",
+        )
 
 
 def _parse_parameters(text: str) -> int:

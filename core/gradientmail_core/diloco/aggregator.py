@@ -31,7 +31,6 @@ from gradientmail_core.diloco.full_copy_upload import FullCopies
 from gradientmail_core.diloco.job_ledger import read_merged_steps
 from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.rejected_updates import refuse_all
-from gradientmail_core.diloco.repeated_steps import without_repeats
 from gradientmail_core.diloco.round_polling import Lookout
 from gradientmail_core.engine.aggregator_election import choose_next_aggregator, choose_single_aggregator
 from gradientmail_core.engine.lost_objects import read_until_lost
@@ -41,9 +40,23 @@ from gradientmail_core.protocol.commit_log import CommittedRound, commit_round, 
 from gradientmail_core.protocol.committed_payloads import get_section, put_section, store_participants
 from gradientmail_core.protocol.keys import parse_blob_round
 from gradientmail_core.protocol.records import RoundRecord, Section
+from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
+
+
+def without_repeats(collected: CollectedSnapshots, merged: StepSet) -> CollectedSnapshots:
+    """Leave out the snapshots with a step that is ``merged``, or that a larger snapshot has too.
+
+    They need no refusal: their nodes find these steps in the commit, and drop what they have trained.
+    """
+    kept = set()
+    for snapshot in sorted(collected.accepted, key=lambda one: (-len(one.record.job_steps or ()), one.record.node)):
+        if not (steps := snapshot.record.job_steps or NO_STEPS) & merged:
+            merged |= steps
+            kept.add(snapshot.digest)
+    return replace(collected, accepted=tuple(one for one in collected.accepted if one.digest in kept))
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,8 @@ record is part of the payload's metadata.
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial
+from statistics import fmean
+from typing import Final
 
 import numpy as np
 
@@ -17,7 +19,6 @@ from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.diloco.aligner import subtract_part
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.messages import Snapshot
-from gradientmail_core.diloco.unmoved_weights import measure_unmoved
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.protocol.records import SnapshotRecord, digest
@@ -45,6 +46,27 @@ from gradientmail_core.tensors.schema import FragmentLayout
 
 SNAPSHOT_METADATA = "gradientmail"  # the metadata field that holds the record
 SIGNATURE_METADATA = "signature"
+
+SAMPLED_ELEMENTS: Final = 4096
+"""So many weights of a tensor give its share to a hundredth."""
+
+
+def measure_unmoved(snapshot: Snapshot, layout: FragmentLayout) -> float | None:
+    """Return the share of weights whose steps are too small for bf16 or fp16; None if the model doesn't round.
+
+    It is the mean over the tensors from which the trend is taken.
+    """
+    if not snapshot.rounded_spans:
+        return None
+    shares = []
+    for piece in [one for one in layout.pieces if one.role == "matrix"] or layout.pieces:
+        spans = tuple(span for span in snapshot.rounded_spans if span.start <= piece.offset < span.stop)
+        delta = np.empty(min(piece.elements, SAMPLED_ELEMENTS), np.float32)
+        with np.errstate(all="ignore"):  # a delta that isn't finite is refused elsewhere
+            subtract_part(snapshot.base, snapshot.values, spans, piece.offset, delta)
+        if delta.any():  # otherwise it probably had no gradient
+            shares.append(float(np.mean(delta == 0)) if spans else 0.0)
+    return round(fmean(shares), 2) if shares else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,16 +2,29 @@
 
 import dis
 import inspect
+import re
 import traceback
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
-from gradientmail_core.adapters.device_failures import is_device_failure
 from gradientmail_core.plugin.attributes import do_nothing, replacing
 
 _MISSING_DATA: Final = (ArithmeticError, AttributeError, LookupError, RuntimeError, TypeError, ValueError)
+
+_CLASSES: Final = frozenset({"OutOfMemoryError", "AcceleratorError", "DistError"})
+_MESSAGES: Final = re.compile(
+    r"out of memory|can't allocate memory|not enough memory|(CUDA|HIP|cuDNN|cuFFT|NCCL) error", re.IGNORECASE
+)
+"""MPS, the CPU's allocator, CUDA's libraries and older versions of PyTorch have no classes of their own."""
+
+
+def is_device_failure(error: BaseException) -> bool:
+    """Return whether a device has run out of memory, has failed, or has lost its connection to the others."""
+    if not isinstance(error, RuntimeError):
+        return False
+    return any(kind.__name__ in _CLASSES for kind in type(error).__mro__) or bool(_MESSAGES.search(str(error)))
 
 
 def overrides(owner: object, hook: str, known: tuple[str, ...]) -> bool:

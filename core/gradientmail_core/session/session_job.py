@@ -1,5 +1,6 @@
 """Takes the calls of a shared job from the training thread of rank 0 to the node's loop."""
 
+import sys
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, suppress
@@ -20,7 +21,6 @@ from gradientmail_core.job.share import JobShare, Step, Work
 from gradientmail_core.job.verdict import TIMEOUT_SECONDS
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
-from gradientmail_core.session.first_overflows import FirstOverflows
 from gradientmail_core.session.job_data import NodeData
 from gradientmail_core.session.job_pauses import JobPauses
 from gradientmail_core.session.job_timer import JobTimer
@@ -32,6 +32,37 @@ from gradientmail_core.session.training_thread import next_report
 from gradientmail_core.session.wiring import Parts
 
 T = TypeVar("T")
+
+
+class FirstOverflows:
+    """Watches a node's steps until its optimizer's first update.
+
+    A loss scale starts too high, and fp16 skips steps until it fits. One machine loses the job's first steps in this
+    way. Each further machine would lose as many of its own, so it repeats them. Later overflows stay skipped: they are
+    as frequent as on one machine, and a batch that always overflows would drive the scale to zero.
+    """
+
+    def __init__(self) -> None:
+        self._is_adjusting: Callable[[], bool] | None = None
+        self._next_step = 0
+        self._has_jumped = False
+        if "torch" in sys.modules:  # the core has to work without it, and MLX has no loss scale
+            from gradientmail_core.adapters.torch_loss_scales import LossScales
+
+            self._is_adjusting = LossScales().is_adjusting
+
+    def begin_step(self, number: int) -> None:
+        """Note that the job's step ``number`` begins."""
+        self._has_jumped |= number != self._next_step
+        self._next_step = number + 1
+
+    def note_update(self) -> None:
+        """Note that the optimizer has made a step."""
+        self._is_adjusting = None
+
+    def should_repeat(self) -> bool:
+        """Return whether the step that has ended was skipped, although one machine would have trained it."""
+        return self._has_jumped and self._is_adjusting is not None and self._is_adjusting()
 
 
 class RunOnLoop(Protocol):

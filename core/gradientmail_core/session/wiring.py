@@ -4,8 +4,10 @@ import os
 import random
 import secrets
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
 
 from gradientmail_core.adapters import framework_of
 from gradientmail_core.clock import Clock
@@ -16,7 +18,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.events import Callback, Event, combine_callbacks
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.access import find_access
-from gradientmail_core.mailbox.prices import OWN_STORE, find_prices
+from gradientmail_core.mailbox.prices import AZURE, BYTES_PER_GB, GCS, OWN_STORE, S3, Prices, find_prices
 from gradientmail_core.mailbox.protected import ProtectedMailbox
 from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.older.converted_mailbox import follow_conversion
@@ -26,8 +28,31 @@ from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, Paylo
 from gradientmail_core.session.algorithm_dispatch import Algorithm, create_node
 from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.signed_objects import protect_mailbox
-from gradientmail_core.session.traffic_price import add_traffic_price
+from gradientmail_core.session.stopping.spot_notices import FIRMWARE, read_firmware
 from gradientmail_core.tensors.model import Model
+from gradientmail_core.units import parse_traffic_price
+from gradientmail_core.user_text import read_variable
+
+TRAFFIC_PRICE: Final = "GRADIENTMAIL_TRAFFIC_PRICE"
+_CLOUDS: Final = (
+    ("sys_vendor", "Amazon EC2", S3),
+    ("product_name", "Google Compute Engine", GCS),
+    ("chassis_asset_tag", "7783-7084-3265-9085-8269-3286-77", AZURE),
+)
+"""A file of the firmware, its text in a cloud, and that cloud's store. A byte costs the same to leave either."""
+_NOTEBOOKS: Final = ("COLAB_RELEASE_TAG", "KAGGLE_KERNEL_RUN_TYPE")
+"""These run in a cloud, but their users don't pay for traffic."""
+
+
+def add_traffic_price(prices: Prices, environment: Mapping[str, str], firmware: Path = FIRMWARE) -> Prices:
+    """Return a store's ``prices`` with those of this machine's provider, as far as they are known."""
+    if text := read_variable(TRAFFIC_PRICE, environment):
+        return prices.with_provider(*parse_traffic_price(text, TRAFFIC_PRICE))
+    if prices != OWN_STORE and not any(name in environment for name in _NOTEBOOKS):
+        for file, name, store in _CLOUDS:
+            if store != prices and read_firmware(firmware / file) == name:
+                return prices.with_provider(store.egress_byte * BYTES_PER_GB, 0.0)
+    return prices
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,10 +17,10 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, InvalidStateError
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from gradientmail_core import errors
-from gradientmail_core.ssh.window import LEAST_BYTES, Window
 
 PING_SECONDS = 2.0
 SILENT_PINGS = 10
@@ -30,6 +30,50 @@ MAX_HEAD_BYTES = 1 << 24
 _FRAME = struct.Struct("!BqIQd")  # kind, message, bytes that follow, size of the body or of a confirmed chunk, time
 _HEAD, _CHUNK, _WHOLE, _CONFIRM, _CANCEL, _PING = range(6)
 PING = _FRAME.pack(_PING, 0, 0, 0, 0)
+
+QUEUE_SECONDS = 0.2
+"""The delay that large messages may add. Less would leave the connection idle whenever a busy machine pauses."""
+LEAST_BYTES = 1 << 15
+"""Half a second at 60 KB/s, the slowest upload that was reported of a rented machine."""
+FIRST_BYTES = 1 << 18
+MOST_BYTES = 1 << 22
+"""ssh itself keeps only half as much on the way."""
+CHUNKS = 4
+"""With several chunks in a window, the next ones are under way while the first is confirmed."""
+
+
+@dataclass(frozen=True)
+class Window:
+    """Of ``size`` bytes, ``used`` aren't confirmed. ``least_delay`` is that of a chunk that didn't queue.
+
+    ssh and TCP together buffer megabytes, behind which a small message would wait for minutes on a slow connection. So
+    the window of large messages grows while its chunks arrive promptly, and shrinks when they queue.
+    """
+
+    size: int = FIRST_BYTES
+    used: int = 0
+    least_delay: float = float("inf")
+
+    @property
+    def chunk(self) -> int:
+        """The bytes to send now; 0 if the window is full."""
+        return self.size // CHUNKS if self.used < self.size else 0
+
+    def send(self, count: int) -> Window:
+        """Return the window after so many bytes were sent."""
+        return replace(self, used=self.used + count)
+
+    def confirm(self, count: int, delay: float) -> Window:
+        """Return the window after so many bytes have arrived. ``delay`` includes the offset between the two clocks."""
+        least = min(self.least_delay, delay)
+        size = self.size
+        if delay - least > QUEUE_SECONDS:
+            size = max(size - count // 2, LEAST_BYTES)
+        elif self.used > size // 2:  # a window that isn't filled says nothing about the connection
+            size = min(size + count // 2, MOST_BYTES)
+        if self.used == count:  # the clocks drift apart, so each transfer measures again
+            return Window(size)
+        return Window(size, self.used - count, least)
 
 
 class Message(NamedTuple):

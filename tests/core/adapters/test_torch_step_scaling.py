@@ -7,8 +7,7 @@ import schedulefree
 import torch
 from prodigyopt import Prodigy
 
-from gradientmail_core.adapters.prodigy_scaling import ProdigyScaling
-from gradientmail_core.adapters.torch_step_scaling import ScaledOptimizers
+from gradientmail_core.adapters.torch_step_scaling import ProdigyScaling, ScaledOptimizers
 from gradientmail_core.algorithms.job_rate import Scaling
 
 scaled = ScaledOptimizers(None)

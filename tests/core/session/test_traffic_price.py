@@ -2,7 +2,7 @@ import pytest
 
 from gradientmail_core import ConfigurationError
 from gradientmail_core.mailbox.prices import OWN_STORE, R2, S3
-from gradientmail_core.session.traffic_price import VARIABLE, add_traffic_price
+from gradientmail_core.session.wiring import TRAFFIC_PRICE, add_traffic_price
 
 
 @pytest.mark.parametrize(
@@ -11,11 +11,11 @@ from gradientmail_core.session.traffic_price import VARIABLE, add_traffic_price
         ("Amazon EC2", R2, {}, 0.09),
         ("Amazon EC2", S3, {}, 0),
         ("Amazon EC2", OWN_STORE, {}, 0),
-        ("Amazon EC2", R2, {VARIABLE: "0"}, 0),
+        ("Amazon EC2", R2, {TRAFFIC_PRICE: "0"}, 0),
         ("Amazon EC2", R2, {"COLAB_RELEASE_TAG": "1"}, 0),
         ("Microsoft Corporation", R2, {}, 0),
-        ("", OWN_STORE, {VARIABLE: "$10/TB"}, 0.03),
-        ("", S3, {VARIABLE: "0.05/GB sent"}, 0.05),
+        ("", OWN_STORE, {TRAFFIC_PRICE: "$10/TB"}, 0.03),
+        ("", S3, {TRAFFIC_PRICE: "0.05/GB sent"}, 0.05),
     ],
 )
 def test_price_of_one_gb_up_and_two_down(vendor, store, environment, dollars, tmp_path):
@@ -25,5 +25,5 @@ def test_price_of_one_gb_up_and_two_down(vendor, store, environment, dollars, tm
 
 @pytest.mark.parametrize("text", ["-1", "0,01", "1/hour", "nan", "1e999"])
 def test_other_texts_are_refused(text, tmp_path):
-    with pytest.raises(ConfigurationError, match=VARIABLE):
-        add_traffic_price(R2, {VARIABLE: text}, tmp_path)
+    with pytest.raises(ConfigurationError, match=TRAFFIC_PRICE):
+        add_traffic_price(R2, {TRAFFIC_PRICE: text}, tmp_path)

@@ -5,7 +5,7 @@ from datasets import IterableDataset
 from torch import tensor
 
 from gradientmail_core.adapters.data_loading.batch_source import Ranks
-from gradientmail_core.adapters.data_loading.same_stream import describe_stream, is_same_stream
+from gradientmail_core.adapters.data_loading.sharded_source import describe_stream, is_same_stream
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource, fingerprint
 from gradientmail_core.adapters.description.torch_description import describe_held_out
 from tests.core.adapters.jobs import Steps
