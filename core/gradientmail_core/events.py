@@ -240,7 +240,7 @@ class SessionSummary:
         if not self.other_nodes:
             return (
                 "This node trained alone: no other node joined while it trained. Start the same script on another "
-                f"machine at the same time, with the mailbox {self.url}"
+                f"machine at the same time, with the mailbox {strip_stage(self.url)}"
             )
         text = f"This node trained alone, although it saw {join_names(self.other_nodes)}: "
         if self.refusals:
@@ -1224,9 +1224,14 @@ def _precise(seconds: float) -> str:
     return f"{seconds / 60:.0f} minutes" if seconds < 7200 else f"{seconds / 3600:.1f} hours"
 
 
+def strip_stage(url: str) -> str:
+    """Return the mailbox that users name. A machine finds the folder of a further run by itself."""
+    return re.sub(r"/stage-\d+-[0-9a-f]{8}(?=\?|$)", "", url)
+
+
 def suggest_url(url: str) -> str:
     """The address of a mailbox next to the one at ``url``: ``run`` becomes ``run-2``, and ``run-2`` ``run-3``."""
-    address, mark, query = url.rstrip("/").partition("?")
+    address, mark, query = strip_stage(url).rstrip("/").partition("?")
     numbered = re.fullmatch(r"(.*-)(\d{1,6})", address)
     following = f"{numbered[1]}{int(numbered[2]) + 1:0{len(numbered[2])}}" if numbered else f"{address}-2"
     return following + mark + query

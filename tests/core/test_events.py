@@ -65,3 +65,11 @@ def test_log_lines() -> None:
     assert str(ALIGNED) == "updated fragment 1 to round 9 at step 40: 2 snapshots merged, including this node's"
     void = RoundCommitted(fragment=0, round=4, participants=(), refused=("a: stale",), cosine=None, seconds=0.5)
     assert str(void) == "committed round 4 (fragment 0) unchanged: no snapshot could be merged"
+
+
+@pytest.mark.parametrize("query", ["", "?region=auto"])
+def test_advice_names_the_users_mailbox_and_not_a_further_run(query):
+    url = f"s3://bucket/run/stage-1-8674ce0b{query}"
+    summary = events.SessionSummary("a", url, 5, 1, 0, 1, 0.0, 0, 0, (), ())
+    assert str(summary).endswith(f"with the mailbox s3://bucket/run{query}")
+    assert events.suggest_url(url) == f"s3://bucket/run-2{query}"

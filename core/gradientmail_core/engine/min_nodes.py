@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 
 from gradientmail_core.engine.presence import Heartbeats
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.events import NodeWaiting, count_of, join_names
+from gradientmail_core.events import NodeWaiting, count_of, join_names, strip_stage
 from gradientmail_core.polling import PAUSED, REPORTS
 from gradientmail_core.protocol.keys import HeartbeatKey, NodeState
 
@@ -75,7 +75,7 @@ async def wait_for_nodes(
             host.emit(
                 NodeWaiting(
                     f"waiting for {missing}, because min_nodes is {count}; here: {here}. Start the same script on "
-                    f"another machine with the mailbox {url}{_describe_refused(refused)}"
+                    f"another machine with the mailbox {strip_stage(url)}{_describe_refused(refused)}"
                 )
             )
             report_at = now + REPORTS.pause(now - started_at)

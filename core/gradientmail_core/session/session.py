@@ -259,10 +259,10 @@ class Session:
         self._ranks = ranks
         self._sigterm = sigterm
         self._grace = read_grace(os.environ) if grace is None else parse_seconds(grace, "grace")
-        self._hint = SplitWorkHint(is_due=not split_work and ranks is None and algorithm.global_batch_size is None)
         self._pause_depth = 0
         self._close_timeout = choose_close_timeout(check_limit("close_timeout", close_timeout), lease_timeout)
         self._make_parts()
+        self._hint = SplitWorkHint(is_due=not split_work and ranks is None and algorithm.global_batch_size is None)
 
     def _make_parts(self) -> None:
         """Make all that serves one run."""

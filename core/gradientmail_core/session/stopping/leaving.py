@@ -1,6 +1,5 @@
 """How a session leaves its run: after its last step, after SIGTERM or Ctrl-C, and after an error."""
 
-import logging
 import math
 import sys
 from collections.abc import Callable
