@@ -7,6 +7,7 @@ import signal
 import socket
 import sys
 import sysconfig
+import time
 import venv
 from pathlib import Path
 
@@ -59,6 +60,18 @@ def test_signals_reach_the_command(tmp_path, number):
     node.send_signal(number)
     finish(node, code=-number)
     assert not list(temporary.iterdir())
+
+
+def test_temporary_folders_last_as_long_as_the_command(tmp_path):
+    (temporary := tmp_path / "tmp").mkdir()
+    joins = f"import os; mark = os.environ[{LAUNCHED!r}]; os.mkdir(mark + '-trainings'); os.rmdir(mark)"
+    program = f"{joins}; os.wait(); print(os.listdir(os.path.dirname(mark)))"
+    [output] = finish(launch(tmp_path, "--", "python", "-c", program, TMPDIR=str(temporary)))
+    assert "-starts" in output and "-trainings" in output
+    deadline = time.monotonic() + 100
+    while list(temporary.iterdir()):
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
 
 
 def test_exit_code_is_kept_without_exec(tmp_path, capsys):

@@ -87,4 +87,5 @@ def run_as_child(words: Sequence[str], environment: Mapping[str, str]) -> int:
     with subprocess.Popen(words, env=environment) as child:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the console sends it to the command, too
         watcher.watch(environment[LAUNCHED], lambda: child.poll() is None)
+    watcher.remove_folders(environment[LAUNCHED])
     return child.returncode
