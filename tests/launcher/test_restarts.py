@@ -4,7 +4,11 @@ import re
 
 import pytest
 
+from gradientmail_core.cli import status
+from gradientmail_core.cli.main import run_command
 from gradientmail_core.hosts.variables import select_settings
+from gradientmail_core.session.download_without_joining import download_model
+from gradientmail_core.session.forking import fork_run
 from tests.launcher.commands import finish, fork, launch
 from tests.launcher.test_trainings import SAMPLES, Process, count_steps
 from tests.toys.plugins import PLUGINS
@@ -57,6 +61,40 @@ def test_other_data_begins_from_its_own_weights_and_the_first_training_is_kept(t
     assert re.search(r"in: data\. .* --continue-previous", mended.log.read_text())
     published = 4 if trainer == "lightning" else 5  # it drops the step that the signal has hit
     assert count_steps(start(tmp_path, "back", trainer).finish()) == [SAMPLES - published]
+
+
+def test_readers_mean_the_training_that_was_joined_last(tmp_path, monkeypatch, capsys):
+    def find_trained_fold(**choice):
+        weights = max(download_model(tmp_path / "run", **choice).tensors.values(), key=lambda one: one.size)
+        return 0 if weights.ravel()[:SAMPLES].any() else 1
+
+    def render(report, *size):
+        shown.append("stage-" in report.url)
+        if len(shown) == 2:
+            raise KeyboardInterrupt
+        start(tmp_path, "back", "plain").finish()
+        return ""
+
+    shown = []
+    start(tmp_path, "first", "plain", ends_at=(0, 5)).finish(fails=True)
+    start(tmp_path, "other", "plain", fold=1).finish()
+    monkeypatch.setattr(status, "render_report", render)
+    monkeypatch.setattr(status, "REFRESH_SECONDS", 0.0)
+    with pytest.raises(KeyboardInterrupt):
+        run_command(["status", str(tmp_path / "run"), "--watch"])
+    assert shown == [True, False]
+    assert run_command(["status", str(tmp_path / "run")]) == 0 and "stage-" not in capsys.readouterr().out
+    assert find_trained_fold() == find_trained_fold(step=SAMPLES) == 0
+    assert count_steps(start(tmp_path, "finished", "plain", fold=1).finish()) == [0]
+    assert find_trained_fold() == 1
+
+
+def test_training_that_began_in_the_place_of_another_can_be_forked(tmp_path):
+    start(tmp_path, "first", "plain").finish()
+    start(tmp_path, "other", "plain", fold=1, ends_at=(0, 5)).finish(fails=True)
+    (tmp_path / "fork").mkdir()
+    fork_run(tmp_path / "run", tmp_path / "fork" / "run", step=5)
+    assert count_steps(start(tmp_path / "fork", "next", "plain", fold=1).finish()) == [SAMPLES - 5]
 
 
 def test_all_processes_of_a_loop_take_back_the_weights_of_the_wrong_run(tmp_path):

@@ -23,7 +23,6 @@ from gradientmail_core.inspect.gc_rules import (
 from gradientmail_core.mailbox.store_info import SupportsUnfinishedWrites, UnfinishedWrites
 from gradientmail_core.number_formatting import format_bytes
 from gradientmail_core.session.command_timeouts import Connection, run_connected
-from gradientmail_core.session.stages.stage import StoredStage
 
 UPLOADS = "unfinished uploads"
 UNRECOGNIZED_SHOWN = 5
@@ -123,7 +122,7 @@ async def find_and_delete(
     """
     removed: dict[str, Mapping[str, int]] = {}
     live_nodes, unrecognized, too_recent = dict[str, None](), list[str](), 0
-    for stage in [StoredStage(connection.host), *[later async for later in connection.open_stages()]]:
+    for stage in reversed(await connection.trainings.open_all()):
         contents = await read_mailbox(stage.host, connection.now())
         if contents.run is None and not contents.objects:
             raise RunMismatch(f"There is no run at {stage.host.mailbox.url}.", "Check the URL.")

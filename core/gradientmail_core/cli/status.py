@@ -124,7 +124,7 @@ async def _follow_run(
     connection: Connection,
 ) -> None:
     """Show the run in each of the chosen ways, once or until the user interrupts it."""
-    stage, reader = connection.stage, HistoryReader(await view_tape_run(connection.host), connection.now)
+    reader = HistoryReader(await view_tape_run(connection.host), connection.now)
 
     async def read_report() -> RunReport:
         history = await reader.read()
@@ -157,9 +157,9 @@ async def _follow_run(
                 console.print(render_report(report, *console.size), soft_wrap=False)
             await asyncio.sleep(REFRESH_SECONDS)
             try:
-                if (later := await anext(connection.open_stages(stage + 1), None)) is not None:
-                    connection = replace(connection, host=later.host)
-                    stage, reader = later.number, HistoryReader(later.host, connection.now)
+                if (stage := await connection.trainings.follow(connection.stage)) is not connection.stage:
+                    connection = replace(connection, host=stage.host, stage=stage)
+                    reader = HistoryReader(stage.host, connection.now)
                 report = await read_report()
             except (MailboxDenied, MailboxUnavailable) as error:
                 report = replace(

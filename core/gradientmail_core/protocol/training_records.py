@@ -2,7 +2,8 @@
 
 Created once in the mailbox itself, also for runs in its folders::
 
-    job/trainings/{n:010d}                      a training, another description of it, or its move to a checkpoint
+    job/trainings/{n:010d}                      a training, another description of it, or its move to a checkpoint;
+                                                the last record names the training that readers mean
 
 Written with a plain put::
 

@@ -9,7 +9,7 @@ import random
 import secrets
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -26,7 +26,8 @@ from gradientmail_core.older.converted_mailbox import follow_conversion
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.keys import MANIFEST
 from gradientmail_core.session.signed_objects import protect_mailbox
-from gradientmail_core.session.stages.stage import StoredStage, open_stages
+from gradientmail_core.session.stages.stage import StoredStage
+from gradientmail_core.session.stages.stored_trainings import StoredTrainings
 
 T = TypeVar("T")
 
@@ -44,18 +45,15 @@ class Connection:
     store: Mailbox
     meter: MeteredMailbox
     store_info: StoreInfo
+    trainings: StoredTrainings
+    stage: StoredStage
+    """The stage that ``host`` reads."""
     protection: ProtectedMailbox | None = None
     """The same store, if the run has a secret."""
-    stage: int = 0
-    """The number of the stage that ``host`` reads."""
 
     def now(self) -> float:
         """Return the store's time, or this machine's if the store doesn't report it, in seconds since 1970."""
         return time.time() + (self.store_info.clock_offset or 0.0)
-
-    def open_stages(self, number: int | None = None) -> AsyncIterator[StoredStage]:
-        """The runs that continue this one, newest first; with ``number``, only those of that stage."""
-        return _open_stages(self.host, self.meter, number)
 
     @property
     def usage(self) -> Usage:
@@ -87,9 +85,11 @@ async def run_connected(
     try:
         timeouts = Timeouts(lease_timeout)
         host = Host("visitor", secrets.token_hex(8), mailbox, clock, rng, timeouts, lambda event: None)
+        outer = RetryingMailbox(meter, clock, rng, _FailWhenStalled(store.url), _make_policy())
+        trainings = StoredTrainings(host, outer, None)
         stage = StoredStage(host)
         if newest_stage:  # either listing fails if the store is down
-            stage = await anext(_open_stages(host, meter), stage)
+            stage = await anext(trainings.open_current())
         else:
             await list_objects(host.mailbox, MANIFEST)
         notice.cancel()
@@ -98,16 +98,11 @@ async def run_connected(
         if isinstance(store, SupportsStoreInfo) and (writes or not isinstance(store, DirectoryMailbox)):
             store_info = await store.read_store_info()
         protection = protected if isinstance(protected, ProtectedMailbox) else None
-        return await work(Connection(stage.host, store, meter, store_info, protection, stage.number))
+        return await work(Connection(stage.host, store, meter, store_info, trainings, stage, protection))
     finally:
         notice.cancel()
         await mailbox.close()
         clock.close()
-
-
-def _open_stages(host: Host, store: Mailbox, number: int | None = None) -> AsyncIterator[StoredStage]:
-    outer = RetryingMailbox(store, host.clock, host.random, _FailWhenStalled(store.url), _make_policy())
-    return open_stages(host, outer, None, number)
 
 
 def _make_policy() -> RetryPolicy:

@@ -2,7 +2,7 @@
 
 import os
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
@@ -33,7 +33,8 @@ from gradientmail_core.session.algorithm_dispatch import download_parameters
 from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.borrowed_mailbox import BorrowedMailbox
 from gradientmail_core.session.signed_objects import protect_mailbox
-from gradientmail_core.session.stages.stage import open_newest_stage, open_stages
+from gradientmail_core.session.stages.stage import StoredStage
+from gradientmail_core.session.stages.stored_trainings import StoredTrainings
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import OUTSIDE_MODEL, Schema, schema_difference
@@ -158,7 +159,7 @@ def _open_model(
             )
         return
     with open_read_only(store, "reader", (_log_for_reader,), secret) as (loop, host):
-        host, found = loop.run(_find_run(loop.run(open_newest_stage(host, store, secret))))
+        host, found = loop.run(_find_current_run(host, store, secret))
         final = loop.run(find_final_model(host, found))
         yield (
             found,
@@ -186,22 +187,23 @@ async def _read_files(host: Host, found: FoundRun) -> ModelFiles:
 def open_all_stages(
     store: Mailbox, secret: str | os.PathLike[str] | None
 ) -> Iterator[tuple[BackgroundLoop, list[tuple[Host, FoundRun]]]]:
-    """Provide an event loop, and the runs in ``store`` with hosts that read them, newest first."""
+    """Provide an event loop, and the current training's runs with hosts that read them, newest first."""
 
     async def find_all(host: Host) -> list[tuple[Host, FoundRun]]:
-        outer = RetryingMailbox(
-            store,
-            host.clock,
-            host.random,
-            host.emit,
-            RetryPolicy(connect_timeout=CONNECT_SECONDS),
-            find_access(store.url),
-        )
-        later = [stage.host async for stage in open_stages(host, outer, secret)]
-        return [await _find_run(one) for one in (*later, host)]
+        return [await _find_run(stage.host) async for stage in _open_current(host, store, secret)]
 
     with open_read_only(store, "reader", (_log_for_reader,), secret) as (loop, host):
         yield loop, loop.run(find_all(host))
+
+
+def _open_current(host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> AsyncIterator[StoredStage]:
+    policy = RetryPolicy(connect_timeout=CONNECT_SECONDS)
+    outer = RetryingMailbox(store, host.clock, host.random, host.emit, policy, find_access(store.url))
+    return StoredTrainings(host, outer, secret).open_current()
+
+
+async def _find_current_run(host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> tuple[Host, FoundRun]:
+    return await _find_run((await anext(_open_current(host, store, secret))).host)
 
 
 async def _find_run(host: Host) -> tuple[Host, FoundRun]:

@@ -94,6 +94,7 @@ class RunFinder:
         self._visits: list[Visit] = []
         self._differences: list[str] = []
         self._is_unrecorded = False
+        self._is_returning = False
         self._found: TrainingRecord | None = None
         self._created: TrainingRecord | None = None
 
@@ -135,23 +136,34 @@ class RunFinder:
         while (record := self._choose(log, request)) is None:
             log.read()
         self._visit(record)
+        self._is_returning = self.has_found and _is_returning(log, record.training)
         self._is_unrecorded = log.first_run is not None and not log.records
         if self._is_unrecorded:  # a fork, or an older job: its own checks decide
             return Destination(request.stage, may_pass=self._is_launched)
         return self._enter(log, request, record)
 
     def confirm(self) -> None:
-        """Note that the run has accepted the session. Store its record, unless one says the same."""
+        """Note that the run has accepted the session. Store its record, unless the last one says the same."""
         if self._is_unrecorded:
             with self._open() as log:
                 log.append(record := self._visits.pop().record)
                 log.read()
                 self._visit(replace(record, training=(log.records or [record])[0].training))
-        elif self._is_launched and (stored := self._found or self._created) is not None:
-            self._add_description(stored, self._visits[-1].record.identity)
+        elif (stored := self._found or self._created) is not None:
+            if self._is_launched and (record := self._describe_again(stored)) is not None:
+                self._append(record)
+            elif self._is_returning:
+                self._append(stored)
 
-    def _add_description(self, stored: TrainingRecord, own: Identity) -> None:
-        """A restart must find the training by this command, too, also after its end."""
+    def _append(self, record: TrainingRecord) -> None:
+        with self._open() as log:
+            log.read()
+            while not log.append(replace(record, beginning=log.find_beginning(record.training))):
+                log.read()
+
+    def _describe_again(self, stored: TrainingRecord) -> TrainingRecord | None:
+        """Return the record by which a restart of this command finds the training; None if ``stored`` does that."""
+        own = self._visits[-1].record.identity
         other = stored.identity
         comparison = Comparison(own, other)
         if differences := comparison.find_differences():
@@ -163,15 +175,11 @@ class RunFinder:
                 "model, data or settings were found. To train from the start, use another mailbox."
             )
         elif other.evidence is not None and own.settings.keys() <= other.settings.keys() and not _is_insisting():
-            return
+            return None
         if own.is_resumed and own.evidence is not None:  # a checkpoint doesn't show the base model
             evidence = replace(own.evidence, weights=(other.evidence or Evidence()).weights)
             own = replace(own, step=other.step, is_resumed=other.is_resumed, weights=other.weights, evidence=evidence)
-        record = replace(stored, identity=own, instead_of=None if _is_insisting() else stored.instead_of)
-        with self._open() as log:
-            log.read()
-            while not log.append(replace(record, beginning=log.find_beginning(record.training))):
-                log.read()
+        return replace(stored, identity=own, instead_of=None if _is_insisting() else stored.instead_of)
 
     def follow(self, request: Request) -> Destination:
         """Return where the training continues, after its run was replaced."""
@@ -388,6 +396,16 @@ class RunFinder:
 
 def _is_insisting() -> bool:
     return read_switch(CONTINUE_PREVIOUS, os.environ) or read_switch(JOIN_ANYWAY, os.environ)
+
+
+def _is_returning(log: TrainingLog, training: str) -> bool:
+    """Whether readers must turn from another training to this one. Fetching a finished model hides no later work."""
+    current = log.records[-1].training
+    if current == training:
+        return False
+    if not log.find_progress(training).is_over:
+        return True
+    return not log.find_progress(current).is_active and all(one.after != training for one in log.records)
 
 
 def _has_other_model(log: TrainingLog, request: Request, record: TrainingRecord) -> bool:

@@ -3,7 +3,7 @@
 A run merges the parameters that were trainable when it was created. If more of them become trainable during a training,
 for example because a backbone is unfrozen, all nodes continue in a new run in a folder of the same mailbox. The first
 node to get there creates it with its own parameters. ``gradientmail status``, ``gradientmail export`` and
-:func:`load_latest` read the newest stage.
+:func:`load_latest` read the newest stage of the training that a machine has joined last.
 
 A program that has finished a training, and trains again from other parameters, also begins a stage. Joining the
 finished run would overwrite them.
@@ -11,22 +11,16 @@ finished run would overwrite them.
 
 import os
 import re
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from gradientmail_core.engine.run import Host
-from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import count_of
 from gradientmail_core.mailbox import Mailbox, open_mailbox
-from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.nested import NestedMailbox
-from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.keys import MANIFEST
-from gradientmail_core.protocol.records import MAX_MANIFEST_BYTES
 from gradientmail_core.session.borrowed_mailbox import BorrowedMailbox
-from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.tensors.schema import Schema
 
 _PREFIX: Final = "stage-"
@@ -111,30 +105,16 @@ class StoredStage:
     folder: str = ""
 
 
-async def open_stages(
-    host: Host, outer: Mailbox, secret: str | os.PathLike[str] | None, number: int | None = None
-) -> AsyncIterator[StoredStage]:
-    """The stages in folders of ``outer``, newest first; with ``number``, only those that have it."""
-    stages = list[tuple[int, float, str]]()
-    async for entry in outer.list(_PREFIX if number is None else f"{_PREFIX}{number}-"):
-        if (match := _MANIFEST_KEY.fullmatch(entry.key)) is not None:
-            stages.append((int(match[2]), entry.modified or 0.0, match[1]))
-    opened = set[str]()
-    for found, _, folder in sorted(stages, reverse=True):
-        # Each stage has keys of its own, so it can't be found through the mailbox of the first one.
-        mailbox = protect_mailbox(NestedMailbox(outer, folder), secret, host.clock, host.emit)
-        with suppress(RunMismatch):  # somebody without the secret wrote it
-            if folder not in opened and await mailbox.get(MANIFEST, limit=MAX_MANIFEST_BYTES) is not None:
-                opened.add(folder)
-                yield StoredStage(replace(host, mailbox=mailbox), found, folder)
-
-
-async def open_newest_stage(host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> Host:
-    """Return ``host`` with the mailbox of the newest stage in ``store``; unchanged if there is only one."""
-    outer = RetryingMailbox(
-        store, host.clock, host.random, host.emit, RetryPolicy(connect_timeout=CONNECT_SECONDS), find_access(store.url)
-    )
-    return (await anext(open_stages(host, outer, secret), StoredStage(host))).host
+async def list_stages(outer: Mailbox, number: int | None = None) -> list[tuple[int, str]]:
+    """Return the numbers and folders of the stages in ``outer``, newest first; with ``number``, only those with it."""
+    stages = [
+        (int(match[2]), entry.modified or 0.0, match[1])
+        async for entry in outer.list(_PREFIX if number is None else f"{_PREFIX}{number}-")
+        if (match := _MANIFEST_KEY.fullmatch(entry.key)) is not None
+    ]
+    if not number:
+        stages.append((0, 0.0, ""))
+    return list(dict.fromkeys((found, folder) for found, _, folder in sorted(stages, reverse=True)))
 
 
 def describe_next_stage(unfrozen: Sequence[str]) -> str:

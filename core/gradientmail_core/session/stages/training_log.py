@@ -15,15 +15,15 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
 from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
-from gradientmail_core.protocol.decision_log import READ_ATTEMPTS, read_decisions
+from gradientmail_core.protocol.decision_log import read_decisions
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
-from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.protocol.strict_json import canonical_json
-from gradientmail_core.protocol.training_records import Beginning, TrainingRecord, parse_training, training_key
+from gradientmail_core.protocol.training_records import Beginning, TrainingRecord, training_key
 from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.download_without_joining import resolve_mailbox
 from gradientmail_core.session.joining import find_earlier_nodes
-from gradientmail_core.session.stages.stage import StoredStage, open_stages
+from gradientmail_core.session.stages.stage import StoredStage
+from gradientmail_core.session.stages.stored_trainings import StoredTrainings
 from gradientmail_core.session.stages.training_choice import Progress
 from gradientmail_core.session.wiring import make_host
 
@@ -32,52 +32,38 @@ class TrainingLog:
     """The ``records`` in the mailbox of ``host``, and its ``first_run``, as of the last :meth:`read`."""
 
     def __init__(self, loop: BackgroundLoop, host: Host, store: Mailbox, secret: str | os.PathLike[str] | None) -> None:
-        self.run, self.host, self._secret = loop.run, host, secret
-        self._outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(), find_access(store.url))
-        self.records: list[TrainingRecord] = []
+        self.run = loop.run
+        self.host = host
+        outer = RetryingMailbox(store, host.clock, host.random, host.emit, RetryPolicy(), find_access(store.url))
+        self._stored = StoredTrainings(host, outer, secret)
+        self.records = self._stored.records
+        self.find_beginning = self._stored.find_beginning
         self.first_run: FoundRun | None = None
-        self._count, self._progress = 0, dict[str, Progress]()
+        self._progress: dict[str, Progress] = {}
 
     def read(self) -> None:
         vars(self).pop("stages", None)
-        self._progress, self.first_run, failures = {}, self.run(find_run(self.host)), 0
-        while (body := self.get(training_key(self._count), MAX_RECORD_BYTES)) is not None:
-            if isinstance(record := parse_training(body), TrainingRecord):
-                self.records.append(record)
-            elif (failures := failures + 1) % READ_ATTEMPTS:
-                continue
-            self._count += 1
+        self._progress = {}
+        self.first_run = self.run(find_run(self.host))
+        self.run(self._stored.read())
 
     def get(self, key: str, limit: int) -> bytes | None:
         return self.run(bounded_get(self.host.mailbox, key, limit))
 
     def append(self, record: TrainingRecord) -> bool:
         """Return False if another node has appended one since the last :meth:`read`."""
-        host, key = self.host, training_key(self._count)
+        host = self.host
+        key = training_key(self._stored.next_number)
         return isinstance(self.run(create_once(host.mailbox, host.clock, key, canonical_json(record))), Created)
 
     @cached_property
     def stages(self) -> list[StoredStage]:
         """All runs, newest first."""
-
-        async def find() -> list[StoredStage]:
-            return [one async for one in open_stages(self.host, self._outer, self._secret)]
-
-        return [*self.run(find()), StoredStage(self.host)] if self.first_run else []
-
-    def find_beginning(self, training: str) -> Beginning:
-        found = [one.beginning for one in reversed(self.records) if one.training == training]
-        return max(found, key=lambda one: one.stage)
+        return self.run(self._stored.open_all()) if self.first_run else []
 
     def find_stages(self, beginning: Beginning) -> list[StoredStage]:
         """Return the run of a ``beginning``, after those in which it has continued with more parameters."""
-        if beginning.tag:
-            return [one for one in self.stages if one.folder.endswith(beginning.tag)]
-        others = [one.beginning for one in self.records]
-        tags = tuple(one.tag for one in others if one.tag)
-        ends = [one.stage for one in others if not one.tag and one.stage > beginning.stage]
-        untagged = [one for one in self.stages if not one.folder.endswith(tags) and one.number >= beginning.stage]
-        return [one for one in untagged if all(one.number < end for end in ends)]
+        return [one for one in self.stages if self._stored.is_part(beginning, one.number, one.folder)]
 
     def find_progress(self, training: str) -> Progress:
         if training not in self._progress:
