@@ -144,7 +144,9 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         self._fit: TrainerFit | None = None
         self._is_moved = False
         self._skipped_batches = 0
-        self._searches_rate = self._joins_late = False
+        self._searches_rate = False
+        self._searches_batch = False
+        self._joins_late = False
         self._evaluation = ExitStack()
         self._share_end: Callable[[], None] | None = None
         self._validation_state: set[str] = set()
@@ -315,8 +317,9 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
     # -- called by the hooks -------------------------------------------------------------------------------
 
     def set_up_training(self, trainer: "Trainer") -> None:
-        """Let the trainer restore the node's newest remote checkpoint. Note whether it will search a learning rate."""
+        """Let the trainer restore the node's newest remote checkpoint. Note which settings it will search."""
         self._searches_rate |= any(is_a(callback, "LearningRateFinder") for callback in trainer.callbacks)  # type: ignore[attr-defined]  # set later
+        self._searches_batch |= any(is_a(callback, "BatchSizeFinder") for callback in trainer.callbacks)  # type: ignore[attr-defined]  # set later
         if self.remote_checkpoint_every is not None and not trainer.fast_dev_run:  # type: ignore[attr-defined]  # set later
             self._remote_checkpoint.download(trainer, self.node)
 
@@ -685,7 +688,7 @@ class LightningAccess(TorchAccess):
         settings: dict[str, object] = {
             "trainer": "Lightning",
             "length": f"{trainer.max_steps} steps" if trainer.max_steps > 0 else f"{trainer.max_epochs} epochs",
-            "schedule": [type(config.scheduler).__name__ for config in trainer.lr_scheduler_configs],
+            "schedule": _name_schedulers(trainer),
             "limits": [vars(trainer)[f"limit_{name}_batches"] for name in ("train", "val")],
             **({"learning_rate": None} if is_searched else {}),
         }
@@ -694,7 +697,8 @@ class LightningAccess(TorchAccess):
             arguments |= getattr(owner, "hparams", {})
         loader = getattr(trainer.train_dataloader, "loader", trainer.train_dataloader)
         batch = (getattr(loader, "batch_size", 1) or 1) * trainer.accumulate_grad_batches * trainer.world_size
-        return self.make_identity(settings, arguments, loader, trainer.val_dataloaders, batch)
+        given = None if self._strategy._searches_batch else batch
+        return self.make_identity(settings, arguments, loader, trainer.val_dataloaders, given)
 
     def find_data(self) -> object:
         return getattr(self._trainer.train_dataloader, "loader", self._trainer.train_dataloader)
@@ -719,16 +723,24 @@ class LightningAccess(TorchAccess):
         return internals.interruptible_waits()
 
 
+def _name_schedulers(trainer: "Trainer") -> list[str] | None:
+    """Return None after a checkpoint, because callbacks such as SWA exchange them during a training."""
+    if trainer.ckpt_path is not None:
+        return None
+    return [type(config.scheduler).__name__ for config in trainer.lr_scheduler_configs]
+
+
 def _describe_trainer(trainer: "Trainer") -> plugin.Description:
     """Return the data module's tokenizer, the schedule, and the held-out data if it is loaded by now."""
     data = getattr(trainer, "datamodule", None)
     tokenizer = plugin.describe_tokenizer(data)
-    training = {
+    training: dict[str, object] = {
         "max_steps": trainer.max_steps,
         "max_epochs": trainer.max_epochs,
-        "schedulers": [type(config.scheduler).__name__ for config in trainer.lr_scheduler_configs],
         "held_out": describe_held_out(trainer.val_dataloaders, is_exact=False),
     }
+    if (schedulers := _name_schedulers(trainer)) is not None:
+        training["schedulers"] = schedulers
     return plugin.Description(
         model={"tokenizer": tokenizer} if tokenizer else {},
         training=training,

@@ -38,6 +38,33 @@ if batch == 1:
 rows = [{"input_ids": [1, 2, 3 + row], "labels": row % 2} for row in range(10)]
 transformers.Trainer(model, args, train_dataset=rows, callbacks=[Count()]).train()
 """
+TUNED_AND_AVERAGED = """
+import lightning, os, signal, torch
+from lightning.pytorch import callbacks
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.layer = torch.nn.Linear(1, 1)
+        self.batch_size = 2
+    def training_step(self, batch, index):
+        if self.current_epoch == 2 and self.trainer.ckpt_path is None:
+            signal.raise_signal(signal.SIGTERM)
+        return self.layer(batch).sum()
+    def train_dataloader(self):
+        return torch.utils.data.DataLoader(torch.arange(8.0)[:, None], self.batch_size)
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), 0.1)
+        return [optimizer], [torch.optim.lr_scheduler.StepLR(optimizer, 1)]
+
+class Finder(callbacks.BatchSizeFinder):
+    def scale_batch_size(self, trainer, module):
+        module.batch_size = 2 if trainer.ckpt_path else 4
+
+used = [Finder(), callbacks.StochasticWeightAveraging(0.01, 1), callbacks.ModelCheckpoint("out", "saved")]
+trainer = lightning.Trainer(max_epochs=4, logger=False, enable_progress_bar=False, callbacks=used)
+trainer.fit(Model(), ckpt_path="out/saved.ckpt" if os.path.exists("out/saved.ckpt") else None)
+"""
 FULL_DISK = """
 import errno, sys
 def refuse(event, args):
@@ -133,6 +160,14 @@ def test_base_model_counts_but_not_its_folder_a_new_head_or_the_parts_of_the_bat
     assert "in: initial weights" in other
     [replacement] = finish(fork(tmp_path, FINE_TUNING, "moved", 0, 1))
     assert replacement.splitlines().count("trained") == 2
+
+
+def test_schedulers_and_batches_that_callbacks_choose_are_no_settings(tmp_path):
+    first = fork(tmp_path, TUNED_AND_AVERAGED)
+    first.communicate(timeout=280)
+    assert (tmp_path / "out" / "saved.ckpt").exists()
+    [replacement] = finish(fork(tmp_path, TUNED_AND_AVERAGED))
+    assert "differs in" not in replacement and not list(tmp_path.glob("run/stage-*"))
 
 
 def test_full_temporary_disk_does_not_end_the_training(tmp_path):

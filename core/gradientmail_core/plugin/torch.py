@@ -127,7 +127,7 @@ class TorchAccess(TrainerAccess):
         arguments: Mapping[str, object],
         data: object,
         held_out: object,
-        batch: int,
+        batch: int | None,
     ) -> Identity:
         """Return the identity of a training with these ``settings``, other ``arguments``, and samples in a step."""
         defaults = [read_defaults(one) for one in self._optimizers]

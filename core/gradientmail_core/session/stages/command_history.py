@@ -72,8 +72,9 @@ def rewind(visits: Sequence[Visit], own: Identity, process: int) -> list[Visit]:
     distances = {}
     for place in (len(visits) - 1, *starts[::-1]):
         comparison = Comparison(own, visits[place].record.identity)
-        rest = comparison.compare_rest()
+        rest = comparison.drop_restored(comparison.compare_rest())
+        settings = comparison.compare_settings()
         is_near = rest in ([], [COMMAND]) or (is_restarted and COMMAND not in rest)
-        if is_near and not comparison.compare_settings():
-            distances[place] = len(rest), place not in starts
+        if is_near and not comparison.drop_restored(settings):
+            distances[place] = len(settings), len(comparison.compare_rest()), place not in starts
     return [*visits[: min(distances, key=distances.__getitem__, default=None)]]

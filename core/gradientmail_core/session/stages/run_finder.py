@@ -261,7 +261,8 @@ class RunFinder:
                 raise RunMismatch(
                     f"The machines at {log.host.mailbox.url} share a training that differs from this one in: {names}.",
                     "Start the same command on every machine. For another training, stop them, or use another mailbox. "
-                    "To join them anyway, add --continue-previous after `gradientmail run`.",
+                    "If the difference only concerns this machine, add --continue-previous after `gradientmail run`, "
+                    "here and on its replacements.",
                 )
             log.run(clock.sleep(LISTING.pause(waited, log.host.timeouts.heartbeat_interval)))
             log.read()

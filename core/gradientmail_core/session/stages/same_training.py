@@ -22,6 +22,8 @@ WEIGHTS: Final = "initial weights"
 COMMAND: Final = "command"
 _SCHEDULE: Final = ("length", "learning_rate", "schedule", "scheduler", "warm-up")
 """Scripts compute these from their number of processes, and change them to continue a finished job."""
+_FIXED: Final = ("trainer", "length", "held-out data's samples", SIZE)
+"""These define the job. All other values are read from objects that a training may change, and a checkpoint restore."""
 SIZE_TOLERANCE: Final = 0.1
 """Packing makes a few rows more or fewer from the same samples in another order."""
 UNRELATED: Final = 0.5
@@ -78,6 +80,18 @@ class Comparison:
         added = [name for name in sorted(added) if not name.endswith(IN_FILE)]
         return [*self._compare_options(), *self.compare_inputs(), *added, *compare_values(own.code, other.code)]
 
+    @property
+    def is_restored(self) -> bool:
+        """Whether both are one command, and a checkpoint has put them at different points of its training."""
+        return not self._is_same_start and not self.find_edits()
+
+    def drop_restored(self, names: list[str]) -> list[str]:
+        """Return the differences among ``names`` that no checkpoint explains."""
+        if not self.is_restored:
+            return names
+        changeable = {*self.own.settings, *self.own.details}.difference(_FIXED)
+        return [name for name in names if name not in changeable]
+
     def compare_inputs(self) -> list[str]:
         """Return the files and the unnamed arguments that differ."""
         both = self._evidence
@@ -118,6 +132,10 @@ class Comparison:
     def _evidence(self) -> tuple[Evidence, Evidence] | None:
         own, other = self.own.evidence, self.other.evidence
         return None if own is None or other is None else (own, other)
+
+    @property
+    def _is_same_start(self) -> bool:
+        return (self.own.step, self.own.is_resumed) == (self.other.step, self.other.is_resumed)
 
     @property
     def _is_scaled(self) -> bool:
@@ -180,7 +198,7 @@ class Comparison:
 
     def _has_other_weights(self, is_strict: bool) -> bool:
         own, other, both = self.own, self.other, self._evidence
-        if (own.step, own.is_resumed) != (other.step, other.is_resumed) or (own.is_resumed and not is_strict):
+        if not self._is_same_start or (own.is_resumed and not is_strict):
             return False
         is_edited = bool(self.find_edits())
         is_renamed = "base model" in compare_values(own.circumstances, other.circumstances)

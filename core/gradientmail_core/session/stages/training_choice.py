@@ -41,7 +41,9 @@ class TrainingChoice:
 
     def find_same(self) -> TrainingRecord | None:
         """Return the training without a difference. A script may leave out those whose results are on its disk."""
-        return next((one for one in self._list_candidates() if not self.find_differences(one)), None)
+        candidates = self._list_candidates()
+        same = next((one for one in candidates if not self.find_differences(one)), None)
+        return same or next(filter(self._is_resumed, candidates), None)
 
     def find_rival(self) -> TrainingRecord | None:
         """Return the training in whose place a new one would begin: one that has machines, or else the most similar."""
@@ -62,6 +64,8 @@ class TrainingChoice:
         same = self.find_same()
         if same is None:
             return self.find_rival()
+        if any(one.training == same.training and one.instead_of is None for one in self.records):
+            return same  # the flag has chosen it before, so replacements may keep that flag
         earlier = (one for one in self._list_candidates() if one.training == same.instead_of)
         return same if self.is_active(same) else next(earlier, same)
 
@@ -109,6 +113,15 @@ class TrainingChoice:
         while later := [one.training for one in self.records if one.after == chain[-1] and one.training not in chain]:
             chain.append(max(reversed(later), key=lambda training: self.find_progress(training).is_active))
         return [self.find_progress(one) for one in chain]
+
+    def _is_resumed(self, record: TrainingRecord) -> bool:
+        """Whether only a checkpoint makes this command differ from its unfinished training. The run checks models."""
+        comparison = Comparison(self.own, record.identity)
+        if record.after != self.after or not comparison.is_restored:
+            return False
+        if self.find_progress(record.training).is_over or self._is_abandoned(record):
+            return False
+        return not comparison.drop_restored(comparison.find_differences())
 
     def _is_abandoned(self, record: TrainingRecord) -> bool:
         progress = self.find_progress(record.training)

@@ -105,6 +105,42 @@ def test_mended_bug_or_chance_continues_but_gets_no_finished_model(own):
     assert find_in_each_state(own) == ["a", "a", None]
 
 
+RESUMED = {"step": 7, "is_resumed": True}
+
+
+@pytest.mark.parametrize("change", [{"rate": "0.01"}, {"loss": "that of the second half"}])
+def test_what_a_checkpoint_restores_is_no_setting(change):
+    resumed = make("--resume out/7", **change, **RESUMED)
+    assert find_in_each_state(resumed) == find_in_each_state(make(), resumed) == ["a", "a", None]
+    assert rewind([Visit(FIRST, 1)], resumed, 2) == []
+
+
+def test_layers_that_a_checkpoint_has_unfrozen_begin_no_training():
+    stored = replace(FIRST, identity=make(**RESUMED))
+    assert TrainingChoice([stored], lambda _: LEFT, make(), has_other_model=lambda _: True).find_same() == stored
+
+
+@pytest.mark.parametrize(
+    "change", [{"command": "--lr 0.2"}, {"script": "edited", "rate": "0.2"}, {"data": "b"}, {"length": "3 epochs"}]
+)
+def test_checkpoint_hides_no_change_by_the_user(change):
+    assert find_in_each_state(make(**change, **RESUMED)) == [None] * 3
+
+
+def test_checkpoint_in_a_sweep_finds_the_training_with_its_settings():
+    records = [FIRST, TrainingRecord("b", None, make(rate="0.2"), Beginning(1))]
+    assert [find(make(rate=one, **RESUMED), {"a": LEFT, "b": LEFT}, records) for one in ("0.1", "0.2")] == ["a", "b"]
+
+
+@pytest.mark.parametrize("state", [ACTIVE, LEFT, OVER])
+@pytest.mark.parametrize("slot", range(3))
+def test_replacements_may_keep_the_flag_for_an_option_of_their_machine(state, slot):
+    begun = TrainingRecord("b", None, make("--slot 0", rate="0.2"), Beginning(1), instead_of="a")
+    joined = replace(begun, identity=make("--slot 1", rate="0.2"), instead_of=None)
+    choice = TrainingChoice([FIRST, begun, joined], {"a": LEFT, "b": state}.get, make(f"--slot {slot}", rate="0.2"))
+    assert choice.find_previous().training == "b"
+
+
 def test_files_count_by_their_content_and_configurations_by_their_options(tmp_path, monkeypatch):
     def describe(folder, beta=0.1, tokens="1 2"):
         Path(folder).mkdir()
