@@ -1,12 +1,26 @@
 """Follows the trainings of a callback or a strategy from one stage to the next."""
 
 import os
+import sys
+import weakref
 
 from gradientmail_core.adapters.description.initial_weights import Samples
+from gradientmail_core.engine.run_lookup import find_run
+from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.session.download_without_joining import open_read_only, resolve_mailbox
+from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.session.node_session import NodeSession
-from gradientmail_core.session.stages.earlier_trainings import EarlierTrainings, Recipe
+from gradientmail_core.session.stages.earlier_trainings import (
+    TRAININGS,
+    EarlierTraining,
+    Recipe,
+    Succession,
+    name_mailbox,
+)
 from gradientmail_core.session.stages.stage import EXTENDING, STARTING_OVER, Stage
+
+_NOTHING = EarlierTraining(has_ended=False)
 
 
 class TrainerStages:
@@ -23,11 +37,18 @@ class TrainerStages:
         """Whether the trainer counts steps again that it has made in this run. Then it doesn't follow the run."""
         self.is_further = False
         """Whether this process has trained in the run before."""
-        self.is_next: bool | None = None
-        """Whether it leaves the last training of this process behind; None if there is none."""
-        self._earlier = None if mailbox is None else EarlierTrainings(mailbox, node, secret)
+        self.succession: Succession | None = None
+        """None if this process has ended no training at the mailbox."""
+        self._mailbox = mailbox
+        self._secret = secret
+        self._key = None if mailbox is None else (name_mailbox(mailbox), node)
+        self._own: EarlierTraining | None = None
+        self._first: Samples = {}
         self._last_step = 0
         self._recipe: Recipe | None = None
+
+    def __getstate__(self) -> dict[str, object]:
+        return vars(self) | {"_own": None}  # a weak reference can't be pickled
 
     def choose(
         self,
@@ -42,32 +63,73 @@ class TrainerStages:
     ) -> str | None:
         """Choose the stage of a training that begins, and return what its user must be told.
 
-        For the arguments, see :meth:`EarlierTrainings.choose_start`.
+        ``saved`` is the stage of its checkpoint. If it ``is_job``, this only notes the ``succession``.
         """
-        if self._earlier is None:
+        if self._key is None:
             return None
-        start = self._earlier.choose_start(
-            saved, model, weights, step, from_checkpoint=from_checkpoint, is_job=is_job, recipe=recipe
-        )
-        if start is None and saved is None and not self.current.number:
-            self.current = self._earlier.find_interrupted_stage()
-        elif start is not None:
-            self.current = start.stage
-            self._earlier.note_first_stage(start.stage)
-        else:
-            self.current = saved or self.current
-        self._last_step = start.last_step if start is not None else self._last_step
-        self.is_repeated, self._recipe = step < self._last_step, recipe
-        self.is_further = start is not None and not start.is_new
-        self.is_next = None if start is None else start.is_new or start.is_next_job
-        if start is None:
-            return None
-        return STARTING_OVER if start.is_new else EXTENDING if start.is_extended else None
+        earlier, is_own = self._recall(self._key)
+        self._recipe = recipe
+        self.succession = None
+        self.is_further = False
+        notice = None
+        if earlier.has_ended:
+            self.succession = Succession(earlier.stage, is_own, earlier.has_trained(model, weights), from_checkpoint)
+            self.current = saved or earlier.stage
+            if not is_job:
+                notice = self._continue_or_begin(earlier, self.succession, model, step)
+        elif saved is not None or not self.current.number:
+            self.current = saved or earlier.stage
+        self.is_repeated = step < self._last_step
+        return notice
+
+    def _continue_or_begin(self, earlier: EarlierTraining, facts: Succession, model: object, step: int) -> str | None:
+        counted = earlier.step if facts.has_same_callback else 0
+        # A checkpoint's weights aren't compared: all nodes must decide alike, also if some loaded their best model.
+        is_continued = step >= counted if facts.has_checkpoint else facts.has_trained_model
+        # Running the same code again with a higher max_steps is how users continue a finished run.
+        is_rerun = not facts.has_same_callback and earlier.is_other_object(model)
+        is_extended = is_rerun and self._recipe is not None and self._recipe.extends(earlier.recipe)
+        self.is_further = is_continued or is_extended
+        self._last_step = counted if is_continued else 0
+        if not self.is_further:
+            self.current = earlier.stage.next(step)
+            return STARTING_OVER
+        return None if is_continued else EXTENDING
+
+    def _recall(self, key: tuple[str, str | None]) -> tuple[EarlierTraining, bool]:
+        """Return the last training, and whether this callback has ended it."""
+        own = self._own
+        self._own = None
+        earlier = TRAININGS.get(key, _NOTHING)
+        if own is not None and not earlier.has_ended:  # another node of this process has begun meanwhile
+            earlier = own
+        # Under gradientmail run, the script has no callback that it could use again.
+        if earlier is own or (earlier.has_ended and LAUNCHED in os.environ):
+            return earlier, True
+        if (earlier.has_ended or earlier.stage.number) and not self._has_run():
+            self._remember(_NOTHING)
+            return _NOTHING, False
+        return earlier, False
+
+    def _remember(self, training: EarlierTraining) -> None:
+        if self._key is not None:
+            TRAININGS[self._key] = training
+
+    def _has_run(self) -> bool:
+        """False if the user has emptied the mailbox meanwhile."""
+        assert self._mailbox is not None, "nothing is remembered without one"
+        try:
+            store = resolve_mailbox(self._mailbox)
+        except ConfigurationError:  # the session reports it
+            return False
+        with open_read_only(store, "reader", secret=self._secret) as (loop, host):
+            return loop.run(find_run(host)) is not None
 
     def begin(self, weights: Samples) -> None:
         """Note that the training has joined its run, and has got these ``weights``."""
-        if self._earlier is not None:
-            self._earlier.begin(weights)
+        self._first = weights
+        if self.succession is not None:
+            self._remember(EarlierTraining(self.current, has_ended=False))
 
     def advance(self, step: int) -> None:
         """Go on to the next stage, because parameters became trainable."""
@@ -80,10 +142,13 @@ class TrainerStages:
     def finish(self, step: int, model: object, weights: Samples) -> None:
         """Note that the training has ended."""
         self._last_step = step
-        if self._earlier is not None:
-            self._earlier.finish(self.current, step, model, weights, self._recipe)
+        self._own = EarlierTraining(self.current, step, self._first, weights, weakref.ref(model), self._recipe)
+        self._remember(self._own)
 
     def interrupt(self, model: object) -> None:
-        """Note that a training without other nodes was aborted."""
-        if self._earlier is not None:
-            self._earlier.interrupt(self.current, model)
+        """Note that a training without other nodes was aborted. If it has failed, no other model continues it.
+
+        After Ctrl-C or SIGTERM, users run the same code again to continue.
+        """
+        if isinstance(sys.exception(), Exception):
+            self._remember(EarlierTraining(self.current, model=weakref.ref(model)))

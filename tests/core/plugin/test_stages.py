@@ -5,7 +5,7 @@ import torch
 
 from gradientmail_core import Session
 from gradientmail_core.plugin.stages import TrainerStages
-from gradientmail_core.session.stages.earlier_trainings import Recipe
+from gradientmail_core.session.stages.earlier_trainings import Recipe, Succession
 from gradientmail_core.session.stages.stage import EXTENDING, STARTING_OVER, Stage
 
 
@@ -29,16 +29,21 @@ def test_second_training_of_a_model_repeats_its_steps(trained):
 
 
 @pytest.mark.parametrize(
-    ("recipe", "is_job", "notice"),
+    ("recipe", "notice"),
     [
-        (Recipe("same", 6), False, EXTENDING),
-        (Recipe("same", 6), True, STARTING_OVER),
-        (Recipe("same", 5), False, STARTING_OVER),
-        (Recipe("other", 6), False, STARTING_OVER),
-        (None, False, STARTING_OVER),
+        (Recipe("same", 6), EXTENDING),
+        (Recipe("same", 5), STARTING_OVER),
+        (Recipe("other", 6), STARTING_OVER),
+        (None, STARTING_OVER),
     ],
 )
-def test_new_model_continues_only_the_same_training_with_a_later_end(trained, tmp_path, recipe, is_job, notice):
+def test_new_model_continues_only_the_same_training_with_a_later_end(trained, tmp_path, recipe, notice):
     stages = TrainerStages(tmp_path, None, None)
-    assert choose(stages, torch.nn.Linear(1, 1), recipe, is_job=is_job) == notice
+    assert choose(stages, torch.nn.Linear(1, 1), recipe) == notice
     assert (stages.current.number, stages.is_repeated) == (notice == STARTING_OVER, False)
+
+
+def test_job_gets_facts_and_no_decision(trained, tmp_path):
+    stages = TrainerStages(tmp_path, None, None)
+    assert choose(stages, torch.nn.Linear(1, 1), Recipe("same", 6), is_job=True) is None
+    assert (stages.current, stages.succession) == (Stage(), Succession(Stage(), False, False, False))

@@ -32,7 +32,7 @@ from gradientmail_core.session.environment_variables import CONTINUE_PREVIOUS, L
 from gradientmail_core.session.joining import describe_joining
 from gradientmail_core.session.launcher_report import report
 from gradientmail_core.session.stages.command_history import Visit, read_visits, rewind, write_visits
-from gradientmail_core.session.stages.earlier_trainings import name_mailbox
+from gradientmail_core.session.stages.earlier_trainings import Succession, allow_new_model, name_mailbox
 from gradientmail_core.session.stages.same_training import COMMAND, DATA, Comparison
 from gradientmail_core.session.stages.stage import Stage, StoredStage
 from gradientmail_core.session.stages.training_choice import TrainingChoice
@@ -47,14 +47,13 @@ PART_BYTES: Final = 64 << 20
 class Request:
     """A training that begins. Its checkpoint has ``decisions``, and may be from the ``saved_run``.
 
-    By its checkpoint and its process alone, it belongs to ``stage``. The process knows whether it ``is_further`` or
-    continues the last training; None if it has finished none.
+    ``stage`` is where its checkpoint or its process was last.
     """
 
     identity: Identity
     stage: Stage
     model: Model
-    is_further: bool | None = None
+    succession: Succession | None = None
     saved_run: object = None
     decisions: str = ""
     can_move: bool = True
@@ -101,10 +100,11 @@ class RunFinder:
     def find(self, request: Request) -> Destination:
         """Return where to train."""
         report(arguments=sys.argv[1:])  # they may explain a refusal
+        allow_new_model(request.model)
         with self._open() as log:
             log.read()
             if log.first_run is not None and not log.first_run.manifest.splits_work:
-                return Destination(request.stage)
+                return Destination(_find_unrecorded_stage(request))
             self._visits = self._list_passed(log, request)
             return self._find(log, request)
 
@@ -139,7 +139,7 @@ class RunFinder:
         self._is_returning = self.has_found and _is_returning(log, record.training)
         self._is_unrecorded = log.first_run is not None and not log.records
         if self._is_unrecorded:  # a fork, or an older job: its own checks decide
-            return Destination(request.stage, may_pass=self._is_launched)
+            return Destination(_find_unrecorded_stage(request), may_pass=self._is_launched)
         return self._enter(log, request, record)
 
     def confirm(self) -> None:
@@ -214,11 +214,11 @@ class RunFinder:
         visits = [one for one in read_visits(self._key) if one.record.training in stored]  # it may have been emptied
         if self._is_launched:
             return rewind(visits, own, os.getpid())
-        if visits and not request.is_further:
+        if visits and not _is_further(request):
             last = visits[-1].record.identity
             is_same = last.circumstances.get(DATA) == own.circumstances.get(DATA)
             is_same = is_same and not Comparison(own, last).compare_settings(may_extend=True)
-            if not visits[-1].has_ended or (is_same and request.is_further is not None):
+            if not visits[-1].has_ended or (is_same and request.succession is not None):
                 visits.pop()
         return visits
 
@@ -296,8 +296,9 @@ class RunFinder:
         record = TrainingRecord(log.host.new_nonce(), self._after, request.identity, Beginning())
         if log.first_run is not None and not log.records:
             return record
-        if self._is_older_stage(log, request):
-            return record if log.append(record := replace(record, beginning=Beginning(request.stage.number))) else None
+        if (older := _find_older_beginning(log, request)) is not None:
+            record = replace(record, beginning=older)
+            return record if log.append(record) else None
         choice = self._make_choice(log, request)
         text = "this is another training, so it gets a run of its own in the same mailbox."
         if (rival := choice.find_rival()) is not None:
@@ -314,12 +315,6 @@ class RunFinder:
         if record.beginning.stage:
             self._tell(text)
         return record
-
-    def _is_older_stage(self, log: TrainingLog, request: Request) -> bool:
-        """Whether an earlier version has begun this further training, which then has no record."""
-        if not request.is_further or request.stage.tag or not (log.first_run and log.first_run.manifest.origin):
-            return False
-        return bool(log.find_stages(Beginning(request.stage.number)))
 
     # -- which run -----------------------------------------------------------------------------------------
 
@@ -397,6 +392,29 @@ class RunFinder:
 
 def _is_insisting() -> bool:
     return read_switch(CONTINUE_PREVIOUS, os.environ) or read_switch(JOIN_ANYWAY, os.environ)
+
+
+def _is_further(request: Request) -> bool:
+    """Whether a script goes on to its next training. A new callback with trained weights stands for a restart."""
+    facts = request.succession
+    if facts is None:
+        return False
+    return facts.has_same_callback or not (facts.has_checkpoint or facts.has_trained_model)
+
+
+def _find_unrecorded_stage(request: Request) -> Stage:
+    """Return the stage in a mailbox without records, whose runs are only counted."""
+    if request.succession is not None and _is_further(request):
+        return request.succession.stage.next(request.identity.step)
+    return request.stage
+
+
+def _find_older_beginning(log: TrainingLog, request: Request) -> Beginning | None:
+    """Return where an earlier version has begun this further training, which then has no record."""
+    stage = _find_unrecorded_stage(request)
+    if not _is_further(request) or stage.tag or not (log.first_run and log.first_run.manifest.origin):
+        return None
+    return Beginning(stage.number) if log.find_stages(Beginning(stage.number)) else None
 
 
 def _is_returning(log: TrainingLog, training: str) -> bool:

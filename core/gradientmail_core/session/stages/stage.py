@@ -84,19 +84,6 @@ class Stage:
 
 
 @dataclass(frozen=True, slots=True)
-class FinishedTraining:
-    """The stage and the trainer's step at which a training of this program ended."""
-
-    stage: Stage
-    step: int
-
-    def is_continued(self, step: int, *, from_checkpoint: bool, is_same_model: bool) -> bool:
-        """Whether a training that begins at ``step`` belongs to the same run."""
-        # The parameters aren't compared, because all nodes must decide alike, also if some loaded their best model.
-        return step >= self.step if from_checkpoint else is_same_model
-
-
-@dataclass(frozen=True, slots=True)
 class StoredStage:
     """A run in the ``folder`` of a mailbox, and a ``host`` that reads it. The first one has no folder."""
 

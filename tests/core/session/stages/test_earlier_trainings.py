@@ -10,10 +10,11 @@ import torch
 from gradientmail_core import ConfigurationError, Session, load_latest
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.plugin.stages import TrainerStages
-from gradientmail_core.session.stages.earlier_trainings import EarlierTrainings, Start
 from gradientmail_core.session.stages.stage import Stage
 
-NEW = Start(Stage(1, 0), is_new=True)
+NEW = (Stage(1, 0), False, False)
+CONTINUED = (Stage(), True, False)
+REPEATED = (Stage(), True, True)
 
 
 def weights(value):
@@ -21,41 +22,43 @@ def weights(value):
 
 
 def choose(trainings, model, value=10):
-    return trainings.choose_start(None, model, weights(value), 0, from_checkpoint=False, is_job=False)
+    trainings.choose(None, model, weights(value), 0, from_checkpoint=False, is_job=False)
+    return trainings.succession and (trainings.current, trainings.is_further, trainings.is_repeated)
 
 
 @pytest.fixture
 def trained(tmp_path):
     """The trainings of a callback, and the model that it has trained from 0 to 10 in 5 steps."""
-    model, trainings = torch.nn.Linear(1, 1), EarlierTrainings(tmp_path, None, None)
+    model, trainings = torch.nn.Linear(1, 1), TrainerStages(tmp_path, None, None)
     Session(model, mailbox=tmp_path).join().close()
     trainings.begin(weights(0))
-    trainings.finish(Stage(), 5, model, weights(10))
+    trainings.finish(5, model, weights(10))
     return trainings, model
 
 
-@pytest.mark.parametrize(("value", "start"), [(10, Start(Stage(), 5)), (3, Start(Stage(), 5)), (0, NEW), (-20, NEW)])
+@pytest.mark.parametrize(("value", "start"), [(10, REPEATED), (3, REPEATED), (0, NEW), (-20, NEW)])
 def test_same_model_continues_unless_it_was_initialized_again(trained, value, start):
     assert choose(*trained, value) == start
 
 
 def test_another_callback_knows_the_training_of_the_same_node_while_its_run_exists(trained, tmp_path):
     other = torch.nn.Linear(1, 1)
-    assert choose(EarlierTrainings(tmp_path, None, None), other) == NEW
-    assert choose(EarlierTrainings(tmp_path, "another-node", None), other) is None
+    assert choose(TrainerStages(tmp_path, None, None), other) == NEW
+    assert choose(TrainerStages(tmp_path, "another-node", None), other) is None
     shutil.rmtree(tmp_path)
-    assert choose(EarlierTrainings(tmp_path, None, None), other) is None
+    assert choose(TrainerStages(tmp_path, None, None), other) is None
 
 
-@pytest.mark.parametrize(("error", "starts"), [(ValueError, [Start(Stage()), NEW]), (KeyboardInterrupt, [None, None])])
+@pytest.mark.parametrize(("error", "starts"), [(ValueError, [CONTINUED, NEW]), (KeyboardInterrupt, [None, None])])
 def test_failed_training_is_continued_only_by_its_model(trained, tmp_path, error, starts):
     trainings, model = trained
     try:
         raise error
     except error:
+        choose(trainings, model)
         trainings.begin(weights(10))
-        trainings.interrupt(Stage(), model)
-    trainings = EarlierTrainings(tmp_path, None, None)
+        trainings.interrupt(model)
+    trainings = TrainerStages(tmp_path, None, None)
     assert [choose(trainings, one) for one in (model, torch.nn.Linear(1, 1))] == starts
 
 
