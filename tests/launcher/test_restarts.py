@@ -59,7 +59,7 @@ class Model(lightning.LightningModule):
 
 class Finder(callbacks.BatchSizeFinder):
     def scale_batch_size(self, trainer, module):
-        module.batch_size = 2 if trainer.ckpt_path else 4
+        module.batch_size = int(open("fits").read())
 
 used = [Finder(), callbacks.StochasticWeightAveraging(0.01, 1), callbacks.ModelCheckpoint("out", "saved")]
 trainer = lightning.Trainer(max_epochs=4, logger=False, enable_progress_bar=False, callbacks=used)
@@ -88,6 +88,8 @@ def test_other_data_begins_from_its_own_weights_and_the_first_training_is_kept(t
     assert re.search(r"in: data\. .* --continue-previous", mended.log.read_text())
     published = 4 if trainer == "lightning" else 5  # it drops the step that the signal has hit
     assert count_steps(start(tmp_path, "back", trainer).finish()) == [SAMPLES - published]
+    assert "Continuing for node" not in mended.log.read_text()
+    assert "Continuing for node" in (tmp_path / "back" / "log").read_text()
 
 
 def test_readers_mean_the_training_that_was_joined_last(tmp_path, monkeypatch, capsys):
@@ -130,6 +132,13 @@ def test_all_processes_of_a_loop_take_back_the_weights_of_the_wrong_run(tmp_path
     assert all(record.end["weights"][SAMPLES : 2 * SAMPLES]) and not any(record.end["weights"][:SAMPLES])
 
 
+def test_loop_of_several_processes_takes_the_handover_when_it_shows_its_data(tmp_path):
+    start(tmp_path, "first", "plain", batch=2, ends_at=(0, 3)).finish(fails=True)
+    replacement = start(tmp_path, "next", "plain", ranks=2)
+    replacement.finish()
+    assert "Continuing for node" in replacement.log.read_text()
+
+
 def test_flag_becomes_a_variable_that_hosts_get(tmp_path):
     [output] = finish(launch(tmp_path, "--continue-previous", "--", "printenv", *CONTINUE))
     assert output.startswith("1\n") and CONTINUE.items() <= select_settings(CONTINUE).items()
@@ -163,9 +172,13 @@ def test_base_model_counts_but_not_its_folder_a_new_head_or_the_parts_of_the_bat
 
 
 def test_schedulers_and_batches_that_callbacks_choose_are_no_settings(tmp_path):
+    (tmp_path / "fits").write_text("4")
     first = fork(tmp_path, TUNED_AND_AVERAGED)
     first.communicate(timeout=280)
     assert (tmp_path / "out" / "saved.ckpt").exists()
+    (tmp_path / "fits").write_text("2")
+    assert "Start this machine with 4 samples" in finish(fork(tmp_path, TUNED_AND_AVERAGED), code=1)[0]
+    (tmp_path / "fits").write_text("4")
     [replacement] = finish(fork(tmp_path, TUNED_AND_AVERAGED))
     assert "differs in" not in replacement and not list(tmp_path.glob("run/stage-*"))
 

@@ -29,6 +29,9 @@ class Resuming:
     ) -> None:
         self._parts, self._checkpointer, self._read_state = parts, checkpointer, read_state
         self._handover: SessionHandover | None = None
+        self._deferred: Waiting | None = None
+        self.is_run_certain = True
+        """Taking a handover deletes it. So a loop that may be in another training's run waits for its data."""
         self.has_own_checkpoint = False
         self.data_order: int | None = None
         """The order in which the process before this one read its data."""
@@ -53,11 +56,20 @@ class Resuming:
         waiting.run(engine.resume_from_checkpoint())
         if self._parts.is_invited:
             return
-        self._handover = handover = SessionHandover(host, waiting.loop, self._parts.model)
+        self._handover = SessionHandover(host, waiting.loop, self._parts.model)
         if self._checkpointer is None and not self.has_own_checkpoint:
-            waiting.run(handover.take(engine.run_id))
-            self.data_order = handover.data_order
-            handover.continue_training()
+            self._deferred = waiting
+        if self.is_run_certain:
+            self.take_handover()
+
+    def take_handover(self) -> None:
+        """Continue for a node that had to stop, unless this one has a state already."""
+        waiting = self._deferred
+        self._deferred = None
+        if waiting is not None and self._handover is not None:
+            waiting.run(self._handover.take(self._parts.engine.run_id))
+            self.data_order = self._handover.data_order
+            self._handover.continue_training()
 
     def start_saving(self) -> None:
         """Prepare to hand over, because training begins."""
