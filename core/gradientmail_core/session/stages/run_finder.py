@@ -150,8 +150,8 @@ class RunFinder:
                 log.read()
                 self._visit(replace(record, training=(log.records or [record])[0].training))
         elif (stored := self._found or self._created) is not None:
-            if self._is_launched and (record := self._describe_again(stored)) is not None:
-                self._append(record)
+            if self._is_launched and (again := self._describe_again(stored)) is not None:
+                self._append(again)
             elif self._is_returning:
                 self._append(stored)
 
