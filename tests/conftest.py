@@ -196,8 +196,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatc
 def _process_state() -> Iterator[None]:
     """Forget the trainings of a test, and restore the level of the logger that the demo silences."""
     yield
-    earlier_trainings._TRAININGS.clear()
-    earlier_trainings._FIRST_STAGES.clear()
+    earlier_trainings.TRAININGS.clear()
     if "transformers" in sys.modules and (logger := logging.getLogger("transformers")).level != logging.WARNING:
         logger.setLevel(logging.WARNING)  # this visits all loggers
 

@@ -84,7 +84,7 @@ class JobRoute(Route):
         own = add_evidence(own, processes.model, trusts_seed=not self._trainer.sets_seed)
         if self._compares_data:
             own = add_data(own, self._trainer.find_data())
-        return Request(own, self._stages.current, processes.model, self._stages.is_next, run, decisions)
+        return Request(own, self._stages.current, processes.model, self._stages.succession, run, decisions)
 
     def confirm(self) -> None:
         """When the job has accepted the node, upload the best models if it begins at this node's checkpoint."""

@@ -64,6 +64,7 @@ class LoopRoute(Route):
         self._awaits_data = False
         self._restore = None
         if self.finder.complete(request) or restore is None:
+            self._session._resuming.take_handover()
             return
         parts = self._session._parts
         self._leave("this loop is another training")
@@ -91,6 +92,7 @@ class LoopRoute(Route):
             parts = self._session._parts
             layouts = parts.algorithm.partition.layouts(parts.model.schema, parts.algorithm.fragments)
             self._restore = backup_parameters(parts.model, layouts)
+        self._session._resuming.is_run_certain = self._restore is None
         self._session._enter_stage(self.destination.stage, arrival)
 
     def _leave(self, reason: str) -> None:
