@@ -16,7 +16,7 @@ body:
     id: status
     attributes:
       label: Output of `gradientmail status URL` and `gradientmail doctor URL`
-      description: It contains no credentials.
+      description: It contains no credentials. If `gradientmail compare` finds a difference, add the file of its `--json`.
       render: text
   - type: input
     id: versions
