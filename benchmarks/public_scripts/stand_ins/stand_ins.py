@@ -65,3 +65,23 @@ def write(name: str, rows: Iterable[Mapping[str, object]]) -> None:
             writer.writerows(listed)
         else:
             file.writelines(json.dumps(row) + "\n" for row in listed)
+
+
+def write_digits(folder: str, count: int, start: int = 0) -> list[tuple[str, int]]:
+    """Write digits into a folder for each label, and return their paths and labels."""
+    written = []
+    for number, (image, label) in enumerate(digits(count, start), start):
+        path = Path(folder, str(label), f"{number}.png")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        image.save(path)
+        written.append((str(path), label))
+    return written
+
+
+def write_random_model(folder: str, kind: str, **settings: object) -> None:
+    """Write a model of transformers' class ``kind``. This seeds PyTorch, so it is only for ``prepare``."""
+    import transformers
+
+    model = getattr(transformers, kind)
+    transformers.set_seed(0)
+    model(model.config_class(**settings)).save_pretrained(folder)
