@@ -39,12 +39,18 @@ def main() -> int:
         done.touch()
     for script in scripts:
         attempt, started = Attempt(script, folder), time.monotonic()
+        lines = 0
         try:
             attempt.prepare()
-            result = attempt.run_stock() if options.stock else attempt.compare()
+            if options.stock:
+                result = attempt.run_stock()
+            else:
+                lines = attempt.add_sharing()
+                result = attempt.compare()
         except RunFailed as error:
             result, has_passed = f"{error} See {attempt.place / 'log'}.", False
-        row = {"name": script.name, "result": result, "seconds": round(time.monotonic() - started)}
+        seconds = round(time.monotonic() - started)
+        row = {"name": script.name, "result": result, "changed_lines": lines, "seconds": seconds}
         print(json.dumps(row), flush=True)
     return 0 if has_passed else 1
 

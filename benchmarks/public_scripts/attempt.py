@@ -6,13 +6,14 @@ import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from difflib import SequenceMatcher
 from pathlib import Path
 from typing import Final
 
 from benchmarks.commands.case import RunFailed
 from benchmarks.commands.runs import VARIABLES
 from benchmarks.public_scripts.checkout import check_out
-from benchmarks.public_scripts.public_script import PublicScript
+from benchmarks.public_scripts.public_script import SHARING, PublicScript
 
 STAND_INS: Final = Path(__file__).with_name("stand_ins")
 
@@ -29,13 +30,24 @@ class Attempt:
         return self.folder / "runs" / self.script.name
 
     def prepare(self) -> None:
+        """Write the script with its stand-ins, and without GradientMail's lines."""
         shutil.rmtree(self.place, ignore_errors=True)
         (self.place / "tmp").mkdir(parents=True)
         check_out(self.script, self.folder / "repositories", self.place / "source")
         for edit in self.script.edits:
-            edit.apply(self.place / "source", self.folder / "inputs")
+            if edit.why != SHARING:
+                edit.apply(self.place / "source", self.folder / "inputs")
         if self.script.prepare and self._run("python", "-c", self.script.prepare):
             raise RunFailed("The stand-ins can't be written.")
+
+    def add_sharing(self) -> int:
+        """Add GradientMail's lines, and return how many lines are new, changed or deleted."""
+        source = self.place / "source"
+        edits = [edit for edit in self.script.edits if edit.why == SHARING]
+        before = {edit.file: (source / edit.file).read_text("utf-8") for edit in edits}
+        for edit in edits:
+            edit.apply(source, self.folder / "inputs")
+        return sum(_count_changed_lines(text, (source / name).read_text("utf-8")) for name, text in before.items())
 
     def run_stock(self) -> str:
         if code := self._run("sh", "-c", self.script.command):
@@ -65,6 +77,11 @@ class Attempt:
         with (self.place / "log").open("a") as log:
             cwd = self.place / "source"
             return subprocess.call(words, cwd=cwd, env=variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+
+
+def _count_changed_lines(before: str, after: str) -> int:
+    blocks = SequenceMatcher(None, before.splitlines(), after.splitlines(), autojunk=False).get_opcodes()
+    return sum(max(old_end - old, new_end - new) for kind, old, old_end, new, new_end in blocks if kind != "equal")
 
 
 def summarize(rows: Sequence[Mapping[str, str]]) -> str:

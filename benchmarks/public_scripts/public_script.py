@@ -10,7 +10,9 @@ from typing import Final
 from benchmarks.commands.case import RunFailed
 
 DRAWN: Final = Path(__file__).with_name("drawn")
-REASONS: Final = ("model", "data", "length", "cpu", "uploads", "path", "version")
+SHARING: Final = "sharing"
+"""The reason of the lines that a hand-written loop needs for GradientMail."""
+REASONS: Final = ("model", "data", "length", "cpu", "uploads", "path", "version", SHARING)
 """Why a script may be edited. With ``version``, it uses a name that its library has dropped since."""
 
 

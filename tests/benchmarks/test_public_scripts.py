@@ -10,7 +10,7 @@ import pytest
 from benchmarks.commands.case import RunFailed
 from benchmarks.commands.environments import PACKAGES
 from benchmarks.public_scripts.attempt import Attempt, summarize
-from benchmarks.public_scripts.public_script import REASONS, Edit, PublicScript, read_scripts
+from benchmarks.public_scripts.public_script import REASONS, SHARING, Edit, PublicScript, read_scripts
 
 
 def test_batches_have_ten_pinned_scripts_of_different_owners():
@@ -32,12 +32,26 @@ def test_script_runs_at_its_commit_with_its_edits_and_without_secrets(tmp_path, 
     commit = subprocess.check_output([*git, "rev-parse", "HEAD~"], text=True).strip()
     monkeypatch.setenv("HF_TOKEN", "secret")
     edit = Edit("train.sh", "length", "20", "2")
-    attempt = Attempt(PublicScript("1-a", "a/b", commit, "", "", "", "sh train.sh", edits=[edit]), tmp_path)
+    edits = [edit, Edit("train.sh", SHARING, "old", "shared")]
+    attempt = Attempt(PublicScript("1-a", "a/b", commit, "", "", "", "sh train.sh", edits=edits), tmp_path)
     attempt.prepare()
     attempt.run_stock()
     assert (attempt.place / "log").read_text() == "old 2\n"
     with pytest.raises(RunFailed, match="doesn't contain '20'"):
         edit.apply(attempt.place / "source", tmp_path)
+
+
+def test_each_line_changed_for_sharing_counts_once(tmp_path):
+    changes = {"^a": "new\na", "^c": "C", "C$": "CC", "^e\n": ""}
+    edits = [Edit("train.py", SHARING, find, put) for find, put in changes.items()]
+    edits += [Edit("loop.py", SHARING, "b", "B"), Edit("loop.py", "length", "d", "D")]
+    attempt = Attempt(PublicScript("7-a", "a/b", "", "", "", "", "", edits=edits), tmp_path)
+    source = attempt.place / "source"
+    source.mkdir(parents=True)
+    for name in ("train.py", "loop.py"):
+        (source / name).write_text("a\nb\nc\nd\ne\n")
+    assert attempt.add_sharing() == 4
+    assert (source / "train.py").read_text() == "new\na\nb\nCC\nd\n"
 
 
 def test_unjudged_rows_are_named_and_a_difference_fails():
