@@ -3,6 +3,7 @@
 import csv
 import json
 import os
+import shutil
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -85,3 +86,10 @@ def write_random_model(folder: str, kind: str, **settings: object) -> None:
     model = getattr(transformers, kind)
     transformers.set_seed(0)
     model(model.config_class(**settings)).save_pretrained(folder)
+
+
+def write_narrow_bert(folder: str) -> None:
+    """Write a random BERT of width 16, which has an eighth of the pretrained one's weights."""
+    shutil.copytree(INPUTS / "bert", folder)
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
+    write_random_model(folder, "BertModel", **sizes)
