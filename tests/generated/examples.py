@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import shutil
 import tempfile
 import time
 from dataclasses import dataclass, fields, replace
@@ -16,6 +17,7 @@ from gradientmail_core.compare.machine import Command
 from gradientmail_core.compare.record import Runs
 from gradientmail_core.compare.still_runs import run_still
 from tests.forked_python import ForkedPython
+from tests.generated.restart import Restart, check_kept
 from tests.generated.script import EPOCH_STEPS, Script
 from tests.launcher.commands import START, make_environment
 
@@ -23,10 +25,12 @@ WITH_EVALUATION = ("best", "own_best", "evaluate_first", "own_evaluation", "stop
 FEATURES = {"hf": ("own_saves", "own_counter", "resume", "limit", "unfreeze", *WITH_EVALUATION), "mlx": ("own_best",)}
 FEATURES["lightning"] = (*FEATURES["hf"], "average", "swa")
 FEATURES["accelerate"] = ("own_saves", "own_counter", "resume", "unfreeze", "average")
+FEATURES["loop"] = ("own_counter", "resume", "limit", "best", "own_best", "stop")
 SCHEDULES = {"mlx": ("constant", "linear", "cosine")}
 SCHEDULES["hf"] = (*SCHEDULES["mlx"], "cycle", "plateau")
 SCHEDULES["lightning"] = (*SCHEDULES["hf"], "by_epoch")
 SCHEDULES["accelerate"] = (*SCHEDULES["mlx"], "cycle")
+SCHEDULES["loop"] = (*SCHEDULES["lightning"], "by_hand", "by_epoch", "plateau")
 PINNED_SEEDS = 40
 """The tests run the seeds below this. Their scripts lack the shapes that are drawn last."""
 PARTLY_JUDGED = frozenset({26})
@@ -42,18 +46,37 @@ import os, re, shutil
 if re.search("/disk-(partner|late)", os.getcwd()):
     shutil.rmtree("out-a", ignore_errors=True)
 """
+FORK_FOR_DATE = """
+import subprocess, types
+from gradientmail_core.session import first_day
+from tests.forked_python import ForkedPython
+def run_forked(command, env, stdout, **_):
+    return types.SimpleNamespace(stdout=ForkedPython(command[1:], env=env, stdout=stdout).communicate()[0])
+first_day.subprocess = types.SimpleNamespace(run=run_forked, PIPE=subprocess.PIPE)
+"""
+"""The program that asks for the date is forked, too. Its imports would take as long as a training."""
 
 
-def fork_command(program, folder, ranks=1, late_ranks=0):
-    """Return a command that runs the text ``program`` as a new process would, with the frameworks imported already."""
+def fork_command(program, folder, ranks=1, late_ranks=0, write_command=None):
+    """Return a command that runs the text ``program`` as a new process would, with the frameworks imported already.
+
+    A script may follow it. ``write_command`` returns its text and its arguments for the name of a machine.
+    """
     prologue = "import os, tempfile, time; time.tzset(); os.setsid(); tempfile.tempdir = None\n" + START
     noon = (time.gmtime().tm_hour + 12) % 24  # in this zone, no run crosses midnight
 
     def start(words, start_new_session, **options):
-        is_late = Path(options["env"]["TMPDIR"]).resolve().parent.name == "late"
+        machine = Path(options["env"]["TMPDIR"]).resolve().parent
+        is_late = machine.name == "late"
         count = (is_late and late_ranks) or ranks
         options["env"]["TZ"] = f"ZONE{noon - 24 * is_late:+}"
-        return ForkedPython(["-c", prologue + program], ranks=count if count > 1 else None, **options)
+        text = prologue + program
+        if write_command is not None:
+            script, arguments = write_command(machine.name)
+            path = machine / "train.py"
+            path.write_text(script)
+            text += f"sys.argv = {[str(path), *arguments]}\n{script}"
+        return ForkedPython(["-c", text], ranks=count if count > 1 else None, **options)
 
     return Command(["python"], folder, make_environment(GRADIENTMAIL_THREADS="1"), start)
 
@@ -62,6 +85,7 @@ def fork_command(program, folder, ranks=1, late_ranks=0):
 class Example:
     script: Script
     fleet: Fleet
+    restart: Restart | None = None
 
     def __repr__(self):
         """Return the expression that makes it, without defaults."""
@@ -70,28 +94,47 @@ class Example:
             given = [one.name for one in fields(part) if getattr(part, one.name) != one.default]
             return f"{type(part).__name__}({', '.join(f'{name}={getattr(part, name)!r}' for name in given)})"
 
-        return f"Example({show(self.script)}, {show(self.fleet)})"
+        return f"Example({', '.join(show(part) for part in (self.script, self.fleet, self.restart) if part)})"
+
+    def make_command(self, script, cwd):
+        setup = FORK_FOR_DATE * script.dated + EMPTY_OTHER_DISKS * script.has_checkpoint
+        if self.restart is None:
+            return fork_command(setup + script.program, cwd, script.ranks, script.late_ranks)
+        write_command = functools.partial(self.restart.write_command, script)
+        return fork_command(setup, cwd, script.ranks, script.late_ranks, write_command)
+
+    def share(self, command, folder, stock):
+        """Return the records of the fleet, and the rows that only a restart has."""
+        restart = self.restart
+        if restart is None:
+            return run_shared(command, folder / "shared", self.fleet, stock), []
+        if restart.continues:
+            shared = run_shared(command, folder / "shared", self.fleet, stock)
+            return [restart.move_back(one) for one in shared], [restart.check_continued(shared)]
+        files = restart.run_earlier(command, folder / "shared", self.fleet.training)
+        # Only the gradients of still weights show whose model and data are trained.
+        shutil.copytree(folder / "shared/runs", folder / "still/shared/runs")
+        return run_shared(command, folder / "shared", self.fleet, stock), [check_kept(files)]
 
     def compare(self, folder):
         """Return "agreed", "partly judged", "refused" or "differing", and the rows that don't agree."""
         (cwd := folder.resolve() / "project").mkdir(parents=True)
-        program = f"from tests.generated.script import Script; {self.script!r}.run()"
         if self.script.has_checkpoint:
+            program = CRASH.format(EPOCH_STEPS) + self.script.program
             with (folder / "crashed.txt").open("w") as log:
-                ForkedPython(["-c", CRASH.format(EPOCH_STEPS) + program], cwd=cwd, stdout=log, stderr=log).wait(300)
-            program = EMPTY_OTHER_DISKS + program
-        command = fork_command(program, cwd, self.script.ranks, self.script.late_ranks)
+                ForkedPython(["-c", program], cwd=cwd, stdout=log, stderr=log).wait(300)
+        command = self.make_command(self.script, cwd)
         stock = run_stock(command, cwd.with_name("stock"), timeout=300)
-        shared = run_shared(command, cwd.with_name("shared"), self.fleet, stock)
+        shared, rows = self.share(command, cwd.parent, stock)
         if self.script.late_ranks:  # the Trainer saves one of these for each process
             stock = replace(stock, files={path: one for path, one in stock.files.items() if "rng_state" not in path})
         if self.script.late_ranks:
             # On several processes, three samples can't weigh the same, and Lightning shuffles with another sampler.
-            even = program.replace("data='ragged'", "data='list'")
+            data = self.script.data.replace("ragged", "list")
             late_ranks = 0 if self.script.trainer == "lightning" else self.script.late_ranks
-            command = fork_command(even, cwd, self.script.ranks, late_ranks)
+            command = self.make_command(replace(self.script, data=data, late_ranks=late_ranks), cwd)
         still = run_still(command, cwd.with_name("still"), replace(self.fleet, has_latecomer=False), stock, 300)
-        rows = [row for row in judge(Runs(stock, shared), still) if row.reason]
+        rows = [row for row in (*judge(Runs(stock, shared), still), *rows) if row.reason]
         if not any(one.find("batch") for one in shared) and any("ConfigurationError" in one.output for one in shared):
             return "refused", rows
         if any(row.verdict == "differs" for row in rows):
@@ -161,7 +204,49 @@ def examples(draw, has_all_shapes):
     # Other processes draw other noise.
     if pick(False, True) and not late_ranks and has_all_shapes:
         script = replace(script, is_noisy=True)
+    if has_all_shapes and pick(False, False, True):
+        script = draw_loop(pick, script)
+    if has_all_shapes and pick(False, False, True):
+        return draw_restart(pick, script, fleet)
     return Example(script, fleet)
+
+
+def draw_loop(pick, other):
+    """Return a plain loop, with those choices of an ``other`` script that all trainers have."""
+    shape = pick("epochs", "epochs", "epochs", "while", "while", "draws")
+    tool = pick("torch", "torch", "torch", "fabric", "fabric", "mlx")
+    evaluate = pick(0, EPOCH_STEPS, EPOCH_STEPS, EPOCH_STEPS, 5, 7)
+    features = {name for name in FEATURES["loop"] if pick(False, False, True)}
+    schedules = [name for name in SCHEDULES["loop"] if shape == "epochs" or name != "by_epoch"]
+    if not evaluate:
+        features -= {*WITH_EVALUATION}
+        schedules = [name for name in schedules if name != "plateau"]
+    common = ["epochs", "accumulate", "optimizer", "save", "trainings", "is_noisy"]
+    if tool == "mlx":
+        features -= {"resume"}
+        schedules = ["constant", "by_hand"]
+    else:
+        common += ["ranks", "drop_last", "dated"]
+        if other.data != "stream" or (shape == "while" and other.ranks == 1):  # a stream has no epochs and no indices
+            common.append("data")
+    script = Script(
+        "loop", shape=shape, tool=tool, evaluate=evaluate, **{name: getattr(other, name) for name in common}
+    )
+    return replace(script, features=tuple(sorted(features)), schedule=pick(*schedules))
+
+
+def draw_restart(pick, script, fleet):
+    change = pick("rate", "base_model", "dataset", "epochs", "output_dir", "base_model", "dataset", "output_dir")
+    restart = Restart(change, pick("SIGTERM", None, "SIGTERM"))
+    script = replace(script, has_checkpoint=False)  # it would be that of one command
+    if restart.continues and restart.signal:
+        return Example(script, replace(fleet, has_partner=False, signal=restart.signal), restart)
+    if restart.continues:
+        return Example(script, replace(fleet, has_latecomer=True), restart)
+    # What only the script's code knows counts as a mended bug, unless the training is finished.
+    is_hidden = change == "dataset" and (script.data == "stream" or script.shape == "draws")
+    is_finished = restart.signal is None
+    return Example(script, fleet, replace(restart, is_edit=pick(False, True, True) and (is_finished or not is_hidden)))
 
 
 def check_seed(number, check):

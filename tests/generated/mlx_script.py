@@ -10,14 +10,14 @@ from mlx_lm.tuner.callbacks import TrainingCallback
 
 
 def train(script, out, seed):
-    mx.random.seed(seed)
-    np.random.seed(seed)
+    mx.random.seed(seed + script.base_model)
+    np.random.seed(seed + script.dataset)
     model = nn.Sequential(nn.Embedding(16, 8), nn.Dropout(0.1 if script.is_noisy else 0), nn.Linear(8, 16))
     rows = [(row, 0) for row in np.random.randint(8, size=(script.samples + 4, 8)).tolist()]
     rate = {
-        "constant": 0.01,
-        "linear": optimizers.linear_schedule(0.01, 0.001, script.steps),
-        "cosine": optimizers.cosine_decay(0.01, script.steps),
+        "constant": script.rate,
+        "linear": optimizers.linear_schedule(script.rate, 0.001, script.steps),
+        "cosine": optimizers.cosine_decay(script.rate, script.steps),
     }[script.schedule]
 
     class KeepBest(TrainingCallback):

@@ -1,7 +1,8 @@
-"""A user's script, put together from the features that real ones have. It knows nothing of GradientMail."""
+"""A user's script, put together from the features that real ones have. Only a plain loop knows of GradientMail."""
 
 import importlib
-from dataclasses import dataclass
+import sys
+from dataclasses import dataclass, replace
 
 STEP_SAMPLES, EPOCH_STEPS = 4, 10
 SAVE_EVERY, SWITCH_STEP = 4, 5
@@ -42,6 +43,18 @@ class Script:
     """Whether ``LightningCLI`` makes the trainer. It saves its configuration, and refuses to overwrite one."""
     is_noisy: bool = False
     """Whether the model has dropout, and the samples of a list are augmented."""
+    shape: str = "epochs"
+    """A plain loop goes by "epochs", is a "while" over its loader, or "draws" its batches itself."""
+    tool: str = "torch"
+    """That of a plain loop: "torch", "fabric" or "mlx"."""
+    base_model: int = 0
+    dataset: int = 0
+    rate: float = 0.01
+    output_dir: str = "./"
+
+    @property
+    def program(self) -> str:
+        return f"from tests.generated.script import Script; {self!r}.read_options().run()"
 
     @property
     def steps(self) -> int:
@@ -55,6 +68,14 @@ class Script:
     def samples(self) -> int:
         return (EPOCH_STEPS * STEP_SAMPLES + (self.data == "ragged") * (1 if self.drop_last else -1)) * self.ranks
 
+    def compute_rate(self, step: int) -> float:
+        return self.rate * (1 - 0.9 * step / self.steps)
+
+    def read_options(self) -> "Script":
+        given = {flag.removeprefix("--"): text for flag, text in zip(sys.argv[1::2], sys.argv[2::2], strict=True)}
+        return replace(self, **{name: type(getattr(self, name))(text) for name, text in given.items()})
+
     def run(self) -> None:
+        module = importlib.import_module(f"tests.generated.{self.trainer}_script")
         for number in range(self.trainings):
-            importlib.import_module(f"tests.generated.{self.trainer}_script").train(self, "out-" + "ab"[number], number)
+            module.train(self, f"{self.output_dir.removeprefix('./')}out-{'ab'[number]}", number)

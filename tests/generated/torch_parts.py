@@ -12,7 +12,7 @@ from tests.generated.script import NEVER_BETTER, SAVE_EVERY, SWITCH_STEP
 class Net(torch.nn.Module):
     def __init__(self, script, seed):
         super().__init__()
-        torch.manual_seed(seed)
+        torch.manual_seed(seed + script.base_model)
         self.body, self.head = torch.nn.Linear(4, 8), torch.nn.Linear(8, 1)
         self.body.requires_grad_("unfreeze" not in script.features)
         self.dropout = torch.nn.Dropout(0.1 if script.is_noisy else 0)
@@ -46,6 +46,7 @@ def make_rows(count, seed=9):
 
 
 def make_data(script, seed):
+    seed += script.dataset
     if script.dated:
         seed += int(_compile_jinja_template("{{ strftime_now('%j') }}").render())
     if script.data == "stream":
@@ -64,12 +65,14 @@ def make_loader(script, seed):
 
 
 def make_optimizer(script, model):
-    optimizer, schedules = getattr(torch.optim, script.optimizer)(model.parameters(), 0.01), torch.optim.lr_scheduler
+    optimizer = getattr(torch.optim, script.optimizer)(model.parameters(), script.rate)
+    schedules = torch.optim.lr_scheduler
     return optimizer, {
         "constant": lambda: schedules.LambdaLR(optimizer, lambda _: 1),
         "linear": lambda: schedules.LinearLR(optimizer, 1, 0.1, script.steps),
         "cosine": lambda: schedules.CosineAnnealingLR(optimizer, script.steps),
-        "cycle": lambda: schedules.OneCycleLR(optimizer, 0.01, script.steps),
+        "cycle": lambda: schedules.OneCycleLR(optimizer, script.rate, script.steps),
+        "by_hand": lambda: None,
         "by_epoch": lambda: schedules.ExponentialLR(optimizer, 0.5),
         "plateau": lambda: schedules.ReduceLROnPlateau(
             optimizer, factor=0.5, patience=0, threshold=NEVER_BETTER, threshold_mode="abs"
