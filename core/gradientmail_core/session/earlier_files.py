@@ -1,6 +1,5 @@
 """Keeps a loop that has joined late from overwriting the files of earlier epochs."""
 
-import itertools
 import os
 import sys
 import threading
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from gradientmail_core.events import logger
+from gradientmail_core.session.files_set_aside import FilesSetAside, put_back_after_kill
 
 _NATIVE_WRITERS: Final = (
     ("torch.serialization", "_open_zipfile_writer", 0),
@@ -32,10 +32,10 @@ class EarlierFiles:
         self._step = step
         self._joined_at = time.time()
         self._own: set[Path] = set()
-        self._moved: dict[Path, Path] = {}
+        self._moved = FilesSetAside(step)
         self._since: float | None = None
         self._patches = ExitStack()
-        self._process = os.getpid()
+        put_back_after_kill()
 
     def protect(self, since: float = 0.0) -> None:
         """Until :meth:`release`, set aside the files that were changed ``since`` a time. Then they come back."""
@@ -57,10 +57,7 @@ class EarlierFiles:
     def release(self) -> None:
         self._patches.close()
         self._since = None
-        while self._moved and os.getpid() == self._process:
-            path, aside = self._moved.popitem()
-            with suppress(FileNotFoundError):  # the script has deleted its folder
-                aside.replace(path)
+        self._moved.put_back()
 
     def _note_write(self, target: object) -> None:
         if not isinstance(target, str | os.PathLike) or os.fsdecode(target).startswith(_STREAMS):
@@ -72,7 +69,7 @@ class EarlierFiles:
             if not self._is_earlier(path):
                 self._own.add(path)
             elif self._since is not None:
-                self._moved[path] = self._set_aside(path)
+                self._moved.add(path)
             else:
                 self._own.add(path)
                 logger.warning(
@@ -80,18 +77,13 @@ class EarlierFiles:
                     'earlier file is now %s. Loop over loader.epochs(), and name the best score: split(best="...").',
                     path,
                     self._step,
-                    self._set_aside(path).name,
+                    path.rename(self._moved.choose_name(path)).name,
                 )
 
     def _is_earlier(self, path: Path) -> bool:
         if not path.is_file() or not (status := path.stat()).st_size:  # an empty one may be a lock
             return False
         return status.st_mtime < self._joined_at if self._since is None else status.st_mtime >= self._since
-
-    def _set_aside(self, path: Path) -> Path:
-        first = f"{path}.before-step-{self._step}"
-        names = itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2)))
-        return path.rename(next(name for name in names if not os.path.lexists(name)))
 
 
 def _announce(target: object) -> None:
