@@ -43,6 +43,15 @@ def late():
     return make_record("late", [4, 6, 7, 8])
 
 
+@pytest.mark.parametrize(("kind", "verdict"), [("early stop", UNJUDGED), ("other", DIFFERS)])
+def test_loop_may_stop_at_another_step_than_its_stock_run(kind, verdict):
+    shared = make_record("late", range(1, 6))
+    shared.events[-1].step = 5
+    shared.events.append(Event(kind=kind, rank=0, training=1))
+    rows = judge(make_record("stock", range(1, 9)), [shared])
+    assert [row.verdict for row in rows if row.name == "optimizer steps"] == [verdict]
+
+
 def test_lost_steps_may_be_repeated(late):
     assert find_faults(late) == {}
 

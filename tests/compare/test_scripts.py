@@ -4,8 +4,10 @@ import pytest
 
 from gradientmail_core.compare.checks import judge
 from gradientmail_core.compare.comparison import compare
+from gradientmail_core.compare.fleet import ENDS_AT_ONCE, TURNS, run_shared, run_stock
 from tests.compare.scripts import SOUND, UNJUDGED, WRONG
 from tests.generated.examples import fork_command
+from tests.generated.script import Script
 
 IN_CI = {"counter in compute_loss, hidden by clipping", "noise without a seed in accelerate", "two stock runs"}
 
@@ -52,3 +54,13 @@ def test_machines_that_take_turns_miss_steps_too(tmp_path):
 @pytest.mark.parametrize("name", [name for name in SOUND if "ramp" in name])
 def test_sound_script_agrees_in_turns(name, tmp_path):
     assert find_faults(SOUND[name], tmp_path, takes_turns=True) == []
+
+
+def test_replacement_that_leaves_at_the_sight_of_earlier_files_gets_a_fresh_disk(tmp_path):
+    (project := tmp_path.resolve() / "project").mkdir()
+    command = fork_command("os.path.exists('out-a') and sys.exit()\n" + Script("loop", epochs=1).program, project)
+    stock = run_stock(command, project.with_name("stock"), 300)
+    first, late = run_shared(command, project.with_name("shared"), TURNS, stock)
+
+    assert (late.code, late.find("end")[0].step, late.find("warning")[0].text) == (0, 10, ENDS_AT_ONCE)
+    assert late.disk != first.disk

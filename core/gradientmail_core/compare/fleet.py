@@ -15,8 +15,8 @@ from gradientmail_core.compare import room
 from gradientmail_core.compare.disk import Disk
 from gradientmail_core.compare.machine import Command, Machine
 from gradientmail_core.compare.protection import WRITE_ELSEWHERE, describe_denials
-from gradientmail_core.compare.record import Record
-from gradientmail_core.compare.startup.gradientmail_observer.recorder import CALLED, POLL_SECONDS
+from gradientmail_core.compare.record import Event, Record
+from gradientmail_core.compare.startup.gradientmail_observer.recorder import CALLED, JOINED, POLL_SECONDS
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.number_formatting import format_duration
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
@@ -32,6 +32,10 @@ STILL_PAUSE: Final = 0.03
 TIMED_STEPS: Final = 5
 """The first steps are slower, so the length of the stock run is estimated only after these."""
 SAVE_LESS: Final = "Or let the script keep fewer checkpoints."
+ENDS_AT_ONCE: Final = (
+    "The script ends without training if it finds its own earlier files, so the replacement got a fresh disk. "
+    "Give a restarted machine another output folder."
+)
 SHORTEN: Final = "Shorten the training to about 60 steps, or raise --timeout."
 
 
@@ -157,6 +161,14 @@ def run_shared(
                 del codes[first]
             if late is None and is_called and (is_gone or not fleet.signal):
                 late = start("late", first.disk if is_gone and fleet.keeps_disk else None, is_late=True)
+            elif late is not None and codes[late] == 0 and not (folder / JOINED).exists():
+                if late.disk is not first.disk:
+                    (folder / JOINED).touch()  # or the partner would wait for it
+                    continue
+                machines.pop().end()
+                (folder / "late").rename(folder / "late-on-first-disk")
+                late = start("late", is_late=True)
+                late.events.append(Event(kind="warning", rank=0, time=time.time(), training=0, text=ENDS_AT_ONCE))
             elif fleet.has_latecomer and machines[-1] is late and {*codes.values()} == {0}:
                 start("latecomer")
             elif any(codes.values()) or None not in codes.values():

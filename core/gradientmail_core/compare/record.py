@@ -64,7 +64,9 @@ class Runs:
 
     @property
     def is_stopped(self) -> bool:
-        """Whether a training has ended early in one of the runs, right after an evaluation."""
+        """Whether a training has ended early in one of the runs, right after an evaluation or by ``loader.stop()``."""
+        if find_all([self.stock, *self.shared], "early stop"):
+            return True
         last = {one.training: one.step for one in self.stock.find("end")}
         early = [one for one in self.stock.find("end") if one.is_early]
         early += [one for one in find_all(self.survivors, "end") if one.step < last[one.training]]

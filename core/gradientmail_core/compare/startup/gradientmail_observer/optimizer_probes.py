@@ -67,18 +67,20 @@ class OptimizerProbes:
         def around_hooks(stock: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
             if self._has_gradients:  # FSDP and DeepSpeed make a step with zeros to create the optimizer's state
                 self._require_training(TORCH_LOOP)
+            # A plain loop's position goes back in a hook, if a lost machine's steps turn up after its last one.
+            step = recorder.find_step() if self._loops.is_training else None
             try:
                 return stock(optimizer, *args, **kwargs)
             finally:  # after SIGTERM, a hook exits when the step is made
-                note(optimizer)
+                note(optimizer, step)
 
-        def note(optimizer: Any) -> None:
+        def note(optimizer: Any, step: int | None) -> None:
             nonlocal has_own
             if recorder.model is not None and not self._loops.is_idling and (stepped := _list_stepped(optimizer)):
                 is_own = not stepped.isdisjoint(map(id, getattr(recorder.model, "parameters", tuple)()))
                 has_own |= is_own  # otherwise it may step master weights
                 rates = used if has_own and not is_own else _read_rates(optimizer)
-                self._note_update(rates, _read_settings(optimizer), "initial_lr" in optimizer.param_groups[0])
+                self._note_update(rates, _read_settings(optimizer), "initial_lr" in optimizer.param_groups[0], step)
 
         torch.optim.Optimizer.profile_hook_step = staticmethod(
             lambda step: wrapped(add_hooks(wrapped(step, within_hooks)), around_hooks)
@@ -138,9 +140,11 @@ class OptimizerProbes:
                 return sys.modules["mlx.utils"].tree_map(lambda _, old: old, result, parameters)
             return result
 
-    def _note_update(self, rates: list[float], settings: dict[str, list[float]], has_scheduler: bool) -> None:
+    def _note_update(
+        self, rates: list[float], settings: dict[str, list[float]], has_scheduler: bool, step: int | None = None
+    ) -> None:
         self._loops.note_step()
-        step = self._recorder.find_step()
+        step = step or self._recorder.find_step()
         kind = {"has_scheduler": has_scheduler, "is_catching_up": self._loops.is_catching_up}
         self._recorder.note("update", step=step, rates=rates, settings=settings, **kind)
 
