@@ -232,7 +232,7 @@ def draw_loop(pick, other):
     script = Script(
         "loop", shape=shape, tool=tool, evaluate=evaluate, **{name: getattr(other, name) for name in common}
     )
-    return replace(script, features=tuple(sorted(features)), schedule=pick(*schedules))
+    return replace(script, features=tuple(sorted(features)), schedule=pick(*schedules), logs=pick(0, 0, 1, 4))
 
 
 def draw_restart(pick, script, fleet):

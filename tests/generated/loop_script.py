@@ -45,7 +45,6 @@ class Loop:
         self.best = math.inf
         self.stopper = SimpleNamespace(lowest=math.inf, waited=0)
         self.validated = []
-        self.has_trained = False
 
     def choose_arguments(self):
         arguments = {"accumulate": self.script.accumulate}
@@ -124,7 +123,8 @@ class Loop:
 
     def end_step(self, loader, step):
         """Return whether to stop early."""
-        self.has_trained = True
+        if self.script.logs and step % self.script.logs == 0:
+            print("step", step)
         stops = self.every and step % self.every == 0 and self.validate(loader, step)
         saves = self.script.save and (self.script.shape, self.script.save) != ("epochs", EPOCH_STEPS)
         if saves and step % self.script.save == 0:
@@ -160,7 +160,6 @@ class Loop:
             expected = expected[: math.ceil(STOPS_FROM / interval)]
         assert self.validated == expected, f"The loop has validated at {self.validated}, instead of {expected}."
         assert self.stopper.waited == len(expected) - 1, self.stopper
-        # With every=, a machine needs a step to repeat a validation.
-        if self.has_best and self.training.is_main and (self.has_trained or self.is_by_epoch):
+        if self.has_best and self.training.is_main:
             score = self.training.validate(f"{self.out}/best")
             assert math.isclose(score, self.best, rel_tol=STORED_ROUNDING), f"{score} is saved, {self.best} was best."

@@ -45,9 +45,12 @@ class Training:
         self.session.step()
 
     def validate(self, path=None):
+        own = self.model.parameters()
         if path is not None:
             self.model.load_weights(f"{path}.safetensors")
-        return self.compute_loss(make_batches(1, 8, 9)[0]).item()
+        loss = self.compute_loss(make_batches(1, 8, 9)[0]).item()
+        self.model.update(own)
+        return loss
 
     def save(self, path):
         self.model.save_weights(f"{path}.safetensors")

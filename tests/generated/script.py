@@ -47,6 +47,8 @@ class Script:
     """A plain loop goes by "epochs", is a "while" over its loader, or "draws" its batches itself."""
     tool: str = "torch"
     """That of a plain loop: "torch", "fabric" or "mlx"."""
+    logs: int = 0
+    """The interval at which a plain loop prints."""
     base_model: int = 0
     dataset: int = 0
     rate: float = 0.01

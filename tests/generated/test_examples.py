@@ -3,8 +3,9 @@
 import pytest
 
 from tests import forked_python
+from tests.generated import examples
 from tests.generated.__main__ import main
-from tests.generated.examples import PINNED_SEEDS, Example, Fleet, Script, assert_expected, check_seed
+from tests.generated.examples import PINNED_SEEDS, Example, Fleet, Restart, Script, assert_expected, check_seed
 
 
 @pytest.mark.parametrize(
@@ -63,6 +64,46 @@ def test_loaders_of_lightning_agree(options, fleet, tmp_path):
 def test_lightning_cli_restarts_in_its_folder(ranks, tmp_path):
     script = Script("lightning", evaluate=10, save=6, features=("resume",), ranks=ranks, has_cli=True)
     assert Example(script, Fleet(signal="SIGTERM", keeps_disk=True)).compare(tmp_path) == ("agreed", [])
+
+
+LOOP = Script("loop", evaluate=10, features=("best",))
+IN_TURNS = Fleet(has_partner=False, signal="SIGTERM")
+PLANTED = {
+    "loop forgets its variables": (
+        "from gradientmail_core.session.loop_variables import LoopVariables; LoopVariables.write = lambda *_: None",
+        Example(LOOP, IN_TURNS),
+        "exit codes",
+    ),
+    "loop forgets its schedule": (
+        "from gradientmail_core.adapters import torch_loop_schedules as m; m.LoopSchedules.restore = lambda *_: None",
+        Example(Script("loop", schedule="by_epoch"), IN_TURNS),
+        "learning rate",
+    ),
+    "another base model continues": (
+        "from gradientmail_core.session.stages import same_training as m; m.compare_weights = lambda *_: 'same'",
+        Example(Script("loop"), IN_TURNS, Restart("base_model", is_edit=True)),
+        "optimizer steps",
+    ),
+    "another output folder begins again": (
+        "from gradientmail_core.session.stages.same_training import Comparison\n"
+        "if 'disk-late' in os.getcwd(): Comparison.find_differences = lambda *_, **__: ['--output_dir']",
+        Example(Script("loop"), Fleet(False, "SIGTERM", keeps_disk=False), Restart("output_dir")),
+        "restart",
+    ),
+}
+
+
+def test_plain_loop_agrees_after_a_command_with_another_model(tmp_path):
+    assert Example(LOOP, IN_TURNS, Restart("base_model", is_edit=True)).compare(tmp_path) == ("agreed", [])
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", PLANTED)
+def test_generator_notices_a_planted_fault(name, tmp_path, monkeypatch):
+    fault, example, row = PLANTED[name]
+    monkeypatch.setattr(examples, "START", f"{examples.START}{fault}\n")
+    _, rows = example.compare(tmp_path)
+    assert (row, "differs") in {(one.name, one.verdict) for one in rows}
 
 
 FOUND = {

@@ -14,6 +14,7 @@ class Training:
     def __init__(self, script, seed):
         self.script = script
         self.is_main = os.environ.get("RANK", "0") == "0"
+        self.scored = Net(script, seed).eval()
         self.net = Net(script, seed)
         self.model = self.net
         self.optimizer, self.scheduler = make_optimizer(script, self.net)
@@ -69,11 +70,8 @@ class Training:
 
     @torch.no_grad()
     def validate(self, path=None):
-        if path is not None:
-            self.net.load_state_dict(torch.load(f"{path}.pt"))
-        loss = self.net.eval()(**default_collate(make_rows(8)))["loss"].item()
-        self.net.train()
-        return loss
+        self.scored.load_state_dict(self.net.state_dict() if path is None else torch.load(f"{path}.pt"))
+        return self.scored(**default_collate(make_rows(8)))["loss"].item()
 
     def save(self, path):
         save(self.net, f"{path}.pt")

@@ -3,6 +3,7 @@
 import copy
 import itertools
 import math
+import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -12,9 +13,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 from safetensors.torch import save_file
-from torch.optim.lr_scheduler import CosineAnnealingLR, ReduceLROnPlateau, StepLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, OneCycleLR, ReduceLROnPlateau, StepLR
 
 from gradientmail_core import ConfigurationError, Session
+from gradientmail_core.job.share import JobShare
+from gradientmail_core.session.earlier_files import EarlierFiles
 from tests.launcher.commands import finish, fork, make_environment
 
 EPOCH = 4
@@ -27,14 +30,14 @@ STOP = 6 * EPOCH
 class Machine:
     """Its weight falls by the learning rate in each step. It is interrupted after the step ``leaves_at``."""
 
-    def __init__(self, folder, disk="a", leaves_at=0, **options):
+    def __init__(self, folder, disk="a", leaves_at=0, sigterm=False, **options):
         self.model = torch.nn.Linear(1, 1, bias=False)
         torch.nn.init.zeros_(self.model.weight)
         self.optimizer = torch.optim.SGD(self.model.parameters(), 1.0)
         self.disk = folder / disk
         self.disk.mkdir(parents=True, exist_ok=True)
         self.session = Session(
-            self.model, mailbox=folder / "run", split_work=True, sigterm=False, node=next(NAMES), **options
+            self.model, mailbox=folder / "run", split_work=True, sigterm=sigterm, node=next(NAMES), **options
         )
         self.leaves_at = leaves_at
         self.rates = []
@@ -139,12 +142,115 @@ def test_repeated_validation_costs_no_other_one(tmp_path):
     Machine(tmp_path, leaves_at=11).run(by_steps)
     late = Machine(tmp_path, "b").run(by_steps)
 
-    assert [step for _, step in late.seen] == [12, 8, 16, 20, STOP]
+    assert [step for _, step in late.seen] == [8, 12, 16, 20, STOP]
 
 
-def test_machine_that_finds_the_job_over_gets_a_batch_and_both_models(tmp_path):
+def test_replacement_makes_the_validation_that_was_interrupted(tmp_path):
+    Machine(tmp_path, leaves_at=12).run(by_steps)
+    late = Machine(tmp_path, "b").run(by_steps)
+
+    assert [step for _, step in late.seen] == [8, 12, 16, 20, STOP]
+
+
+def with_checkpoints(machine, terminates_in=0):
+    """Its patience has nothing to do with its best score, and would end with a fourth validation."""
+    scheduler = OneCycleLR(machine.optimizer, 1.0, 15, cycle_momentum=False)
+    best = math.inf
+    waited = 0
+    step = 0
+    loader = machine.session.split("abc", steps=15, best="best", keep="waited", counter="step", every=EPOCH)
+    for _ in loader:
+        if len(machine.rates) + 1 == terminates_in:
+            signal.raise_signal(signal.SIGTERM)
+        machine.step(loader)
+        scheduler.step()
+        step = step + 1
+        machine.seen.append(step)
+        if step % 7 == 0 or step == 15:
+            machine.save(f"{step}.pt")
+        if step % EPOCH == 0:
+            best = min(best, step)
+            waited += 1
+            assert waited == step // EPOCH
+
+
+def test_repeated_validation_costs_no_checkpoint_and_no_patience(tmp_path):
+    Machine(tmp_path, leaves_at=13).run(with_checkpoints)
+    late = Machine(tmp_path, "b").run(with_checkpoints)
+
+    assert late.seen == [4, 14, 15]
+    assert torch.load(late.disk / "15.pt")["weight"] == late.weight
+
+
+def test_loop_sees_what_the_position_jumps_over_at_the_end(tmp_path, monkeypatch):
+    async def lag_until_the_end(share):
+        position = await choose(share)
+        return position if position == 15 else min(position, 6)
+
+    choose = JobShare._choose_position
+    monkeypatch.setattr(JobShare, "_choose_position", lag_until_the_end)
+    machine = Machine(tmp_path).run(with_checkpoints)
+
+    assert {7, 8, 12, 14, 15} <= {*machine.seen[14:]}
+    assert machine.weight == pytest.approx(-sum(machine.rates[:15]), rel=0.01)
+
+
+def test_logging_in_each_step_hides_no_checkpoint(tmp_path, monkeypatch):
+    def loop(machine):
+        loader = machine.session.split("abc", steps=30)
+        for _ in loader:
+            machine.step(loader)
+            if loader.position % 1 == 0:
+                print(loader.position)
+            if loader.position % 11 == 0:
+                machine.seen.append(loader.position)
+
+    monkeypatch.setattr(JobShare, "_estimate_position", lambda share: 4 * share.trained)
+    assert Machine(tmp_path).run(loop).seen == [11, 22]
+
+
+def test_sigterm_costs_no_checkpoint(tmp_path):
+    program = "import pathlib; from tests.split_work.test_loop_lines import *; "
+    finish(fork(tmp_path, program + "Machine(pathlib.Path(), sigterm=True).run(with_checkpoints, 7)"), code=143)
+
+    assert [one.name for one in (tmp_path / "a").iterdir()] == ["7.pt"]
+
+
+def test_file_has_its_name_after_a_kill_in_the_repeated_epoch(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    files = Machine(tmp_path, leaves_at=13).run(by_epochs).read_files()
+    program = """
+import os, pathlib
+from gradientmail_core.session.earlier_files import EarlierFiles
+EarlierFiles(13).protect()
+pathlib.Path("a/best.pt").write_text("half")
+os.kill(os.getpid(), 9)
+"""
+    finish(fork(tmp_path, program), code=-9)
+    late = Machine(tmp_path).run(by_epochs)
+
+    assert (files | {".best.pt.displaced": b"half"}).items() <= late.read_files().items()
+    assert {one.name for one in tmp_path.glob(".gradientmail*")} == set()
+
+
+def test_file_stays_aside_while_its_process_runs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    path = tmp_path / "best.pt"
+    path.write_text("earlier")
+    files = EarlierFiles(1)
+    files.protect()
+    path.write_text("repeated")
+    EarlierFiles(2)
+    meanwhile = path.read_text()
+    files.release()
+
+    assert (meanwhile, path.read_text(), [*tmp_path.iterdir()]) == ("repeated", "earlier", [path])
+
+
+@pytest.mark.parametrize("loop", ["by_epochs", "by_steps"])
+def test_machine_that_finds_the_job_over_gets_a_batch_and_both_models(tmp_path, loop):
     program = "import os, pathlib; from tests.split_work.test_loop_lines import *; "
-    program += "late = Machine(pathlib.Path(), str(os.getpid())).run(by_epochs); "
+    program += f"late = Machine(pathlib.Path(), str(os.getpid())).run({loop}); "
     program += "print(len(late.rates), round(late.best), round(late.weight), 'at the end')"
 
     for steps in (STOP, 1):

@@ -28,7 +28,6 @@ class LoopSchedules(ScriptSchedules):
         self.plateaus = [one for one in self._all if isinstance(one, ReduceLROnPlateau)]
         self._groups = list({id(group): group for one in optimizers for group in one.param_groups}.values())
         self._length = steps
-        self._first = [SavedSchedule(one) for one in self._all]
         self._skipped_epochs = 0
         self._remembered: tuple[list[SavedSchedule], list[float]] = ([], [])
 
@@ -89,12 +88,12 @@ class LoopSchedules(ScriptSchedules):
 
     @contextmanager
     def idling(self) -> Iterator[None]:
-        """Within this context the rates are 0, and even a scheduler that has ended can make a step."""
+        """Within this context a scheduler repeats its last step, because it may allow no further one."""
         outer = self._remembered
         self.remember()
-        for saved in self._first:
-            saved.restore()
-        self._write_rates([0.0] * len(self._groups))
+        for one in self._by_step:
+            if one not in self.plateaus and vars(one).get("last_epoch", 0) > 0:
+                one.last_epoch -= 1
         yield
         self.go_back()
         self._remembered = outer

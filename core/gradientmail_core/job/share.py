@@ -130,6 +130,10 @@ class JobShare:
         self._estimate = job.steps if self.is_complete else min(self._estimate_position(), job.steps - 1)
         self.position = max(self._estimate, position)
 
+    def add_intervals(self, intervals: Sequence[Interval]) -> None:
+        """Let the counter stop at the ends of these, too."""
+        self._intervals = (*self._intervals, *intervals)
+
     def begin_with_job(self, position: int) -> None:
         """Let a node that the others have waited for see their first steps, unless its model has merged some."""
         if len(self.done) == self._earlier and not self.is_complete:

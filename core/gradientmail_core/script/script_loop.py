@@ -25,9 +25,10 @@ class ScriptLoop:
     averages: Sequence[LoopAverage] = ()
     has_break: bool = False
 
-    def is_awaited(self, position: int) -> bool:
-        """Return whether the loop does something special at ``position``."""
-        return any(one.holds(position) for one in self.conditions if not one.alternates)
+    @property
+    def awaited(self) -> list[StepCondition]:
+        """The conditions under which the loop does something special."""
+        return [one for one in self.conditions if one.test is not None and not one.alternates]
 
 
 class _CounterReader(ConditionReader):

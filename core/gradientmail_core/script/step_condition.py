@@ -24,7 +24,7 @@ from gradientmail_core.script.source import parse_code
 STEP, UNKNOWN, BATCH = "step", "unknown", "batch_idx"
 MAX_DEPTH: Final = 4
 """Calls are followed so deep. That reaches a hook's helpers, and keeps most of a framework unread."""
-_WITHOUT_COUNTER: Final = sys.stdlib_module_names | {"torch", "accelerate", "numpy"}
+_WITHOUT_COUNTER: Final = sys.stdlib_module_names | {"torch", "accelerate", "numpy", "gradientmail_core"}
 """These know no trainer's counter, and reading them would take most of the time."""
 _PURE_CALLS: Final = frozenset({*(one.__name__ for one in PURE_FUNCTIONS), "getattr", "get", "keys"})
 _EXACT: Final = {ast.Eq: ast.Eq, ast.NotEq: ast.Eq, ast.In: ast.In, ast.NotIn: ast.In}

@@ -7,7 +7,7 @@ itself saves the model, in a file or a variable.
 import copy
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -16,7 +16,9 @@ from gradientmail_core.events import logger
 from gradientmail_core.protocol.decision_log import Monitor, Result
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.session.driver import Driver
+from gradientmail_core.session.earlier_files import EarlierFiles
 from gradientmail_core.session.evaluator import copy_metrics
+from gradientmail_core.session.kept_state import Kept
 from gradientmail_core.session.loop_variables import LoopNames, LoopVariables
 from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.shared_evaluations import choose_model, hold_model
@@ -30,6 +32,7 @@ STEPS: Final = "steps"
 """The topic of the state between two steps."""
 BEST: Final = "best steps"
 RATES: Final = "learning rates"
+VALIDATED: Final = "validated step"
 FILE_CLOCK_SECONDS: Final = 0.01
 """The times of files lag behind the clock by up to one tick of the kernel."""
 
@@ -46,12 +49,18 @@ class LoopState:
     """The state of a loop that is about to begin. All processes call the methods in the same order."""
 
     def __init__(
-        self, shared: Driver, names: LoopNames, variables: LoopVariables, schedules: "LoopSchedules | None"
+        self,
+        shared: Driver,
+        names: LoopNames,
+        variables: LoopVariables,
+        schedules: "LoopSchedules | None",
+        files: EarlierFiles,
     ) -> None:
         self._shared = shared
         self._names = names
         self._variables = variables
         self._schedules = schedules
+        self._files = files
         self._ask = shared.ask_between_steps
         for name in names.best:
             if name not in variables.describe([name]):
@@ -69,6 +78,8 @@ class LoopState:
         self.held_step: int | None = None
         """The step whose model the loop is validating."""
         self.repeated: Best | None = None
+        self.validated = shared.position
+        """With ``every``, the variables include the validations up to this step."""
 
     def restore(self, start: int) -> int:
         """Give a loop that has ``start`` steps the job's state. Return the step that lies in its first epoch."""
@@ -78,9 +89,12 @@ class LoopState:
         by_epoch = shared.state.load(EPOCHS, reached)
         if by_epoch is None and reached // length == start // length:  # others may lack this loop's checkpoint
             shared.state.agree(EPOCHS, start, self._describe())
-        found = [one for one in (by_epoch, shared.state.load(STEPS, reached)) if one is not None and one.step > start]
         first = max(start, reached if by_epoch is None else by_epoch.step)
-        newest = max(found, key=lambda one: one.step, default=None)
+        newest = _choose_newest(by_epoch, shared.state.load(STEPS, reached))
+        if newest is not None and isinstance(validated := newest.values.get(VALIDATED), int):
+            self.validated = max(start, min(validated, reached))
+        if newest is not None and newest.step <= start:
+            newest = None
         if newest is not None:
             self._adopt(newest.values)
         if self._schedules is not None and first > start:
@@ -105,7 +119,8 @@ class LoopState:
             if best.step not in scored:
                 logger.warning(
                     "GradientMail: `%s` is from step %d, whose model only the machines of that time have saved. If the "
-                    "loop validates every N steps, give split() every=N, so that the run keeps the best model.",
+                    "loop validates every N steps, the run keeps the best model with split(every=N), and with the "
+                    "validation after the optimizer's step.",
                     name,
                     best.step,
                 )
@@ -120,6 +135,11 @@ class LoopState:
         self._before_repeating = {name: copy.deepcopy(values[name]) for name in plain}
         if self._schedules is not None:
             self._schedules.remember()
+        # With today's patience, the loop could take that validation for its last.
+        earlier = _choose_newest(*(self._shared.state.load(topic, best.step - 1) for topic in (EPOCHS, STEPS)))
+        if earlier is not None:
+            self._variables.write(self._names.kept, earlier.values | self._variables.read(self._names.best))
+        self._files.protect(best.began_at)  # an older file has an earlier best model
 
     def hold(self, step: int) -> None:
         """Until :meth:`finish`, load the model that all machines validate after ``step``."""
@@ -132,8 +152,11 @@ class LoopState:
 
     def finish(self, topic: str, step: int) -> None:
         """Continue with the state of the machine that got here first."""
+        if topic == STEPS and self.repeated is None:
+            self.validated = step
         if self.repeated is not None:
-            self._missed = [one for one in self._missed if one.step != self.held_step]
+            self._missed = [one for one in self._missed if one.step != self.repeated.step]
+            self._files.release()
             self.repeated = None
             self._adopt(self._before_repeating)
             if self._schedules is not None:
@@ -159,10 +182,9 @@ class LoopState:
 
     @contextmanager
     def idling(self) -> Iterator[None]:
-        """A step within this context leaves the model and the learning rates as they are."""
+        """A step within this context leaves the model as it is."""
         self._ask(lambda job: hold_model(job, job.model.split(job.model.read_all())))
-        with nullcontext() if self._schedules is None else self._schedules.idling():
-            yield
+        yield
         self._ask(lambda job: job.model.restore())
 
     def stop(self, step: int) -> None:
@@ -185,6 +207,8 @@ class LoopState:
     def _agree(self, topic: str, step: int) -> None:
         own = {name: one.step for name, one in self._best.items()}
         first = self._shared.state.agree(topic, step, self._describe())
+        if VALIDATED in first:  # one of the two machines has ended this epoch after a further validation
+            return
         self._adopt(first)
         if self._schedules is not None:
             self._schedules.adopt_plateaus(first.get(RATES))
@@ -207,6 +231,7 @@ class LoopState:
     def _describe(self) -> dict[str, object]:
         return self._variables.read(self._names.kept) | {
             BEST: {name: [one.step, one.began_at] for name, one in self._best.items()},
+            VALIDATED: self.validated if self._names.every else None,
             RATES: None if self._schedules is None else self._schedules.describe(),
         }
 
@@ -219,6 +244,14 @@ class LoopState:
                 match described.get(name):
                     case [int(step), float(began_at)]:
                         self._best[name] = Best(step, began_at)
+
+
+def _choose_newest(*states: Kept | None) -> Kept | None:
+    def rank(state: Kept) -> tuple[int, int]:
+        validated = state.values.get(VALIDATED)
+        return validated if isinstance(validated, int) else 0, state.step
+
+    return max(filter(None, states), key=rank, default=None)
 
 
 # -- on rank 0 ---------------------------------------------------------------------------------------------

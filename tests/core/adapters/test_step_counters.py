@@ -241,7 +241,7 @@ def test_loop_may_count_to_accumulate_and_to_print():
         if loader.position % 8 == 0:
             break
     assert not loop.warnings
-    assert list(filter(loop.is_awaited, range(1, 20))) == [8, 16]
+    assert [step for step in range(1, 20) if any(one.holds(step) for one in loop.awaited)] == [8, 16]
 
 
 def make_schedule():

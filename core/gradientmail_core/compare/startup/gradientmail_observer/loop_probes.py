@@ -55,11 +55,13 @@ class LoopProbes:
 
     @property
     def is_catching_up(self) -> bool:
-        """Whether a plain loop makes its one step in an epoch that is over, or to repeat its best validation."""
+        """Whether a plain loop makes its one step in an epoch that is over, or for a validation or a checkpoint."""
         loop = self._loop
-        if getattr(loop, "_state", None) is None:
+        if not hasattr(loop, "is_stopped") or loop._loop is None:
             return False
-        return loop._state.repeated is not None or (loop._has_epochs and loop.position > loop._epoch_end)
+        if loop._loop.state.repeated is not None or loop.position != loop._shared.position:
+            return True
+        return bool(loop._has_epochs and loop.position > loop._epoch_end)
 
     def note_gradient(self, loss: object = None) -> None:
         """Note that the latest batch is trained."""
@@ -166,11 +168,19 @@ class LoopProbes:
                 return result
 
             around(loop, "evaluate")(lambda stock, function, **more: stock(functools.partial(score, function), **more))
+
+            @around(loop, "stop")
+            def stop(stock: Any) -> None:
+                recorder.note("early stop")
+                stock()
+
             return loop
 
     def _watch_session(self, kind: type) -> None:
         @around(kind, "__init__")
         def create(stock: Any, session: Any, model: object, **options: Any) -> None:
+            if hasattr(self._loop, "is_stopped"):  # a loop that breaks at its last step leaves its session open
+                self._end()
             self._has_session = True
             self._recorder.may_step = True
             self._recorder.weights.displace(model)
