@@ -236,7 +236,7 @@ def draw_loop(pick, other):
 
 
 def draw_restart(pick, script, fleet):
-    change = pick("rate", "base_model", "dataset", "epochs", "output_dir", "base_model", "dataset", "output_dir")
+    change = pick("rate", "base_model", "dataset", "epochs", "output_dir", "tuning", "dataset", "output_dir")
     restart = Restart(change, pick("SIGTERM", None, "SIGTERM"))
     script = replace(script, has_checkpoint=False)  # it would be that of one command
     if restart.continues and restart.signal:
@@ -244,7 +244,11 @@ def draw_restart(pick, script, fleet):
     if restart.continues:
         return Example(script, replace(fleet, has_latecomer=True), restart)
     # What only the script's code knows counts as a mended bug, unless the training is finished.
-    is_hidden = change == "dataset" and (script.data == "stream" or script.shape == "draws")
+    is_hidden = {
+        "dataset": script.data == "stream" or script.shape == "draws",
+        "base_model": script.trainer in ("hf", "mlx") or script.tool == "mlx",  # their seeds can't be read
+        "rate": script.tool == "mlx",  # the session doesn't get its optimizer
+    }.get(change, False)
     is_finished = restart.signal is None
     return Example(script, fleet, replace(restart, is_edit=pick(False, True, True) and (is_finished or not is_hidden)))
 

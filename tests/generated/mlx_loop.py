@@ -19,6 +19,7 @@ class Training:
         mx.random.seed(seed + script.base_model)
         self.script = script
         self.model = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
+        self.model.apply(lambda weight: weight * script.tuning)
         self.optimizer = getattr(optimizers, script.optimizer)(script.rate)
         self.loader = make_batches(script.samples // script.batch_size, script.batch_size, seed + script.dataset)
         self.gradients = []

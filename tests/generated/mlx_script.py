@@ -13,6 +13,7 @@ def train(script, out, seed):
     mx.random.seed(seed + script.base_model)
     np.random.seed(seed + script.dataset)
     model = nn.Sequential(nn.Embedding(16, 8), nn.Dropout(0.1 if script.is_noisy else 0), nn.Linear(8, 16))
+    model.apply(lambda weight: weight * script.tuning)
     rows = [(row, 0) for row in np.random.randint(8, size=(script.samples + 4, 8)).tolist()]
     rate = {
         "constant": script.rate,

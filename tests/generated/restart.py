@@ -11,7 +11,7 @@ from gradientmail_core.compare.row import REPORT, Row
 from gradientmail_core.compare.startup.gradientmail_observer.recorder import CALLED, POLL_SECONDS
 from gradientmail_core.errors import GradientMailError
 
-OTHER_VALUES = {"base_model": 100, "dataset": 500, "rate": 0.02, "epochs": 2, "output_dir": "moved/"}
+OTHER_VALUES = {"base_model": 100, "tuning": 1.02, "dataset": 500, "rate": 0.02, "epochs": 2, "output_dir": "moved/"}
 """Fields of a script. Only the last belongs to the machine."""
 STOP_STEP = 13
 TIMEOUT = 300

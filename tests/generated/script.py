@@ -50,6 +50,8 @@ class Script:
     logs: int = 0
     """The interval at which a plain loop prints."""
     base_model: int = 0
+    tuning: float = 1.0
+    """A factor on the initial weights, which stands for a fine-tuned relative of the base model."""
     dataset: int = 0
     rate: float = 0.01
     output_dir: str = "./"

@@ -66,12 +66,11 @@ def test_lightning_cli_restarts_in_its_folder(ranks, tmp_path):
     assert Example(script, Fleet(signal="SIGTERM", keeps_disk=True)).compare(tmp_path) == ("agreed", [])
 
 
-LOOP = Script("loop", evaluate=10, features=("best",))
 IN_TURNS = Fleet(has_partner=False, signal="SIGTERM")
 PLANTED = {
     "loop forgets its variables": (
         "from gradientmail_core.session.loop_variables import LoopVariables; LoopVariables.write = lambda *_: None",
-        Example(LOOP, IN_TURNS),
+        Example(Script("loop", evaluate=10, features=("stop",)), IN_TURNS),
         "exit codes",
     ),
     "loop forgets its schedule": (
@@ -94,7 +93,8 @@ PLANTED = {
 
 
 def test_plain_loop_agrees_after_a_command_with_another_model(tmp_path):
-    assert Example(LOOP, IN_TURNS, Restart("base_model", is_edit=True)).compare(tmp_path) == ("agreed", [])
+    script = Script("loop", evaluate=10, features=("best",))
+    assert Example(script, IN_TURNS, Restart("base_model", is_edit=True)).compare(tmp_path) == ("agreed", [])
 
 
 @pytest.mark.soak

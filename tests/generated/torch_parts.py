@@ -14,6 +14,7 @@ class Net(torch.nn.Module):
         super().__init__()
         torch.manual_seed(seed + script.base_model)
         self.body, self.head = torch.nn.Linear(4, 8), torch.nn.Linear(8, 1)
+        self.load_state_dict({name: one * script.tuning for name, one in self.state_dict().items()})
         self.body.requires_grad_("unfreeze" not in script.features)
         self.dropout = torch.nn.Dropout(0.1 if script.is_noisy else 0)
 

@@ -124,6 +124,7 @@ def by_steps(machine):
                     machine.in_memory = copy.deepcopy(machine.model)
                 if waited == PATIENCE:
                     loader.stop()
+    assert loader.position == STOP and not machine.session.is_joined
 
 
 @pytest.mark.parametrize("disk", ["a", "b"])
@@ -145,11 +146,12 @@ def test_repeated_validation_costs_no_other_one(tmp_path):
     assert [step for _, step in late.seen] == [8, 12, 16, 20, STOP]
 
 
-def test_replacement_makes_the_validation_that_was_interrupted(tmp_path):
-    Machine(tmp_path, leaves_at=12).run(by_steps)
+@pytest.mark.parametrize("step", [12, STOP])
+def test_replacement_makes_the_validation_that_was_interrupted(tmp_path, step):
+    Machine(tmp_path, leaves_at=step).run(by_steps)
     late = Machine(tmp_path, "b").run(by_steps)
 
-    assert [step for _, step in late.seen] == [8, 12, 16, 20, STOP]
+    assert [one for _, one in late.seen] == [8, *range(step, STOP + 1, EPOCH)]
 
 
 def with_checkpoints(machine, terminates_in=0):

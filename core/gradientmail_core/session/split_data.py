@@ -120,6 +120,8 @@ class SplitData(Generic[T]):
     @property
     def position(self) -> int:
         """The steps that all nodes together have trained, including the one in progress; or the one evaluated."""
+        if self._is_closed:  # steps after an early stop were taken back
+            return self._last_step
         return (self._evaluator.shown_step if self._evaluator else None) or (self._loop or self._shared).position
 
     @property
@@ -284,6 +286,9 @@ class SplitData(Generic[T]):
         if not self._has_read_loop:
             self._read_loop()
         self._counter.read_in(find_consumer(sys._getframe()))
+        yield from self._read_until_closed(loop)
+
+    def _read_until_closed(self, loop: LoopSteps) -> Iterator[T]:
         loop.batches_seen = 0
         for batch in self._read_epoch(loop):
             yield cast(T, batch)
