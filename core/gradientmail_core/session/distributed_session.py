@@ -102,7 +102,7 @@ class DistributedSession(Session):
         if not self.is_joined:
             raise SessionClosed("step() outside a joined session.", "Use it between join() and close().")
         if self._is_idling():
-            return False
+            return self._tell_loop()
         self._order.note_step()
         self._steps += 1
         # Comparing after steps 1, 2, 4, 8 and so on costs nothing. The first steps of a warm-up may change nothing.

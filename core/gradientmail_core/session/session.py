@@ -442,7 +442,7 @@ class Session:
                 raise make_fork_error()
             raise SessionClosed("step() outside a joined session.", "Use it between join() and close().")
         if self._is_idling():
-            return False
+            return self._tell_loop()
         if self._pause_depth:
             raise SessionClosed("step() while the session is paused.", "Train outside pause() and global_model().")
         learner, waiting = joined.learner, joined.waiting
@@ -479,7 +479,7 @@ class Session:
             self._exit.fail_poisoned()
         self._resuming.save_if_due(waiting, learner.state.local_step)
         joined.patterns.check_rank()
-        if TERMINATION.is_requested and not (job and job.share.follows):  # a trainer's hooks see the step first
+        if TERMINATION.is_requested and not (job and job.leaves_after_step):
             self.close()
         return self._tell_loop() or changed
 

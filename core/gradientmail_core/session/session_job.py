@@ -111,6 +111,7 @@ class SessionJob:
         self._rest: tuple[float, float] | None = None
         self._followed_from: float | None = None
         self._followed_seconds = 0.0
+        self._is_step_awaited: Callable[[], bool] = bool
 
     def open(self, job: Job, earlier: StepSet, position: int, intervals: Sequence[Interval]) -> None:
         if self.share.is_open:
@@ -131,6 +132,14 @@ class SessionJob:
         self.share.follows = True
         if is_founder:
             self.share.begin_with_job(position)
+
+    def leave_after_step_if(self, is_awaited: Callable[[], bool]) -> None:
+        self._is_step_awaited = is_awaited
+
+    @property
+    def leaves_after_step(self) -> bool:
+        """Whether SIGTERM lets the script see the current step first: a trainer's hooks, or a loop that saves there."""
+        return self.share.follows or self._is_step_awaited()
 
     def call_on_leave(self, function: Callable[["SessionJob", float], None]) -> None:
         self.on_leave = function

@@ -28,14 +28,16 @@ _LOOP_CHOICES = """
  # Only if your loop has it (the names are those of your variables, in the function that calls split):
  #   a best score           split(..., best="best_loss")
  #   early stopping         split(..., keep="waited"), and loader.stop() before its break
+ #   a list of scores       split(..., keep="history")
  #   a step counter         split(..., counter="global_step")
  #   a last step, a while   split(..., steps=1000); without epochs, one `for batch in loader` gets all steps
  #   no loader              for _ in ...split(range(1000), counter="step")
  #   accumulation           split(..., accumulate=4), and step under `if loader.ends_step:`
- #   validation by steps    split(..., every=500)
+ #   validation by steps    split(..., every=500), and validate after the optimizer's step
  #   a random validation    loss = loader.agree(validate(model))
  #   a mean loss            total / loader.batches_seen
  #   epochs from 1          loader.epochs(1)
+ # The guide "Your own loop" (docs/loops.md) has further cases.
 """
 TORCH_LOOP = f"""\
 +from gradientmail_core import Session
