@@ -305,6 +305,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         try:
             self._join(args, state, kwargs, caller.checkpoint)
             access = self._access
+            if access is not None and self._training.job is not None:
+                access.start_hooks.load_averages(self._training.job.shared.state)
             late_join.shift_old_loop(caller.trainer, self._fast_forward)
             if state.global_step >= state.max_steps:
                 control.should_training_stop = True
@@ -334,8 +336,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
         """Let the other callbacks see each step of a job once."""
-        if self._access is not None:
-            self._access.start_hooks.renew_averages()
+        if self._access is not None and self._job is not None and self._training.node is not None:
+            self._access.start_hooks.watch_copies(self._job.shared.state, state.global_step)
         self._prepare_hooks("on_step_begin", control)
 
     def on_optimizer_step(

@@ -166,6 +166,7 @@ class TrainerJob(JobLoop):
 
     def show_initial_weights(self) -> None:
         """Call this before the others' ``on_train_start``. It lasts until :meth:`catch_up`."""
+        self._access.start_hooks.load_averages(self.shared.state)
         self._until_start.enter_context(self._access.start_hooks.running(self._access.adapter, self._position))
 
     def catch_up(self) -> None:
@@ -191,7 +192,7 @@ class TrainerJob(JobLoop):
     def begin_batch(self, batch: object, index: int) -> None:
         """Call this before the others' ``on_train_batch_start``."""
         self._until_start.close()
-        self._access.start_hooks.renew_averages()
+        self._access.start_hooks.watch_copies(self.shared.state, self._position)
         if self.manual is not None:
             self.manual.begin_batch(is_followed=self.is_following)
         self._last_batch = batch

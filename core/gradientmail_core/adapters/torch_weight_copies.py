@@ -1,10 +1,12 @@
 """Finds the copies of a model's weights that a script keeps in its own objects."""
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Final
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -14,38 +16,53 @@ from gradientmail_core.adapters.torch_shards import is_dtensor, local_shard
 
 _DEPTH: Final = 3  # as in callback.averages[0].shadow
 _MOST_HOLDERS: Final = 16  # a longer list of objects is data
+_PROBED: Final = 8  # a few tensors may get no gradient, but each look waits for the GPU
 _FRAMEWORKS: Final = ("torch", "transformers", "accelerate", "deepspeed", "lightning", "pytorch_lightning")
 """Their own copies, such as master weights, aren't the script's."""
 
 
 @dataclass(frozen=True, slots=True)
 class WeightCopy:
-    """The module, list or dictionary at ``path`` from ``root``. A script may replace it or its tensors.
+    """The module, list, dictionary or array at ``path`` from ``root``. A script may replace it or its tensors.
 
-    ``sources`` has the model's tensor for each place in it, and ``probes`` some of the values that were copied.
+    ``sources`` has the model's tensor for each place in it, and is empty if they can't be told. ``probes`` has some of
+    the first values. If it ``is_flat``, one vector holds the sources in a row.
     """
 
     root: object
     path: tuple[object, ...]
     sources: Mapping[int, Tensor]
     probes: Mapping[int, tuple[float, ...]]
+    is_flat: bool = False
 
-    def read(self) -> dict[int, Tensor]:
-        """Return the tensors that are at those places now."""
-        holder = self.root
-        for name in self.path:
-            holder = _list_parts(holder).get(name)
-        held = {place: local_shard(one) for place, one in enumerate(_list_tensors(holder)) if place in self.sources}
-        return {place: one for place, one in held.items() if one.shape == local_shard(self.sources[place]).shape}
+    def has_changed(self) -> bool:
+        """Return whether it has other values than at first. Another dtype or device is no change."""
+        held = self._read()
+        return any(probe(held[one]) != _round(self.probes[one], held[one].dtype) for one in held.keys() & self.probes)
 
-    def probe_source(self, place: int) -> tuple[float, ...]:
-        return probe(local_shard(self.sources[place]))
+    def is_outdated(self) -> bool:
+        """Return whether it is closer to its first values than to the model. A new copy, as of a best model, isn't."""
+        held = self._read()
+        now = {place: probe(held[place]) for place in held.keys() & self.probes & self.sources.keys()}
+        moved = sum(math.dist(values, self.probes[place]) for place, values in now.items())
+        return moved < sum(math.dist(values, probe(local_shard(self.sources[place]))) for place, values in now.items())
 
     @torch.no_grad()
     def renew(self) -> None:
         """Copy the model's weights again."""
-        for place, tensor in self.read().items():
-            overwrite(tensor, local_shard(self.sources[place]))
+        held = self._read()
+        for place in held.keys() & self.sources:
+            overwrite(held[place], local_shard(self.sources[place]))
+
+    def _read(self) -> dict[int, Tensor]:
+        holder = self.root
+        for name in self.path:
+            holder = _list_parts(holder).get(name)
+        tensors = [local_shard(one) for one in _list_tensors(holder)]
+        shapes = {place: local_shard(one).shape for place, one in self.sources.items()}
+        if self.is_flat:
+            tensors = _split_vector(tensors, list(shapes.values()))
+        return {place: one for place, one in enumerate(tensors) if one.shape == shapes.get(place, one.shape)}
 
 
 class CopySearch:
@@ -59,18 +76,56 @@ class CopySearch:
         self._sources = [one for one in _list_tensors(module) if id(one) not in copies]
 
     def find(self, roots: Iterable[object]) -> Iterator[WeightCopy]:
-        """Yield the copies that these objects hold."""
+        """Yield the copies that these objects hold, and their other tensors that may be one in an unknown form."""
         shards = [local_shard(one) for one in self._sources]
         addresses = {one.data_ptr() for one in shards}
         probes = [probe(one) for one in shards]
         for root in roots:
-            for path, tensors in _find_holders(root, (), addresses):
-                numbers = _match(tensors, shards, probes)
+            for path, held in _find_holders(root, (), addresses):
+                row = _match_vector(held, shards, probes)
+                tensors = _split_vector(held, [shards[number].shape for number in row]) if row else held
+                numbers = dict(enumerate(row)) or _match(tensors, shards, probes)
                 sources = {place: self._sources[number] for place, number in numbers.items()}
-                copied = {place: probe(tensors[place]) for place in numbers}
                 # A sum of gradients begins with zeros, as half of an adapter does.
-                if any(any(values) for values in copied.values()):
-                    yield WeightCopy(root, path, sources, copied)
+                trained = [place for place, one in sources.items() if one.requires_grad and any(probes[numbers[place]])]
+                if trained:
+                    yield WeightCopy(root, path, sources, _probe_some(tensors, trained), bool(row))
+                elif varied := [place for place, one in enumerate(held) if place not in sources and _is_varied(one)]:
+                    yield WeightCopy(root, path, {}, _probe_some(held, varied))
+
+
+def _probe_some(tensors: Sequence[Tensor], places: Sequence[int]) -> dict[int, tuple[float, ...]]:
+    return {place: probe(tensors[place]) for place in places[:: len(places) // _PROBED + 1]}
+
+
+def _is_varied(tensor: Tensor) -> bool:
+    values = probe(tensor)
+    return len(set(values)) > 1 and all(map(math.isfinite, values))
+
+
+def _round(values: tuple[float, ...], dtype: torch.dtype) -> tuple[float, ...]:
+    return tuple(torch.tensor(values, device="cpu").to(dtype).tolist())
+
+
+def _split_vector(held: Sequence[Tensor], shapes: Sequence[torch.Size]) -> list[Tensor]:
+    sizes = [one.numel() for one in shapes]
+    if [one.shape for one in held] != [(sum(sizes),)]:
+        return []
+    return [part.view(shape) for part, shape in zip(held[0].split_with_sizes(sizes), shapes, strict=True)]
+
+
+def _match_vector(held: Sequence[Tensor], sources: Sequence[Tensor], probes: Sequence[tuple[float, ...]]) -> list[int]:
+    """If one vector is ``held``, return the indices of the sources that fill it."""
+    if len(held) != 1 or held[0].ndim != 1:
+        return []
+    rest = held[0]
+    numbers = []
+    for number, source in enumerate(sources):
+        size = source.numel()
+        if size <= len(rest) and probe(rest[:size]) == _round(probes[number], rest.dtype):
+            numbers.append(number)
+            rest = rest[size:]
+    return [] if len(rest) else numbers
 
 
 def _match(copies: Sequence[Tensor], sources: Sequence[Tensor], probes: Sequence[tuple[float, ...]]) -> dict[int, int]:
@@ -79,8 +134,7 @@ def _match(copies: Sequence[Tensor], sources: Sequence[Tensor], probes: Sequence
     equal: dict[object, list[int]] = {}
     for dtype in {one.dtype for one in copies}:
         for number, source in enumerate(sources):
-            rounded = torch.tensor(probes[number], device="cpu").to(dtype).tolist()
-            equal.setdefault((source.shape, dtype, *rounded), []).append(number)
+            equal.setdefault((source.shape, dtype, *_round(probes[number], dtype)), []).append(number)
     found = {}
     last = -1
     for place, copy in enumerate(copies):
@@ -124,7 +178,13 @@ def _list_tensors(holder: object) -> list[Tensor]:
         values = holder.values()
     elif isinstance(holder, list | tuple):
         values = holder
-    return [one for one in values if _is_plain(one)]
+    return [one for one in map(_view_array, values) if _is_plain(one)]
+
+
+def _view_array(value: Any) -> Any:
+    if type(value) is np.ndarray and value.dtype in (np.float16, np.float32, np.float64) and value.flags.carray:
+        return torch.from_numpy(value)
+    return value
 
 
 def _is_plain(value: object) -> bool:

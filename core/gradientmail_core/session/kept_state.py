@@ -7,10 +7,10 @@ Created once and never changed::
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from gradientmail_core.adapters.plain_values import decode_value, encode_value
 from gradientmail_core.engine.run import Host
@@ -21,6 +21,7 @@ from gradientmail_core.protocol.create_once import Created, bounded_get, create_
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.session.session_job import OnLeader, SessionJob
 
+T = TypeVar("T")
 STATE: Final = f"{JOB}state/"
 MAX_STATE_BYTES: Final = 256 << 10
 """Ten thousand numbers. The training waits for the upload, which takes 40 ms at 50 Mbit/s."""
@@ -65,6 +66,10 @@ class KeptState:
         """Return the newest values up to the step ``until``, if there are any."""
         found = self._on_leader(lambda job: job.ask(partial(_read_newest, topic, until)))
         return None if found is None else Kept(found[0], _decode(found[1]))
+
+    def ask_leader(self, find: Callable[[], T]) -> T:
+        """Return what ``find`` gives on rank 0, such as whether there is something to store."""
+        return self._on_leader(lambda _: find())
 
     def _encode(self, values: Mapping[str, object]) -> dict[str, object]:
         encoded = {}
