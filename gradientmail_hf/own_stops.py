@@ -34,7 +34,7 @@ def _watching_state(state: TrainerState) -> Iterator[Callable[[], bool]]:
 @contextmanager
 def deferring_own_stops(trainer: Trainer, tell: Callable[[str], None]) -> Iterator[None]:
     """Within this context, only a stop by a metric shows in ``trainer.control``. Others follow at its end."""
-    leaving: list[str] = []
+    leaving: list[object] = []
     readers: list[object] = []
 
     def call(
@@ -55,9 +55,11 @@ def deferring_own_stops(trainer: Trainer, tell: Callable[[str], None]) -> Iterat
             readers.append(owner)
         given.clear()
         given.update(watched)
-        if control.should_training_stop and not was_stopping and owner not in readers:
-            control.should_training_stop = False
-            leaving.append(type(owner).__name__)
+        if control.should_training_stop and not was_stopping:
+            tell(plugin.describe_stop(owner, is_by_metric=owner in readers))
+            if owner not in readers:
+                control.should_training_stop = False
+                leaving.append(owner)
         return control
 
     with ExitStack() as stack:
@@ -67,4 +69,3 @@ def deferring_own_stops(trainer: Trainer, tell: Callable[[str], None]) -> Iterat
         yield
     if leaving:
         trainer.control.should_training_stop = True
-        tell(plugin.OWN_STOP.format(leaving[0]))

@@ -21,7 +21,7 @@ class OwnStops:
     def __init__(self, trainer: "Trainer", tell: Callable[[str], None]) -> None:
         self._trainer = trainer
         self._tell = tell
-        self._leaving: list[str] = []
+        self._is_leaving = False
         self._readers: set[int] = set()
 
     @contextmanager
@@ -42,9 +42,9 @@ class OwnStops:
 
         with plugin.replacing(profiler, profile=profile):
             yield
-        while self._leaving:
+        if self._is_leaving:
             trainer.should_stop = True
-            self._tell(plugin.OWN_STOP.format(self._leaving.pop()))
+            self._is_leaving = False
 
     @contextmanager
     def judging(self, owner: object, hook: str) -> Iterator[None]:
@@ -59,9 +59,10 @@ class OwnStops:
         elif is_by_metric:  # a callback may read in one hook, and decide in another
             self._readers.add(id(owner))
         is_by_metric |= id(owner) in self._readers
-        if trainer.should_stop and not was_stopping and not is_by_metric:
-            trainer.should_stop = False
-            self._leaving.append(type(owner).__name__)
+        if trainer.should_stop and not was_stopping:
+            self._tell(plugin.describe_stop(owner, is_by_metric=is_by_metric))
+            trainer.should_stop = is_by_metric
+            self._is_leaving |= not is_by_metric
 
 
 def _name_action(owner: Any, hook: str) -> str:

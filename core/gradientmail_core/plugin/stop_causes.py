@@ -1,12 +1,25 @@
-"""Tells early stopping, which ends a job, from a time limit, which ends one machine."""
+"""Tells early stopping, which ends a job, from a time limit, which ends one machine.
+
+Nothing tells a time limit that reads a metric from early stopping that reads the clock, so the user hears of each stop.
+"""
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any
 
-OWN_STOP: Final = (
-    "{} has stopped the trainer without reading a metric. So only this machine ends, as for a time limit. "
-    "To end the job, decide by the logged metrics."
-)
+
+def describe_stop(owner: object, *, is_by_metric: bool) -> str:
+    """Return what it means for the job that a hook of ``owner`` has stopped the trainer."""
+    name = type(owner).__name__
+    if is_by_metric:
+        return (
+            f"{name} has read a metric and stopped the trainer. That counts as early stopping, which ends the job for "
+            "all machines. If it was a time limit, move that to a callback that reads no metric, and continue the job "
+            "with `gradientmail fork URL NEW_URL --step N`. `gradientmail status` lists the steps."
+        )
+    return (
+        f"{name} has stopped the trainer without reading a metric. So only this machine ends, as for a time limit. "
+        "To end the job, decide by the logged metrics."
+    )
 
 
 class WatchedMetrics(dict[str, Any]):
