@@ -2,6 +2,8 @@
 
 import pytest
 
+from gradientmail_core.cli.fork import fork_job
+from tests.toys import hf_hooks, lightning_hooks
 from tests.toys.plugins import TORCH_TRAINERS, TRAINERS
 
 
@@ -11,14 +13,13 @@ def job(job):
     return job
 
 
-@pytest.mark.parametrize("plugin", TORCH_TRAINERS)
-def test_replacement_continues_the_state_of_a_callback(job):
-    job.configure(hooks=["Counting"])
+@pytest.mark.parametrize(("plugin", "accumulate"), [("hf", 1), ("lightning", 1), ("lightning", 2)])
+def test_replacement_continues_the_state_of_a_callback(job, accumulate):
+    job.configure(hooks=["Counting"], accumulate=accumulate)
     job.run("preempted", trouble="sigterm", trouble_after=6)
     late = job.run_here("late")
 
-    repeated = 1 if job.plugin == "lightning" else 0  # the step that the signal has interrupted
-    assert late.get("count", "calls") == [step + repeated for step in late.get("count", "step")]
+    assert late.get("count", "begun", "calls")[-1] == (12, 12)
     assert 0 < late.count("count") < 8
 
 
@@ -36,6 +37,28 @@ def test_time_limit_after_an_evaluation_ends_only_its_machine(job, evaluate):
     job.configure(hooks=["Notice", "Deadline"], run_options={"evaluate": evaluate})
 
     assert [job.run_here(name).count("batch") for name in ("notice", "deadline", "last")] == [4, 4, 4]
+
+
+class ReportingLimit:
+    """Has the hooks of both trainers."""
+
+    def on_evaluate(self, args, state, control, metrics, **_):
+        control.should_training_stop |= self.toy.name == "limited" and bool(metrics.items())
+
+    def on_validation_end(self, trainer, module):
+        if self.toy.name == "limited" and not trainer.sanity_checking:
+            trainer.should_stop = bool(trainer.callback_metrics.items())
+
+
+@pytest.mark.parametrize(("plugin", "hooks"), [("hf", hf_hooks), ("lightning", lightning_hooks)], ids=TORCH_TRAINERS)
+def test_limit_that_reads_a_metric_is_named_and_a_fork_continues(job, hooks, monkeypatch, caplog):
+    monkeypatch.setattr(hooks, "Limit", type("Limit", (ReportingLimit, hooks.Hook), {}), raising=False)
+    job.configure(hooks=["Limit"], save_every=0)
+    assert job.run_here("limited").count("batch") == 4
+    fork_job(str(job.mailbox.rename(job.folder / "stopped")), str(job.mailbox), step=4)
+
+    assert job.run_here("forked").count("batch") == 8
+    assert caplog.text.count("Limit has read a metric and stopped the trainer") == 1
 
 
 @pytest.mark.parametrize("plugin", TRAINERS)

@@ -64,12 +64,17 @@ class Deadline(Hook):
 
 
 class Counting(Hook, ExportableState):
+    begun = 0
+
+    def on_step_begin(self, *_, **__):
+        self.begun += 1
+
     def on_step_end(self, args, state, control, **_):
         self.calls += 1
-        self.node.write("count", step=state.global_step, calls=self.calls)
+        self.node.write("count", step=state.global_step, begun=self.begun, calls=self.calls)
 
     def state(self):
-        return {"args": {}, "attributes": {"calls": self.calls}}
+        return {"args": {}, "attributes": {"begun": self.begun, "calls": self.calls}}
 
 
 class Switch(Hook):

@@ -66,15 +66,20 @@ class Deadline(Hook):
 
 
 class Counting(Hook):
+    begun = 0
+
+    def on_train_batch_start(self, *_):
+        self.begun += 1
+
     def on_train_batch_end(self, trainer, *_):
         self.calls += 1
-        self.node.write("count", step=trainer.global_step, calls=self.calls)
+        self.node.write("count", step=trainer.global_step, begun=self.begun, calls=self.calls)
 
     def state_dict(self):
-        return {"calls": self.calls}
+        return {"begun": self.begun, "calls": self.calls}
 
     def load_state_dict(self, state):
-        self.calls = state["calls"]
+        vars(self).update(state)
 
 
 class Switch(Hook):

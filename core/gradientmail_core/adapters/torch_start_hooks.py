@@ -2,8 +2,8 @@
 
 Such a hook may save an adapter to subtract it later, or copy a reference model. Only a moving average needs the job's
 weights instead, because it would have forgotten the initial ones by now. A copy that changes in the training is an
-average, and one that stays is an anchor. The run keeps which ones have changed, because a late machine may score or save
-an average before it has updated it.
+average, and one that stays is an anchor. The run keeps which ones have changed, because a late machine may score or
+save an average before it has updated it.
 """
 
 import inspect
@@ -102,7 +102,7 @@ class StartHooks:
             state.agree(AVERAGES, position, dict.fromkeys(sorted(self._averages), True))
 
     def _find_copies(self, search: CopySearch, module: nn.Module) -> Iterator[tuple[str, WeightCopy]]:
-        """Yield each copy with a label. If we can renew none of a callback's, as with ZeRO 3, that is the callback's."""
+        """Yield each copy with a label. If we can renew none of a callback's, as with ZeRO 3, they get its label."""
         yield from ((f"model {one.path}", one) for one in search.find([module]) if one.sources)
         for label, owner in self._owners.items():
             variables = _find_variables(getattr(owner, self._hook))

@@ -1,11 +1,12 @@
 """Gives the callbacks of a late machine the state that they would get from a checkpoint."""
 
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 from gradientmail_core.events import logger
-from gradientmail_core.session.kept_state import KeptState
+from gradientmail_core.session.kept_state import Kept, KeptState
 from gradientmail_core.session.session_job import SessionJob
 
 CALLBACKS: Final = "callbacks"
@@ -27,6 +28,9 @@ class CallbackStates:
         self._state = state
         self._callbacks = callbacks
         self.stored_step: int | None = None
+        self._storable: list[str] = []
+        self._before_step: Kept | None = None
+        self._is_in_step = False
 
     def restore(self, after: int, until: int) -> None:
         """Load the newest states up to the step ``until``, if they are from ``after`` the trainer's checkpoint."""
@@ -41,18 +45,32 @@ class CallbackStates:
 
     def store(self, step: int) -> None:
         self.stored_step = step
-        self._state.agree(CALLBACKS, step, self._read())
+        states = self._state.copy(self._read(self._callbacks))
+        self._storable = list(states)
+        self._state.agree(CALLBACKS, step, states)
+
+    def begin_step(self, trained: int) -> None:
+        """Copy the states after so many steps. After a signal, hooks may have seen a step that the job doesn't get."""
+        self._is_in_step = True
+        if self._storable:
+            self._before_step = Kept(trained, self._state.copy(self._read(self._storable)))
+
+    def finish_step(self) -> None:
+        self._is_in_step = False
 
     def store_last(self, job: SessionJob, step: int, seconds: float) -> None:
-        """Only on rank 0, when the node leaves and has so many ``seconds``."""
-        if step != self.stored_step:
-            self._state.leave(job, CALLBACKS, step, self._read(), seconds)
+        """Only on rank 0, when the node leaves and has so many ``seconds``. The job's position picks the state."""
+        ends_at = time.monotonic() + seconds
+        now = None if self._is_in_step else Kept(step, self._read(self._callbacks))
+        for kept in (self._before_step, now):
+            if kept is not None and kept.step != self.stored_step:
+                self._state.leave(job, CALLBACKS, kept.step, kept.values, max(ends_at - time.monotonic(), 0.0))
 
-    def _read(self) -> dict[str, object]:
+    def _read(self, names: Iterable[str]) -> dict[str, object]:
         states = {}
-        for name, one in self._callbacks.items():
+        for name in names:
             try:
-                states[name] = one.read()
+                states[name] = self._callbacks[name].read()
             except Exception as error:  # the script itself may ask only after an evaluation, or never
                 self._state.leave_out(name, f"reading its state has raised {error!r}")
         return states

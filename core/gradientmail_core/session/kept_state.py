@@ -84,6 +84,10 @@ class KeptState:
             self.leave_out(largest, f"the state would need more than {MAX_STATE_BYTES >> 10} KiB")
         return encoded
 
+    def copy(self, values: Mapping[str, object]) -> dict[str, Any]:
+        """Return copies of those ``values`` that can be kept."""
+        return {name: decode_value(one) for name, one in self._encode(values).items()}
+
     def leave_out(self, name: str, reason: str) -> None:
         """Say once why a value isn't kept."""
         if name not in self._left_out:
