@@ -1,8 +1,10 @@
 """Describes an Accelerate loop to its :class:`Training`, and refuses those that can't take part."""
 
 import logging
-from collections.abc import Sequence
-from functools import partial
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial, wraps
 from typing import Any, Final
 
 import torch
@@ -65,6 +67,7 @@ class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
         schedulers = [one.scheduler for one in prepared.schedulers]
         self.schedules = torch_plugin.TrainerSchedules(lambda: schedulers, self._skip_schedules, step)
         self.script = plugin.EpochLoop()
+        self.keeps_variables = False
 
     def open_stage(self) -> plugin.NodeProcesses:
         accelerator, compared = self._accelerator, dict[str, Any]()
@@ -123,7 +126,7 @@ class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
     def adopt(self) -> None:
         if (first := self.shared.data.shape) is not None and first != self.shape:
             raise plugin.refuse_step(self.shape, first, "A script computes its schedule and its caches from these.")
-        if len(self.prepared.loaders) > 1:
+        if len(self.prepared.loaders) > 1 and not self.keeps_variables:
             self.evaluator = ScriptEvaluator(self, self)
 
     def find_unknown(self) -> list[str]:
@@ -138,6 +141,27 @@ class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
             holder.register_buffer(f"average_{number}", tensor.detach())
         weights = torch_plugin.FinalWeights(holder, [*holder.state_dict()], has_ranks=has_ranks)
         weights.share(partial(end.exchange, is_expected=True))
+
+    def read_first_batch(self) -> object:
+        """Return a batch for :meth:`idling`."""
+        batch = next(iter(self._loader))
+        self._loader.end()
+        return batch
+
+    @contextmanager
+    def idling(self) -> Iterator[None]:
+        """A step within this context leaves the model and the optimizer as they are."""
+        buffers = [(one, one.clone()) for one in self.module.buffers()]
+        with (
+            plugin.replacing(self.optimizer, step=wraps(self.optimizer.step)(lambda *_, **__: None)),
+            warnings.catch_warnings(action="ignore"),  # a scheduler expects the optimizer's step
+        ):
+            yield
+        self.optimizer.zero_grad()
+        if (scaler := self._accelerator.scaler) is not None:  # it remembers that clipping has unscaled the gradients
+            scaler.update(scaler.get_scale())
+        for one, values in buffers:
+            one.data.copy_(values)
 
     def count_scheduled(self) -> list[int]:
         """Return the steps that each scheduler has made."""

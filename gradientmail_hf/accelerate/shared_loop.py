@@ -5,6 +5,7 @@ import inspect
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
+from types import FrameType
 from typing import Any, Final
 
 from accelerate import Accelerator
@@ -12,8 +13,8 @@ from accelerate import Accelerator
 from gradientmail_core import ConfigurationError, plugin
 from gradientmail_core.plugin.torch import ask_leader, measure_batch
 from gradientmail_hf.accelerate.internals import accumulating
-from gradientmail_hf.accelerate.kept_scores import KeptScores
 from gradientmail_hf.accelerate.loop_access import USE_SESSION, LoopAccess
+from gradientmail_hf.accelerate.validations import Validations
 from gradientmail_hf.callback import GradientMailCallback
 
 _SKIPPED: Final = "The loop has skipped a batch, or has left accumulate() early."
@@ -34,7 +35,8 @@ class SharedLoop:
     * ``steps``: the job's last step, if the loop breaks there.
     * ``args``: the script's arguments. Only one machine keeps their ``push_to_hub``, and one on each disk their
       ``output_dir``.
-    * ``keep``: the names of variables that a restart gets back, such as the best score.
+    * ``best`` and ``keep``: the names of the best scores, and of other variables that a restart gets back, as in
+      :meth:`Session.split`.
     * ``options``: ``mailbox`` and the others of :class:`gradientmail_core.plugin.TrainerOptions` that apply to a shared
       job, except for remote checkpoints.
 
@@ -52,6 +54,7 @@ class SharedLoop:
         step: int = 0,
         steps: int | None = None,
         args: object = None,
+        best: str | Sequence[str] = (),
         keep: str | Sequence[str] = (),
         **options: Any,
     ) -> None:
@@ -65,7 +68,12 @@ class SharedLoop:
         self._job = LoopAccess(accelerator, loader, epochs, step, steps, args, run, self._by_epoch)
         self._training, self._name = plugin.Training(run), run.fixed_name or plugin.new_node_name()
         self._outputs = plugin.ScriptOutputs(args, self._name, self._job.tell)
-        self._kept_names = [keep] if isinstance(keep, str) else keep
+        self._names = plugin.LoopNames.parse(keep, best, None, None)
+        self._job.keeps_variables = bool(self._names.kept)
+        self._validations: Validations | None = None
+        self._revisited: int | None = None
+        """The earlier step that a late machine shows to the script, so that it validates that model."""
+        self._has_caught_up = False
         self._batch: object = None
         self._epoch_end = self._batches_left = self._before = 0
         self._has_stepped = False
@@ -84,15 +92,13 @@ class SharedLoop:
         """Join the run, and yield the counter and each epoch from where the job is. If it is over, that is the last."""
         job, length = self._job, self._job.shape.epoch_steps
         job.script = self._read_script(plugin.read_epochs(inspect.currentframe(), len(self._loader)))
-        self._scores = KeptScores(job, self._kept_names, plugin.find_consumer(inspect.currentframe()))
         with self._aborting(), ExitStack() as patches:
-            patches.callback(self._scores.close)
-            self._join()
+            patches.callback(self._close_validations)
+            self._join(plugin.find_consumer(inspect.currentframe()))
             for one in job.prepared.loaders:
                 if one is not self._loader:
                     patches.enter_context(plugin.replacing(one, begin=partial(self._begin_evaluation, one.begin)))
-            first = max(min(self.position, self.steps - 1) // length, self._epochs.start)
-            for epoch in range(first, -(-self.steps // length)):
+            for epoch in self._list_epochs():
                 self._epoch_end = min((epoch + 1) * length, self.steps)
                 job.epoch_schedules.begin_epoch(epoch)
                 try:
@@ -101,7 +107,6 @@ class SharedLoop:
                     if self._training.node is not None:
                         job.tell(f"the loop was left at step {self.position:,} of {self.steps:,}, before the result.")
                     raise
-                self._store_scores(ends_epoch=True)
                 if self.position < self._epoch_end:
                     raise ConfigurationError(
                         f"The loop has left epoch {epoch} early, at step {self.position:,}.",
@@ -118,8 +123,10 @@ class SharedLoop:
             after_hooks.callback(lambda: job.share_averages(self._training.take_end()))  # also at the closing break
             if getattr(loader, "dataset", None) is not self._loader.dataset:
                 raise ConfigurationError("The loop reads other data than SharedLoop has got.", USE_SESSION)
+            yield from self._revisit_steps()
             while self.position < self._epoch_end:
-                self._store_scores(ends_epoch=False)
+                if self._validations is not None:
+                    self._validations.finish()
                 turn = job.shared.next_turn()
                 self._before = self.position
                 match turn:
@@ -132,11 +139,17 @@ class SharedLoop:
                     case _:
                         self._skip_to_job()
                         return
+            if self._validations is not None:
+                self._validations.end_epoch(self._epoch_end)
 
     def accumulate(self, *models: object) -> Iterator[None]:
         """Stands for ``with accelerator.accumulate(*models)``. The block is left out for another machine's step."""
         accelerator, job, training = self._accelerator, self._job, self._training
         with self._aborting():
+            if self._revisited is not None:
+                with accumulating(accelerator, models, is_last=True), job.idling():
+                    yield
+                return
             if self._batches_left:
                 has_stepped = yield from self._train_batch(models)
                 self._batches_left -= 1
@@ -155,7 +168,7 @@ class SharedLoop:
         """Return what the source shows, with the job's numbers of epochs and steps."""
         return script
 
-    def _join(self) -> None:
+    def _join(self, frame: FrameType | None) -> None:
         job, start = self._job, self.position
         if job.script.misplaced:
             raise ConfigurationError(
@@ -164,8 +177,8 @@ class SharedLoop:
             )
         self._training.join(job, self._name, from_checkpoint=start > 0)
         job.warn_about_buffers()
-        self._scores.restore(start)
-        if job.shared.wait_for_step():
+        has_steps = job.shared.wait_for_step()
+        if has_steps:
             reached, script = job.shared.position, job.script
             epochs = range(self._epochs.start, reached // job.shape.epoch_steps)
             missed = [text for text, epoch in script.epoch_switches if epoch in epochs]
@@ -177,15 +190,55 @@ class SharedLoop:
                 )
             for name in script.sums:
                 job.tell(f"`{name}` adds up only this machine's batches. For all, move that to the loop's end.")
-            self._assign_outputs(None)
         elif start < self.steps:
             for average in job.script.averages:  # if the run has none, the script would save an untrained one
                 average.update(1)
-        self._skip_to_job()
+        if has_steps or self._names.best:
+            self._assign_outputs(None)
+        if self._names.kept:
+            self._validations = Validations(job, self._names, frame)
 
-    def _store_scores(self, *, ends_epoch: bool) -> None:
-        if self._training.node is not None:  # after the job's last step, a restart validates that model again
-            self._scores.store(self._training.node, ends_epoch=ends_epoch)
+    def _list_epochs(self) -> Iterator[int]:
+        """Yield the epochs whose validations a late machine needs, and then those from where the job is."""
+        length = self._job.shape.epoch_steps
+        while self._validations is not None and not self._has_caught_up:
+            self._revisited = self._validations.catch_up(self.steps)
+            if self._revisited is None:
+                break
+            self._job.skip_to(self._revisited - 1)
+            yield self.position // length
+        if self._has_caught_up:  # in the middle of an epoch
+            first = -(-self._epoch_end // length)
+        else:
+            self._skip_to_job()
+            first = max(min(self.position, self.steps - 1) // length, self._epochs.start)
+        yield from range(first, -(-self.steps // length))
+
+    def _revisit_steps(self) -> Iterator[tuple[int, int, Any]]:
+        """Yield one batch for each such step of the epoch. A script divides by its batches, and prints a loss."""
+        job = self._job
+        validations = self._validations
+        if validations is None or self._revisited is None:
+            return
+        while self._revisited is not None:
+            job.position = self._revisited
+            job.schedules.begin_step(job.position)
+            yield job.position - 1, self._find_last_place(job.position - 1), job.read_first_batch()
+            self._revisited = validations.continue_epoch(self._epoch_end) if job.position < self._epoch_end else None
+        if validations.is_repeating:
+            job.skip_to(self._epoch_end)
+        self._has_caught_up = job.position < self._epoch_end
+
+    def _find_last_place(self, before: int) -> int:
+        """Return the index of the last batch in the step that follows ``before``."""
+        shape = self._job.shape
+        return min((before % shape.epoch_steps + 1) * shape.accumulate, len(self._loader)) - 1
+
+    def _close_validations(self) -> None:
+        """Let go of the frame, which holds the script's models."""
+        if self._validations is not None:
+            self._validations.release_files()
+        self._validations = None
 
     def _skip_to_job(self) -> None:
         """Move to the job's position, and leave the run at its end."""
@@ -193,6 +246,7 @@ class SharedLoop:
         is_over = job.shared.position == self.steps and not job.shared.wait_for_step()
         job.skip_to(job.shared.position)
         if is_over:
+            self._close_validations()  # a restart validates the last model again
             self._training.finish(job)
             self._assign_outputs(self.steps)
 
@@ -204,8 +258,7 @@ class SharedLoop:
     def _follow_step(self) -> Iterator[tuple[int, int, Any]]:
         job = self._job
         with plugin.replacing(self._accelerator, log=partial(_log_without_zeros, self._accelerator.log)):
-            place = min((self._before % job.shape.epoch_steps + 1) * job.shape.accumulate, len(self._loader))
-            yield self._before, place - 1, copy.copy(self._batch)
+            yield self._before, self._find_last_place(self._before), copy.copy(self._batch)
         if self.position != job.shared.position:
             raise ConfigurationError(_SKIPPED, USE_SESSION)
 
@@ -259,7 +312,9 @@ class SharedLoop:
         """Load the model that all machines evaluate, until the next step, unless the script has swapped in its own."""
         evaluations, evaluator = self._job.shared.evaluations, self._job.evaluator
         is_between_steps = self._training.node is not None and self._has_stepped and not self._batches_left
-        if evaluations and evaluator and is_between_steps and not evaluations.is_changed:
+        if self._validations is not None and is_between_steps:
+            self._validations.hold(self.position)
+        elif evaluations and evaluator and is_between_steps and not evaluations.is_changed:
             evaluations.offer(self.position, partial(evaluator.evaluate, self.position, decides=True))
         stock()
 

@@ -211,38 +211,73 @@ def test_both_parts_of_a_mean_count_all_batches(tmp_path):
 
 
 BEST = """
-import contextlib, json, os, sys, accelerate, torch
+import contextlib, copy, json, os, pathlib, sys, accelerate, torch
 
-def main(stop=None):
-    accelerator, model = accelerate.Accelerator(cpu=True), torch.nn.Linear(1, 1)
-    optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), torch.utils.data.DataLoader(torch.ones(4))
-    model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
-    best, saved = float("inf"), []
+def main(stop):
+    accelerator, model = accelerate.Accelerator(cpu=True), torch.nn.BatchNorm1d(1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    loader = torch.utils.data.DataLoader(torch.ones(8 * accelerator.num_processes, 1), 2)
+    model, optimizer, loader, held_out = accelerator.prepare(model, optimizer, loader, copy.copy(loader))
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.9)
+    show = lambda state: [one.item() for one in state.values() if one.is_floating_point()]
+    best, step = float("inf"), 0
     for epoch in range(4):
-        epoch == stop and sys.exit()
         for batch in loader:
-            accelerator.backward(model(batch).sum())
-            optimizer.step()
-        if accelerator.is_main_process and (loss := abs(epoch - 1)) < best:
-            best, best_epoch = loss, epoch
-            saved.append(epoch)
-    accelerator.print("seen:", json.dumps({"best": [best, best_epoch], "saved": saved}))
+            with accelerator.accumulate(model):
+                accelerator.backward(model(batch).sum())
+                optimizer.step(); scheduler.step(); optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                step += 1
+            step == stop and sys.exit()
+        VALIDATION
+                if accelerator.is_main_process and (loss := abs(step - 6.5)) < best:
+                    best, at, state = loss, [epoch, step], copy.deepcopy(model.state_dict())
+                    torch.save(state, "best.pt")
+        accelerator.is_main_process and pathlib.Path(f"{epoch}.txt").write_text(str(stop))
+    if accelerator.is_main_process:
+        models = [*show(state), *show(torch.load("best.pt")), *show(model.state_dict())]
+        print("seen:", json.dumps({"best": [best, at, step, scheduler.last_epoch], "models": models}))
 
 with contextlib.suppress(SystemExit):  # a forked rank must return
-    main(3 if os.path.exists("notice") else None)
+    main(int(pathlib.Path("stop").read_text()))
 """
+BEST_EPOCH = BEST.replace("VALIDATION", "with torch.no_grad():")
+BEST_STEP = BEST.replace("VALIDATION", "    if step % 2 == 0 and list(held_out):")
+BEST_SIMPLE = BEST_EPOCH.replace("accelerator.accumulate(model)", "torch.enable_grad()")
 
 
-@pytest.mark.parametrize("ranks", [None, 2])
-def test_restart_saves_no_worse_model_over_the_best(ranks, tmp_path):
-    (tmp_path / "best.py").write_text(BEST)
-    program = "import runpy; runpy.run_path('best.py')"
-    (tmp_path / "notice").touch()
-    assert "the loop was left" in fork(tmp_path, program, ranks=ranks).communicate(280)[1]
-    (tmp_path / "notice").unlink()
-    for _ in range(2):  # the second one finds the job finished
-        (late,) = read(fork(tmp_path, program, ranks=ranks))
-        assert (late.best, late.saved) == ([0, 1], [])
+def run_best(folder, stop=0, **options):
+    (folder / "stop").write_text(str(stop))
+    return fork(folder, "import runpy; runpy.run_path('best.py')", **options)
+
+
+def run_best_stock(folder, text):
+    (folder / "best.py").write_text(text)
+    (folder / "stop").write_text("0")
+    return read(ForkedPython([str(folder / "best.py")], cwd=folder, **PIPES))[0]
+
+
+@pytest.mark.parametrize(
+    ("text", "stop", "ranks"),
+    [(BEST_SIMPLE, 13, None), (BEST_EPOCH, 8, None), (BEST_STEP, 7, None), (BEST_EPOCH, 13, 2)],
+    ids=["simple", "before the validation", "by steps", "ranks"],
+)
+def test_late_machine_gets_the_best_model_in_a_file_and_a_variable(text, stop, ranks, tmp_path):
+    stock = run_best_stock(tmp_path, text)
+    assert "the loop was left" in run_best(tmp_path, stop, ranks=ranks).communicate(280)[1]
+    for never in (-1, -2):  # the second one finds the job finished
+        (tmp_path / "best.pt").unlink()
+        (late,) = read(run_best(tmp_path, never, ranks=ranks))
+        assert late.best == stock.best
+        assert late.models == pytest.approx(stock.models, abs=1e-3)
+        assert (tmp_path / "1.txt").read_text() == str(stop if stop > 8 else -1)
+
+
+def test_two_machines_and_a_late_one_have_one_best_model(tmp_path):
+    (tmp_path / "best.py").write_text(BEST_STEP.replace('"best.pt"', 'f"{os.getpid()}.pt"'))
+    (tmp_path / "stop").write_text("0")
+    first, second = read(*[start(tmp_path, 2, tmp_path / "best.py") for _ in range(2)])
+    assert first == second == read(start(tmp_path, 1, tmp_path / "best.py"))[0]
 
 
 ADAPTER = """

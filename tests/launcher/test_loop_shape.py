@@ -176,21 +176,22 @@ def test_mean_whose_parts_cannot_count_alike_is_refused(line):
 @pytest.mark.parametrize(
     ("lines", "kept"),
     [
-        ("if (now := score()) < best: best = now; at = epoch\nprint(at)", ["best", "at"]),
-        ("is_best = score() > self.best; self.best = max(score(), self.best)", ["self.best"]),
-        ("history.append(now := score())\n    if now <= min(history): save()", ["history"]),
-        ("if score() < best: best = score(); state = model.state_dict()\nstate = load(); use(state)", ["best"]),
+        ("if (now := score()) < best: best = now; at = epoch\nprint(at)", "best=['best']"),
+        ("is_best = score() > self.best; self.best = max(score(), self.best)", "best=['self.best']"),
+        ("history.append(now := score())\n    if now <= min(history): save()", "keep=['history']"),
+        ("if score() < best: best = score(); state = deepcopy(model)\nsave(state)", "best=['best']"),
+        ("if score() < last: at = epoch\n    last = score()\nprint(at)", "keep=['at', 'last']"),
         ("now = score()\n    if now < 1: save()", None),
     ],
 )
 def test_best_score_is_kept(lines, kept):
-    found = re.findall(r"keep=(\[.*?\])", "".join(edit_loops(ast.parse(PLAIN.replace("END", lines)))))
-    assert found == ([str(kept)] if kept else [])
+    found = re.findall(r"(?:best|keep)=\[.*?\]", "".join(edit_loops(ast.parse(PLAIN.replace("END", lines)))))
+    assert found == ([kept] if kept else [])
 
 
-def test_best_model_in_memory_is_refused():
-    with pytest.raises(OtherShape, match='Pass best="best"'):
-        enclose(PLAIN.replace("END", "if score() < best: best = score(); state = deepcopy(model)\nsave(state)"))
+def test_model_in_memory_without_a_best_score_is_refused():
+    with pytest.raises(OtherShape, match="would forget the model"):
+        enclose(PLAIN.replace("END", "if score() < last: state = deepcopy(model)\n    last = score()\nsave(state)"))
 
 
 def test_variables_of_a_comprehension_are_not_results():

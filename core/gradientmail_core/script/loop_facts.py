@@ -327,13 +327,33 @@ class LoopFacts:
         return {name for name in found if renewed.isdisjoint([name, *list_owners(name)])}
 
     @cached_property
-    def with_scores(self) -> list[tuple[str, ast.expr]]:
-        """What the loop sets together with a score, such as the best epoch, for the lines after it."""
+    def best_scores(self) -> set[str]:
+        """The scores that change only by a comparison with themselves, unlike a history or the last epoch's loss."""
+        chosen = {value for _, value in list_assignments(self._score_branches)}
+        best: set[str] = set()
+        others: set[str] = set()
+        for name, value in list_assignments(self.epoch.body):
+            is_choice = isinstance(value, ast.IfExp) or name_of(value) in ("min()", "max()")
+            found = best if value in chosen or (is_choice and name in find_reads([value])) else others
+            found.add(name.partition("[")[0])
+        return self.scores & best - others
+
+    @cached_property
+    def _score_branches(self) -> list[ast.stmt]:
         branches: list[ast.stmt] = []
         verdicts = self.scores | {name for name, values in self._values.items() if self.scores & find_reads(values)}
         for node in self.nodes:
             if isinstance(node, ast.If) and verdicts & find_reads([node.test]):
-                branches += node.body
+                branches += [*node.body, *node.orelse]
+        return branches
+
+    @cached_property
+    def with_scores(self) -> list[tuple[str, ast.expr]]:
+        """What the loop sets together with a score, such as the best epoch, for the lines after it.
+
+        With a best score there is nothing to keep: a late machine repeats that validation, and so sets them itself.
+        """
+        branches = [] if self.best_scores else self._score_branches
         later = [one for one in ast.iter_child_nodes(self.scope) if getattr(one, "lineno", 0) > self.epoch.lineno]
         read = set(filter(str.isidentifier, find_reads(later) - find_renewed(later)))
         found = [one for one in list_assignments(branches) if one[0] in read or re.fullmatch(r"self\.\w+", one[0])]

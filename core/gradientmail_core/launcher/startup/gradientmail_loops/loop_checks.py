@@ -119,7 +119,7 @@ def _check_values(loop: loop_facts.LoopFacts) -> None:
     for name, value in loop.with_scores:
         if _COPYING.search(ast.unparse(value)):
             raise OtherShape(
-                value, f'a restart would forget the best model in `{name}`. Pass best="{min(loop.scores)}"'
+                value, f"a restart would forget the model in `{name}`. Compare with a variable for the best score"
             )
 
 

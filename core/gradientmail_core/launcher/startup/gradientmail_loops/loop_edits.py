@@ -103,8 +103,10 @@ def _list_options(loop: loop_facts.LoopFacts) -> Iterator[str]:
         yield f"args={loop.arguments}"
     if loop.epoch_steps:
         yield f"by_epoch=[{', '.join(loop.epoch_steps.values())}]"
-    if loop.scores:
-        yield f"keep={[*sorted(loop.scores), *sorted({name for name, _ in loop.with_scores} - loop.scores)]}"
+    if loop.best_scores:
+        yield f"best={sorted(loop.best_scores)}"
+    if others := (loop.scores | {name for name, _ in loop.with_scores}) - loop.best_scores:
+        yield f"keep={sorted(others)}"
 
 
 class _Edits(ast.NodeTransformer):
