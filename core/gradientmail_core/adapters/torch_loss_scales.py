@@ -7,15 +7,17 @@ from torch import GradScaler
 
 from gradientmail_core.adapters.instances import find_instances
 from gradientmail_core.adapters.torch_deepspeed import Untyped, find_engines
+from gradientmail_core.adapters.torch_optimizers import ModelOptimizers
 
 MAX_OVERFLOWS: Final = 32
 """These take the largest usual first scale, 2**32, down to 1. Further ones mean that the loss itself isn't finite."""
 
 
 class LossScales:
-    """The loss scales of PyTorch and DeepSpeed in this process. The first question searches the heap for them."""
+    """The loss scales for these ``optimizers``. Only without a trainer is the heap searched."""
 
-    def __init__(self) -> None:
+    def __init__(self, optimizers: ModelOptimizers | None) -> None:
+        self._optimizers = optimizers
         self._scales: dict[GradScaler, float] = {}
         self._skipped_steps = 0
         self._overflows = 0
@@ -33,8 +35,10 @@ class LossScales:
 
     @cached_property
     def _scalers(self) -> list[GradScaler]:
-        return [scaler for scaler in find_instances(GradScaler) if scaler.is_enabled()]
+        ask = None if self._optimizers is None else self._optimizers.ask_trainer
+        found = find_instances(GradScaler) if ask is None else [getattr(one, "scaler", None) for one in ask()]
+        return [scaler for scaler in found if isinstance(scaler, GradScaler) and scaler.is_enabled()]
 
     @cached_property
     def _engines(self) -> list[Untyped]:
-        return find_engines()
+        return find_engines() if self._optimizers is None else self._optimizers.find_engines()

@@ -16,7 +16,7 @@ from gradientmail_core.adapters.torch_parameter_names import is_a
 
 
 class ModelOptimizers:
-    """``ask_trainer`` returns the trainer's wrapped model and current optimizers. Without it, the heap is searched."""
+    """``ask_trainer`` returns the trainer's model, optimizers and scaler's holder. Without it, we search the heap."""
 
     def __init__(self, module: nn.Module, ask_trainer: Callable[[], Iterable[object]] | None = None) -> None:
         self._module, self.ask_trainer = module, ask_trainer

@@ -7,19 +7,23 @@ as frequent as on one machine, and a batch that always overflows would drive the
 
 import sys
 from collections.abc import Callable
+from typing import Any
+
+from gradientmail_core.adapters.framework_choice import framework_of
 
 
 class FirstOverflows:
     """Watches a node's steps until its optimizer's first update."""
 
-    def __init__(self) -> None:
+    def __init__(self, adapter: Any) -> None:
         self._is_adjusting: Callable[[], bool] | None = None
         self._next_step = 0
         self._has_jumped = False
         if "torch" in sys.modules:  # the core has to work without it, and MLX has no loss scale
             from gradientmail_core.adapters.torch_loss_scales import LossScales
 
-            self._is_adjusting = LossScales().is_adjusting
+            optimizers = adapter._optimizers if framework_of(adapter) == "torch" else None
+            self._is_adjusting = LossScales(optimizers).is_adjusting
 
     def begin_step(self, number: int) -> None:
         """Note that the job's step ``number`` begins."""
