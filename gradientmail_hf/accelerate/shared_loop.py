@@ -88,6 +88,11 @@ class SharedLoop:
         """The steps of the whole job."""
         return self._job.count_steps()[1]
 
+    @property
+    def _is_idling(self) -> bool:
+        """Whether the batch makes no update. ``gradientmail compare`` reads this, too."""
+        return self._revisited is not None
+
     def __iter__(self) -> Iterator[tuple[int, int]]:
         """Join the run, and yield the counter and each epoch from where the job is. If it is over, that is the last."""
         job, length = self._job, self._job.shape.epoch_steps
@@ -146,7 +151,7 @@ class SharedLoop:
         """Stands for ``with accelerator.accumulate(*models)``. The block is left out for another machine's step."""
         accelerator, job, training = self._accelerator, self._job, self._training
         with self._aborting():
-            if self._revisited is not None:
+            if self._is_idling:
                 with accumulating(accelerator, models, is_last=True), job.idling():
                     yield
                 return
