@@ -671,7 +671,9 @@ class LightningAccess(TorchAccess):
     def open_stage(self) -> plugin.NodeProcesses:
         strategy, is_later = self._strategy, self.adapter is not None
         named = [internals.unwrap_optimizer(one) for one in strategy.optimizers]
-        adapter = self.adapt(self.module, named, lambda: [strategy.model, *strategy.optimizers])
+        adapter = self.adapt(
+            self.module, named, lambda: [strategy.model, strategy.precision_plugin, *strategy.optimizers]
+        )
         if self._trainer.state.fn == "fit":
             adapter.trainer_description = _describe_trainer(self._trainer)
             strategy._begin_stage(self._trainer, adapter, is_later=is_later)

@@ -24,7 +24,7 @@ from gradientmail_core.plugin.past import Download, Past, copy_numbers
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.plugin.step_fit import StepFit
 from gradientmail_core.plugin.step_hooks import StepHooks, overrides
-from gradientmail_core.plugin.stop_causes import OWN_STOP, WatchedMetrics
+from gradientmail_core.plugin.stop_causes import WatchedMetrics, describe_stop
 from gradientmail_core.plugin.tested_versions import check_internals, warn_if_untested
 from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
 from gradientmail_core.plugin.training import Training
@@ -44,6 +44,7 @@ from gradientmail_core.session.callback_states import Stateful
 from gradientmail_core.session.deprecated import accept_old_arguments, rename_flags
 from gradientmail_core.session.download_without_joining import CommittedModel, download_remote_checkpoint
 from gradientmail_core.session.driver import Follow, JobPlan, Jump, Train
+from gradientmail_core.session.earlier_files import EarlierFiles
 from gradientmail_core.session.environment_variables import (
     LAUNCHED,
     SettingValue,
@@ -56,7 +57,8 @@ from gradientmail_core.session.environment_variables import (
 from gradientmail_core.session.evaluation_weights import DEFAULT_EVALUATION, EvaluationMode
 from gradientmail_core.session.evaluator import Evaluator, Outcome, copy_metrics
 from gradientmail_core.session.first_day import make_clock
-from gradientmail_core.session.loop_variables import LoopVariables
+from gradientmail_core.session.loop_state import EPOCHS, STEPS, Best, LoopState
+from gradientmail_core.session.loop_variables import LoopNames, LoopVariables
 from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
 from gradientmail_core.session.once import Once

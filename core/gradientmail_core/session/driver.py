@@ -187,8 +187,7 @@ class Driver:
             if not self.has_trained:
                 if evaluator.resumed_at is None:  # in a later stage, the trainer's counter has moved
                     evaluator.resumed_at = self._resumed_at
-                # Lightning's hooks see the step in which a signal comes, although the job doesn't get it.
-                self._callbacks.restore(evaluator.resumed_at, self.stop_step or self.position + 1)
+                self._callbacks.restore(evaluator.resumed_at, self.stop_step or self.position)
             if evaluator.processes == 1:  # reading a state may need all of them
                 self._on_leader(lambda leader: leader.call_on_leave(self._store_last_states))
 
@@ -228,6 +227,8 @@ class Driver:
 
     def _begin_step(self) -> Train | None:
         """Move ``position`` to the end of the next step. One without batches ends at once, like another node's."""
+        if self._callbacks is not None:
+            self._callbacks.begin_step(self.position)
         before = self.position
         had_trained = self.has_trained
         step = Step(*self._ask(SessionJob.begin_step))
@@ -246,6 +247,8 @@ class Driver:
 
     def finish_step(self) -> None:
         """Note that the step has ended, and that the session has counted it unless the optimizer skipped it."""
+        if self._callbacks is not None:
+            self._callbacks.finish_step()
         self.step_rates.end_step()
         self._work = None
         self.data.finish_step()

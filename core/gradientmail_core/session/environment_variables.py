@@ -127,16 +127,6 @@ def resolve_lease_timeout(seconds: float, environment: Mapping[str, str]) -> flo
     return parse_seconds(text, name) if text and seconds == LEASE_TIMEOUT else seconds
 
 
-def add_launched_arguments(given: Mapping[str, object], environment: Mapping[str, str]) -> dict[str, object]:
-    """Return a session's arguments under ``gradientmail run``, whose flags set those that the script leaves out."""
-    flags: dict[str, object] = {
-        name: read_variable(ENV_PREFIX + name.upper(), environment) for name in ("node", "role", "syncer")
-    }
-    if "algorithm" not in given:
-        flags["algorithm"] = algorithm_from_env(environment)
-    return {**{name: value for name, value in flags.items() if value is not None}, **given}
-
-
 def algorithm_from_env(environment: Mapping[str, str]) -> DiLoCo:
     """Return DiLoCo with the settings of the environment. Raises :class:`ConfigurationError` for invalid ones."""
     names = {field: ENV_PREFIX + field.upper() for field in _ENV_FIELDS}

@@ -47,6 +47,7 @@ from gradientmail_core.session.deprecated import rename_variables
 from gradientmail_core.session.download_without_joining import resolve_mailbox
 from gradientmail_core.session.environment_variables import (
     LAUNCHED,
+    algorithm_from_env,
     find_ignored_variables,
     find_overridden_run,
     read_switch,
@@ -180,7 +181,7 @@ class Session:
         lease_timeout: float = LEASE_TIMEOUT,
         progress_timeout: float = PROGRESS_TIMEOUT,
         close_timeout: float | None = None,
-        role: str = DEFAULT_ROLE,
+        role: str | None = None,
         own_order: bool = True,
         ranks: int | None = None,
         remote_checkpoint: Checkpointable | None = None,
@@ -199,6 +200,12 @@ class Session:
             )
         if start_step is not None and (type(start_step) is not int or not 0 <= start_step <= MAX_WHOLE):
             raise ConfigurationError(f"start_step is {start_step!r}.", "Use your checkpoint's optimizer steps, or 0.")
+        if LAUNCHED in os.environ:  # the command's flags set what the script leaves out
+            node = read_variable(ENV_PREFIX + "NODE") if node is None else node
+            role = read_variable(ENV_PREFIX + "ROLE") if role is None else role
+            syncer = read_variable(ENV_PREFIX + "SYNCER") if syncer is None else syncer
+            algorithm = algorithm or algorithm_from_env(os.environ)
+        role = DEFAULT_ROLE if role is None else role
         lease_timeout = resolve_lease_timeout(lease_timeout, os.environ)
         check_numbers(min_nodes, lease_timeout, progress_timeout, close_timeout=close_timeout, ranks=ranks)
         min_nodes = resolve_min_nodes(min_nodes, os.environ)

@@ -60,7 +60,7 @@ class SessionJob:
         worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
         self.share = JobShare(worker)
         self._worker = worker
-        self._overflows = FirstOverflows()
+        self._overflows = FirstOverflows(getattr(parts.model, "mirrored", parts.model))
         self.pauses = JobPauses(parts, engine, learner, joined.waiting)
         self._statistics = parts.statistics
         self.step_rates = StepRates(getattr(parts.model, "mirrored", parts.model))

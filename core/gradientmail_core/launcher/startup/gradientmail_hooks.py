@@ -115,7 +115,7 @@ class Hooks(ImportHooks):
             "datasets.iterable_dataset": _seed_stream_shuffle,
             "transformers.utils.chat_template_utils": self._keep_first_day,
             "gradientmail_hf.accelerate": self._yield_to_session,
-            "gradientmail_core.session.session": self._prepare_session,
+            "gradientmail_core.session.session": lambda module: self._notice_join(module.Session),
             "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
             "gradientmail_core.session.distributed_session": lambda module: self._notice_join(
                 module.DistributedSession
@@ -161,14 +161,6 @@ class Hooks(ImportHooks):
 
     def _is_joined(self) -> bool:
         return any(getattr(session, "is_joined", False) for session in self._sessions)
-
-    def _prepare_session(self, module: Any) -> None:
-        def create(stock: Callable[..., object], *args: object, **kwargs: object) -> object:
-            variables = importlib.import_module("gradientmail_core.session.environment_variables")
-            return stock(*args, **variables.add_launched_arguments(kwargs, os.environ))
-
-        _wrap(module.Session, "__init__", create)
-        self._notice_join(module.Session)
 
     def _notice_join(self, kind: type) -> None:
         def join(stock: Callable[..., object], session: object, *args: object, **kwargs: object) -> object:
