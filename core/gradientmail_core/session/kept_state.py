@@ -7,10 +7,10 @@ Created once and never changed::
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from gradientmail_core.adapters.plain_values import decode_value, encode_value
 from gradientmail_core.engine.run import Host
@@ -21,6 +21,7 @@ from gradientmail_core.protocol.create_once import Created, bounded_get, create_
 from gradientmail_core.protocol.keys import JOB
 from gradientmail_core.session.session_job import OnLeader, SessionJob
 
+T = TypeVar("T")
 STATE: Final = f"{JOB}state/"
 MAX_STATE_BYTES: Final = 256 << 10
 """Ten thousand numbers. The training waits for the upload, which takes 40 ms at 50 Mbit/s."""
@@ -66,6 +67,10 @@ class KeptState:
         found = self._on_leader(lambda job: job.ask(partial(_read_newest, topic, until)))
         return None if found is None else Kept(found[0], _decode(found[1]))
 
+    def ask_leader(self, find: Callable[[], T]) -> T:
+        """Return what ``find`` gives on rank 0, such as whether there is something to store."""
+        return self._on_leader(lambda _: find())
+
     def _encode(self, values: Mapping[str, object]) -> dict[str, object]:
         encoded = {}
         for name, value in values.items():
@@ -78,6 +83,10 @@ class KeptState:
             del encoded[largest]
             self.leave_out(largest, f"the state would need more than {MAX_STATE_BYTES >> 10} KiB")
         return encoded
+
+    def copy(self, values: Mapping[str, object]) -> dict[str, Any]:
+        """Return copies of those ``values`` that can be kept."""
+        return {name: decode_value(one) for name, one in self._encode(values).items()}
 
     def leave_out(self, name: str, reason: str) -> None:
         """Say once why a value isn't kept."""

@@ -4,8 +4,9 @@ import sys
 import time
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, suppress
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
+from gradientmail_core.adapters.framework_choice import framework_of
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.diloco.learner import Learner
@@ -42,14 +43,15 @@ class FirstOverflows:
     as frequent as on one machine, and a batch that always overflows would drive the scale to zero.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, adapter: Any) -> None:
         self._is_adjusting: Callable[[], bool] | None = None
         self._next_step = 0
         self._has_jumped = False
         if "torch" in sys.modules:  # the core has to work without it, and MLX has no loss scale
             from gradientmail_core.adapters.torch_loss_scales import LossScales
 
-            self._is_adjusting = LossScales().is_adjusting
+            optimizers = adapter._optimizers if framework_of(adapter) == "torch" else None
+            self._is_adjusting = LossScales(optimizers).is_adjusting
 
     def begin_step(self, number: int) -> None:
         """Note that the job's step ``number`` begins."""
@@ -91,7 +93,7 @@ class SessionJob:
         worker = JobWorker(engine, learner, joined.waiting.loop.call_soon)
         self.share = JobShare(worker)
         self._worker = worker
-        self._overflows = FirstOverflows()
+        self._overflows = FirstOverflows(getattr(parts.model, "mirrored", parts.model))
         self.pauses = JobPauses(parts, engine, learner, joined.waiting)
         self._statistics = parts.statistics
         self.step_rates = StepRates(getattr(parts.model, "mirrored", parts.model))
