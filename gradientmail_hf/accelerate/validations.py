@@ -18,9 +18,10 @@ class Validations:
         kept = tuple(filter(variables.has, names.kept))
         self._scores = tuple(name for name in names.best if name in variables.describe(kept))
         self._job = job
-        self._state = plugin.LoopState(job.shared, replace(names, kept=kept, best=self._scores), variables, None)
-        self._stage = job.shared.state
         self._files = plugin.EarlierFiles(job.shared.position)
+        found = replace(names, kept=kept, best=self._scores)
+        self._state = plugin.LoopState(job.shared, found, variables, None, self._files)
+        self._stage = job.shared.state
         self._ended: int | None = None
         self._validated = self._state.restore(job.position)
         if kept and not self._scores and job.shared.position > job.position:
@@ -96,4 +97,3 @@ class Validations:
     def _repeat(self, best: plugin.Best) -> None:
         self._state.repeat(best)
         self._state.hold(best.step)
-        self._files.protect(best.began_at)  # an older file has an earlier best model

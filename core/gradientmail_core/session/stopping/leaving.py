@@ -25,6 +25,7 @@ from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.stages.earlier_trainings import NewModelGuard
 from gradientmail_core.session.stages.notebook_reruns import note_finished
 from gradientmail_core.session.state import SessionState
+from gradientmail_core.session.stopping import unfinished_loops
 from gradientmail_core.session.stopping.loader_workers import comes_from_loader
 from gradientmail_core.session.stopping.program_end import (
     INTERRUPTED_LEAVE_SECONDS,
@@ -317,6 +318,8 @@ class Exit:
         self._state.has_ended = True
         self._session._end_own_order()
         if self._state.joined is not None:
+            if TERMINATION.is_requested:  # which is forgotten with the last session
+                unfinished_loops.note_end(self._parts.meter.url)
             TERMINATION.end_session(self.estimate_notice)
             job = self._state.job if self._state.job is not None and self._state.job.share.is_open else None
             if job is not None:

@@ -24,7 +24,7 @@ def note_begin(url: str) -> None:
 
 
 def note_end(url: str) -> None:
-    """Note that this job is complete, or has stopped early."""
+    """Note that this job is complete or has stopped early, or that a signal decides the exit code."""
     _unfinished.discard((os.getpid(), url))
 
 
