@@ -278,7 +278,7 @@ class Session:
         self._clock = SystemClock()
         outer = mailbox.outer if isinstance(mailbox, NestedMailbox) else self._store if self._route else None
         callbacks: Sequence[Callback] = (Reporter(),) if self._callbacks is None else self._callbacks
-        listeners = (*callbacks, self._note_merge, LauncherReport(self._plan.splits_work))
+        listeners: list[Callback] = [*callbacks, self._note_merge, LauncherReport(self._plan.splits_work)]
         parts = self._plan.build(self._store, outer, self._clock, listeners)
         self._parts = parts
         self._host = parts.host
