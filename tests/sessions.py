@@ -79,6 +79,9 @@ class RecordingSession:
         past = [step for step in self.shares if step <= self.steps]
         return self.shares[max(past)] if past else None
 
+    def _arrive(self, arrival: object) -> None:
+        self.arrival = arrival
+
     def _name_data_unit(self, unit: str) -> None:
         self.data_unit = unit
 

@@ -395,7 +395,8 @@ class Training:
         patience = self._options.progress_timeout if self.stage_number else math.inf
         with trainer.waiting():
             node = self._join_stage(processes, Arrival(patience), saved)
-            node.run_on_leader(lambda session: session._resuming.take_handover())  # it would wait for split()
+            if self._options.split_work:
+                node.run_on_leader(lambda session: session._resuming.take_handover())  # it would wait for split()
         if not self._options.split_work:
             self._follow_run(trainer)
 
