@@ -19,7 +19,7 @@ from gradientmail_core.compare.disk import Disk
 from gradientmail_core.compare.limits import count_processors
 from gradientmail_core.compare.protection import DENIAL, Protection, can_enforce
 from gradientmail_core.compare.record import Event, Record
-from gradientmail_core.compare.startup.gradientmail_observer.recorder import EVENTS, ORDERS, Orders
+from gradientmail_core.compare.startup.gradientmail_observer.recorder import EVENTS, ORDERS, RUNNING, Orders
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.launcher.process import STARTUP
 from gradientmail_core.session.environment_variables import LAUNCHED
@@ -85,6 +85,7 @@ class Machine:
         self._temporary = Path("/tmp", f"gm-{uuid.uuid4().hex}")
         self._temporary.symlink_to(folder / "tmp")
         (folder / EVENTS).touch()
+        (folder / RUNNING).touch()
         inside = re.compile(rf"(^|(?<==)){re.escape(str(disk.original))}(?=/|$)")
         words = [command.words[0], *(inside.sub(lambda _: str(disk.cwd), word) for word in command.words[1:])]
         with (folder / "output.txt").open("w") as output:
@@ -141,6 +142,7 @@ class Machine:
     def end(self) -> Record:
         """Kill what is left of it, and return what it had done at the first call."""
         if self._record is None:
+            (self._folder / RUNNING).unlink(missing_ok=True)
             code = self.poll()
             self.send(signal.SIGKILL)
             self._process.kill()

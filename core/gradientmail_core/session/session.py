@@ -239,9 +239,6 @@ class Session:
             finder = RunFinder(mailbox, node, secret, lease_timeout, _tell, encrypt=encrypt)
             is_remote = remote_checkpoint is not None
             self._route = LoopRoute(finder, _tell, self, start_step, has_remote_checkpoint=is_remote)
-        for sentence in find_overridden_run(os.environ, mailbox, secret):
-            logger.warning("%s", sentence)
-            report(warning=sentence)
         self._secret, self._encrypt = resolve_secret(secret, os.environ), encrypt
         self._plan = NodePlan(
             node=self.node,
@@ -269,6 +266,9 @@ class Session:
         self._pause_depth = 0
         self._close_timeout = choose_close_timeout(check_limit("close_timeout", close_timeout), lease_timeout)
         self._make_parts()
+        for sentence in find_overridden_run(os.environ, mailbox, secret):
+            logger.warning("%s", sentence)
+            report(warning=sentence)
         self._hint = SplitWorkHint(is_due=not split_work and ranks is None and algorithm.global_batch_size is None)
 
     def _make_parts(self) -> None:

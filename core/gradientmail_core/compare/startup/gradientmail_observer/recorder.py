@@ -15,6 +15,7 @@ from .peak_memory import PeakMemory
 from .seeds import Seeds
 from .still_weights import StillWeights
 
+RUNNING = "running"
 ORDERS = "_GRADIENTMAIL_COMPARE"
 """The variable with a machine's :class:`Orders`, as JSON."""
 EVENTS = "events.jsonl"
@@ -73,8 +74,12 @@ class Recorder:
         self._start = 0
         self.find_step: Callable[[], int] = int
         self._paused_at = self._ended = 0
-        self._file = os.open(Path(orders.folder, EVENTS), os.O_WRONLY | os.O_APPEND)
-        self.note("process", group=os.getpgrp())
+        try:
+            self._file = os.open(Path(orders.folder, EVENTS), os.O_WRONLY | os.O_APPEND)
+            self.note("process", group=os.getpgrp())
+            os.stat(Path(orders.folder, RUNNING))
+        except FileNotFoundError:  # the machine has ended before it knew of this process, so nobody would kill it
+            os._exit(1)
 
     def note(self, kind: str, **values: object) -> None:
         rank = next((os.environ[name] for name in ("RANK", "LOCAL_RANK", "MLX_RANK") if name in os.environ), 0)

@@ -27,7 +27,7 @@ class Redirects:
             "pytorch_lightning": self._redirect_lightning,
             "huggingface_hub.hf_api": _mute_hub,
             "gradientmail_core.mailbox.factory": lambda module: around(module, "clean_address")(self._redirect_run),
-            "gradientmail_core.session.session": lambda module: around(module, "resolve_mailbox")(self._check_run),
+            "gradientmail_core.session.session": self._redirect_session,
         }
 
     def _redirect(self, path: Any) -> Any:
@@ -49,6 +49,10 @@ class Redirects:
 
         around(module.Trainer, "__init__")(functools.partial(create, "default_root_dir"))
         around(module.callbacks.ModelCheckpoint, "__init__")(functools.partial(create, "dirpath"))
+
+    def _redirect_session(self, module: Any) -> None:
+        around(module, "resolve_mailbox")(self._check_run)
+        module.find_overridden_run = lambda *_: []  # the comparison has set that variable, not the user
 
     def _redirect_run(self, stock: Any, url: Any) -> str:
         address, runs = str(stock(url)), str(self._recorder.fleet / "runs")
