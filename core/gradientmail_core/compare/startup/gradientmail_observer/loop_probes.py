@@ -59,6 +59,10 @@ class LoopProbes:
         loop = self._loop
         if not hasattr(loop, "is_stopped") or loop._loop is None:
             return False
+        # Until a step has shown how its schedulers move, a loop stays at the job's start. A still run moves it on.
+        followers = loop._loop.followers
+        if self._recorder.orders.is_still and followers.schedules is not None and followers._stepped is None:
+            return True
         if loop._loop.state.repeated is not None or loop.position != loop._shared.position:
             return True
         return bool(loop._has_epochs and loop.position > loop._epoch_end)
