@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import json
 import math
 import signal
 import subprocess
@@ -402,3 +403,20 @@ def test_accumulating_loop_continues_after_a_time_limit_and_after_the_end(tmp_pa
 
     epochs = [[epoch for epoch in range(1, 5) if f"<{epoch} {4 * epoch} 1>" in text] for text in outputs]
     assert epochs == [[1, 2, 3], [1, 3, 4], [1]]
+
+
+def test_run_keeps_the_model_of_a_stop_without_a_best_score(tmp_path, monkeypatch):
+    def stopping(machine):
+        loader = machine.session.split("abcd", epochs=8, keep="machine.seen")
+        for epoch in loader.epochs():
+            for _ in loader:
+                machine.step(loader)
+            machine.seen.append(epoch)
+            if epoch == 2:
+                loader.stop()
+                break
+
+    monkeypatch.setattr("gradientmail_core.job.evaluations.JobEvaluations.is_alone", False)
+    Machine(tmp_path).run(stopping)
+    kept = json.loads(max((tmp_path / "run/job/kept").glob("0*")).read_bytes())
+    assert [one["step"] for one in kept["models"] if not one["is_saved"]] == [3 * EPOCH]

@@ -168,6 +168,7 @@ class LoopState:
             self.held_step = None
             newest = {f"step of {name}": step for name, one in self._best.items() if one.step == step}
             metrics = copy_metrics(self._variables.read(self._names.best)) | newest
+            metrics = metrics or {VALIDATED: step}  # an empty result counts as called off, and keeps no model
             result = Result(step, metrics, monitors=tuple(Monitor(name, is_higher_better=True) for name in newest))
             self._ask(lambda job: _release(job, result))
 

@@ -59,13 +59,17 @@ class LoopProbes:
         loop = self._loop
         if not hasattr(loop, "is_stopped") or loop._loop is None:
             return False
-        # Until a step has shown how its schedulers move, a loop stays at the job's start. A still run moves it on.
-        followers = loop._loop.followers
-        if self._recorder.orders.is_still and followers.schedules is not None and followers._stepped is None:
-            return True
         if loop._loop.state.repeated is not None or loop.position != loop._shared.position:
             return True
         return bool(loop._has_epochs and loop.position > loop._epoch_end)
+
+    @property
+    def guesses_rate(self) -> bool:
+        """Whether a still run has moved a plain loop from the job's start before it knows how its schedulers step."""
+        if not self._recorder.orders.is_still or not hasattr(self._loop, "is_stopped") or self._loop._loop is None:
+            return False
+        followers = self._loop._loop.followers
+        return followers.schedules is not None and followers._stepped is None
 
     def note_gradient(self, loss: object = None) -> None:
         """Note that the latest batch is trained."""

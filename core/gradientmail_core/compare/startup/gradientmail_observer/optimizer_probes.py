@@ -145,7 +145,10 @@ class OptimizerProbes:
     ) -> None:
         self._loops.note_step()
         step = step or self._recorder.find_step()
-        kind = {"has_scheduler": has_scheduler, "is_catching_up": self._loops.is_catching_up}
+        kind = {
+            "has_scheduler": has_scheduler,
+            "is_catching_up": self._loops.is_catching_up or self._loops.guesses_rate,
+        }
         self._recorder.note("update", step=step, rates=rates, settings=settings, **kind)
 
     def _require_training(self, lines: str) -> None:
