@@ -420,3 +420,53 @@ def test_run_keeps_the_model_of_a_stop_without_a_best_score(tmp_path, monkeypatc
     Machine(tmp_path).run(stopping)
     kept = json.loads(max((tmp_path / "run/job/kept").glob("0*")).read_bytes())
     assert [one["step"] for one in kept["models"] if not one["is_saved"]] == [3 * EPOCH]
+
+
+TWO_TRAININGS = """
+import os, torch, weakref
+from gradientmail_core import Session
+if "RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
+kept = []
+
+def train(rate):
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), rate)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
+    if os.environ.get("RANK") == "{keeper}":
+        kept.append(optimizer)
+    step = 0
+    session = Session(model).attach(optimizer)
+    for _ in session.split(range(40), steps=4, counter="step"):
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        step += 1
+        if step == 4:
+            break
+    return weakref.ref(session)
+
+first = train(0.1)
+train(0.2)().close()
+print("<open>" if first() and first().is_joined else "<closed>")
+"""
+
+
+@pytest.mark.parametrize(("ranks", "keeper", "state"), [(None, None, "closed"), (2, 1, "closed"), (2, 0, "open")])
+def test_processes_agree_on_closing_the_session_of_a_loop_that_was_left(tmp_path, ranks, keeper, state):
+    [output] = finish(fork(tmp_path, TWO_TRAININGS.format(keeper=keeper), ranks=ranks))
+
+    assert output.count(f"<{state}>") == (ranks or 1)
+
+
+def test_counter_waits_for_a_run_that_is_behind_the_checkpoint(tmp_path):
+    def loop(machine):
+        loader = machine.session.split("abc", steps=10)
+        for _ in loader:
+            machine.seen.append(loader.position)
+            machine.step(loader)
+
+    Machine(tmp_path, leaves_at=4, start_step=0).run(loop)
+    late = Machine(tmp_path, start_step=6).run(loop)
+
+    assert late.seen == [7, 7, 7, 8, 9, 10]

@@ -23,6 +23,9 @@ logger = logging.getLogger("gradientmail")
 
 _SHARED_PROPERTIES: Final = ["has_ended", "versions"]
 
+_open_sessions: "set[DistributedSession]" = set()
+"""Each process keeps them, even if its script doesn't, because the first one needs the others to close them."""
+
 
 def _from_leader(name: str) -> Any:
     """Return a property with the value that the leader's session had after the last collective call."""
@@ -73,8 +76,9 @@ class DistributedSession(Session):
                 session.load_state_dict(self._saved_state)
             session.join()
 
-        replace_earlier_sessions(self, self._processes.adapter)
+        replace_earlier_sessions(self, self._processes.adapter, lambda own: self._processes.run(lambda: own))
         self._run_on_leader(join_run)
+        _open_sessions.add(self)
         self._was_joined = True
         # Replicas that the program initialized differently would never become equal.
         self._processes.copy_leader()
@@ -83,6 +87,7 @@ class DistributedSession(Session):
         return self
 
     def close(self, *, within: float | None = None) -> None:
+        _open_sessions.discard(self)
         self._release_files()
         self._order.end()
         if self._node.has_left:
@@ -91,6 +96,7 @@ class DistributedSession(Session):
         self._node.close()
 
     def abort(self, reason: str = "aborted") -> None:
+        _open_sessions.discard(self)
         self._release_files()
         self._order.end()
         self._node.abort(reason)

@@ -1,8 +1,11 @@
 """The steps at which a plain loop validates or saves. The job's position may jump over them, but the loop mustn't."""
 
+import weakref
+from collections.abc import Callable
+from functools import partial
+
 from gradientmail_core.job.position import AwaitedSteps
 from gradientmail_core.script.script_loop import ScriptLoop
-from gradientmail_core.script.step_condition import StepCondition
 from gradientmail_core.session.loop_variables import LoopCounter, LoopNames
 
 
@@ -15,12 +18,18 @@ class LoopMarks:
         # A loop may test its counter before or after it counts the step.
         self._lags = (0, 1) if names.counter else (0,)
         self.script = ScriptLoop()
+        self._conditions = self.script.awaited
         self.awaited: list[AwaitedSteps] = []
 
     def read(self, script: ScriptLoop) -> None:
         """Each condition gets its own marks. Otherwise those of frequent logging would hide those of a checkpoint."""
         self.script = script
-        self.awaited = [self._await(one, lag) for one in script.awaited for lag in self._lags]
+        self._conditions = script.awaited
+        self.awaited = [
+            AwaitedSteps(is_awaited=partial(ask_weakly(self._holds), index, lag))
+            for index in range(len(self._conditions))
+            for lag in self._lags
+        ]
 
     def is_awaited(self, step: int) -> bool:
         return any(one.is_awaited(step) for one in self.awaited)
@@ -43,5 +52,14 @@ class LoopMarks:
         awaited = (one.last_until(step) for one in self.awaited)
         return min((one for one in awaited if one > passed), default=step)
 
-    def _await(self, condition: StepCondition, lag: int) -> AwaitedSteps:
-        return AwaitedSteps(is_awaited=lambda step: condition.holds(step + self._counter.offset - lag))
+    def _holds(self, index: int, lag: int, step: int) -> bool:
+        return self._conditions[index].holds(step + self._counter.offset - lag)
+
+
+def ask_weakly(method: Callable[..., bool]) -> Callable[..., bool]:
+    """Return a function that calls a loop's ``method``, or returns False once the script has dropped that loop.
+
+    The session stays open after a ``break``, and mustn't keep the script's variables and optimizer alive.
+    """
+    reference = weakref.WeakMethod(method)
+    return lambda *arguments: (alive := reference()) is not None and alive(*arguments)

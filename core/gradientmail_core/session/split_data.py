@@ -74,7 +74,9 @@ class SplitData(Generic[T]):
         self._evaluator: LoopEvaluator | None = None
         self._job = LoopJob.open(data, epochs, steps, accumulate, processes)
         self._marks = LoopMarks(names, self._counter)
-        plan = JobPlan(self._job.job, self._job.source, [Interval(names.every or 0)])
+        plan = JobPlan(
+            self._job.job, self._job.source, [Interval(names.every or 0)], min(self._start, self._job.job.steps - 1)
+        )
         self._shared = Driver(own_order=own_order)
         try:
             self._shared.open(on_leader, plan, StepSet.between(0, start[1]), adapter)

@@ -6,6 +6,7 @@ Two sessions on one model would both count its steps and write their merges into
 import gc
 import logging
 import weakref
+from collections.abc import Callable
 from typing import Protocol
 
 from gradientmail_core.errors import GradientMailError
@@ -15,6 +16,8 @@ logger = logging.getLogger("gradientmail")
 
 class _Closable(Protocol):
     """A session."""
+
+    _process_count: int
 
     @property
     def is_joined(self) -> bool: ...
@@ -52,8 +55,11 @@ def find_module(adapter: object) -> object | None:
     return getattr(adapter, "root", getattr(adapter, "module", None))
 
 
-def replace_earlier_sessions(session: _Closable, adapter: object) -> None:
-    """Close the open sessions of the same model, and those whose optimizer no longer exists."""
+def replace_earlier_sessions(session: _Closable, adapter: object, agree: Callable[[bool], bool] = bool) -> None:
+    """Close the open sessions of the same model, and those whose optimizer no longer exists.
+
+    A node's processes can close a session only together, so they ``agree`` on the first one's answer.
+    """
     module = find_module(adapter)
     if module is None:
         return
@@ -61,7 +67,10 @@ def replace_earlier_sessions(session: _Closable, adapter: object) -> None:
     if any(other in _optimizers for other, _ in earlier):
         gc.collect()  # an optimizer and its scheduler refer to each other
     for other, model in earlier:
-        if model is module or (other in _optimizers and _optimizers[other]() is None):
+        is_replaced = model is module or (other in _optimizers and _optimizers[other]() is None)
+        if other._process_count > 1:
+            is_replaced = session._process_count > 1 and agree(is_replaced)
+        if is_replaced:
             logger.warning("Closing an earlier session that was still open, because a new one replaces it.")
             try:
                 other.close()
