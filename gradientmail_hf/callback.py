@@ -212,18 +212,18 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
     def _wrap_due_evaluation(self, stock: internals.Method) -> internals.Method:
         def offer_to_job(*args: object, **kwargs: object) -> object:
             job = self._job
-            if job is None or job.shared.evaluations is None or job.evaluator.is_running:
+            if job is None or job.driver.evaluations is None or job.evaluator.is_running:
                 return stock(*args, **kwargs)
             if self._training.node is None:  # it has all results, and a further one would be only this node's
                 return None
             is_start = bool(kwargs.get("skip_scheduler"))
-            return job.evaluator.offer(job.shared.evaluations, lambda: stock(*args, **kwargs), is_start=is_start)
+            return job.evaluator.offer(job.driver.evaluations, lambda: stock(*args, **kwargs), is_start=is_start)
 
         return offer_to_job
 
     @property
     def _shares_evaluations(self) -> bool:
-        return self._job is not None and self._job.shared.evaluations is not None
+        return self._job is not None and self._job.driver.evaluations is not None
 
     def _wrap_save(self, stock: internals.Method) -> internals.Method:
         def leave_and_save(*args: object, **kwargs: object) -> object:
@@ -270,9 +270,9 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         if (job := self._job) is None or self._training.node is None:
             return
         job.hooks.release()
-        evaluations, is_due = job.shared.evaluations, hook.endswith("end") and control.should_evaluate
+        evaluations, is_due = job.driver.evaluations, hook.endswith("end") and control.should_evaluate
         if is_due and evaluations is not None and evaluations.find_unknown():
-            evaluations.hold(job.shared.position)
+            evaluations.hold(job.driver.position)
         job.hooks.prepare(hook, is_followed=job.is_following)
 
     # -- the trainer's events ------------------------------------------------------------------------------
@@ -306,7 +306,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             self._join(args, state, kwargs, caller.checkpoint)
             access = self._access
             if access is not None and self._training.job is not None:
-                access.start_hooks.load_averages(self._training.job.shared.state)
+                access.start_hooks.load_averages(self._training.job.driver.state)
             late_join.shift_old_loop(caller.trainer, self._fast_forward)
             if state.global_step >= state.max_steps:
                 control.should_training_stop = True
@@ -329,15 +329,15 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
                 self._job = None
             if self._job is None:
                 self._training.follow_unfreezing()
-            elif self._job.shared.evaluations is not None:
-                self._job.shared.evaluations.release()
+            elif self._job.driver.evaluations is not None:
+                self._job.driver.evaluations.release()
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
     ) -> None:
         """Let the other callbacks see each step of a job once."""
         if self._access is not None and self._job is not None and self._training.node is not None:
-            self._access.start_hooks.watch_copies(self._job.shared.state, state.global_step)
+            self._access.start_hooks.watch_copies(self._job.driver.state, state.global_step)
         self._prepare_hooks("on_step_begin", control)
 
     def on_optimizer_step(

@@ -65,7 +65,7 @@ class Completions:
     def check(self, job: JobLoop, shape: StepShape) -> None:
         """Raise :class:`RunMismatch` if the first machine has other blocks."""
         own = f"steps of {shape}, and completions for {count_served_batches(self._trainer)} batches"
-        if self.steps > 1 and (first := job.shared.data.agree("completions", own)) != own:
+        if self.steps > 1 and (first := job.driver.data.agree("completions", own)) != own:
             raise RunMismatch(
                 f"This job has {first!s:.200}. This machine has {own}.",
                 "Completions that serve several steps need the first machine's numbers. CUDA_VISIBLE_DEVICES chooses "

@@ -28,7 +28,7 @@ class TrainerEvaluator(TorchEvaluator):
 
     def __init__(self, trainer: Trainer, loop: plugin.JobLoop, access: TorchAccess) -> None:
         super().__init__(loop, access)
-        self._trainer, self._job, self._monitors = trainer, loop.shared.job, _find_monitors(trainer.args)
+        self._trainer, self._job, self._monitors = trainer, loop.driver.job, _find_monitors(trainer.args)
         self.plan = _plan_evaluations(trainer.args, trainer.state, self._job)
         self.decides_by_metrics = bool(self._monitors)
         self.ignored_keys = internals.find_ignored_keys(trainer)
@@ -155,7 +155,7 @@ class TrainerEvaluator(TorchEvaluator):
         return metrics, Outcome(result, trainer.control.should_training_stop and not was_stopping)
 
     def _take_first_numbers(self, values: dict[str, Any], *, is_logged: bool) -> None:
-        shared = self._loop.shared.evaluations
+        shared = self._loop.driver.evaluations
         scores = {name: one for name, one in copy_metrics(values).items() if not name.startswith(plugin.METRIC_PREFIX)}
         first = {} if shared is None else shared.agree(scores)
         values.update(first)

@@ -79,11 +79,11 @@ class TrainerJob(JobLoop):
         )
 
     def adopt(self) -> None:
-        self._job = self.shared.job  # with packing, the first node may have a few steps more or fewer
+        self._job = self.driver.job  # with packing, the first node may have a few steps more or fewer
         self._trainer.state.max_steps = self._job.steps
-        self._first = self.shared.data.shape or self._first
+        self._first = self.driver.data.shape or self._first
         self._completions.check(self, self._shape)
-        check_schedules(self.shared, self._shape, find_stepped_schedulers(self._trainer))
+        check_schedules(self.driver, self._shape, find_stepped_schedulers(self._trainer))
         self.evaluator = TrainerEvaluator(self._trainer, self, self._access)
 
     def begin(self) -> None:
@@ -102,7 +102,7 @@ class TrainerJob(JobLoop):
 
     def hold_for_epoch_hook(self) -> None:
         """If a callback evaluates after this epoch, load the model that all machines evaluate, until the next step."""
-        shared = self.shared.evaluations
+        shared = self.driver.evaluations
         if shared is not None and evaluates_in_epoch_hook(self._trainer) and shared.find_unknown():
             self.evaluator.offer(shared, dict, is_start=False)
 
@@ -156,12 +156,12 @@ class TrainerJob(JobLoop):
     def has_short_epoch(self) -> bool:
         """Between epochs: whether a hook has ended the last one before the job does."""
         step, length = self._trainer.state.global_step, self._job.epoch_steps or self._job.steps
-        return self.shared.has_trained and (step % length > 0 or step < self.shared.position)
+        return self.driver.has_trained and (step % length > 0 or step < self.driver.position)
 
     def take_batches(self) -> list[object] | None:
         """Begin this node's next step, and return its batches; [] if an epoch ends first, None if the job does."""
         self.hooks.release()
-        for turn in self.shared.turns():
+        for turn in self.driver.turns():
             match turn:
                 case Train():
                     return self._begin_step(turn)
@@ -172,7 +172,7 @@ class TrainerJob(JobLoop):
                     self._follow_step()
                     if self.is_at_epoch_end:
                         return []
-        self._move_to(self.shared.position)
+        self._move_to(self.driver.position)
         self._trainer.control.should_training_stop = True
         self._training.conclude()
         return None
@@ -183,19 +183,19 @@ class TrainerJob(JobLoop):
         if len(batches) > self._shape.accumulate:  # it has the batches that a short epoch has left over
             self._in_step.enter_context(replacing(self._trainer.args, gradient_accumulation_steps=len(batches)))
         self._in_step.enter_context(self._completions.training(turn.number, self._job.epoch_steps))
-        self._schedules.begin_step(self.shared.position)
-        self._move_counters(self.shared.position - 1)
+        self._schedules.begin_step(self.driver.position)
+        self._move_counters(self.driver.position - 1)
         self.is_following, self._loss = False, -get_loss_sum(self._trainer)
-        self.hooks.shown = self.hooks.missed.begin_step(self.shared.position - 1)
+        self.hooks.shown = self.hooks.missed.begin_step(self.driver.position - 1)
         return batches
 
     def _follow_step(self) -> None:
         trainer, handler = self._trainer, self._trainer.callback_handler
-        self._before = self.shared.position - 1
+        self._before = self.driver.position - 1
         self.is_following = True
         for event in (handler.on_step_begin, handler.on_optimizer_step):
             trainer.control = event(trainer.args, trainer.state, trainer.control)
-        self._move_to(self.shared.position)
+        self._move_to(self.driver.position)
         get_loss_sum(trainer).add_(self._loss)  # the Trainer divides that by the steps on its counter
         trainer.control = handler.on_step_end(trainer.args, trainer.state, trainer.control)
         self.hooks.release()
@@ -204,17 +204,17 @@ class TrainerJob(JobLoop):
     def finish_step(self) -> None:
         self._in_step.close()
         self._loss = self._loss + get_loss_sum(self._trainer)
-        self._move_counters(self.shared.position)  # the Trainer has taken the step for a whole epoch
-        if self.shared.position == self._before:
+        self._move_counters(self.driver.position)  # the Trainer has taken the step for a whole epoch
+        if self.driver.position == self._before:
             self._take_back_step()
         super().finish_step()
 
     def wait_at_end(self) -> None:
-        self.shared.wait_for_end()
-        if self.shared.position < self._job.steps:
+        self.driver.wait_for_end()
+        if self.driver.position < self._job.steps:
             self._trainer.control.should_training_stop = False
             self._take_back_step()
-            self._move_to(self.shared.position)
+            self._move_to(self.driver.position)
 
     def _take_back_step(self) -> None:
         """Let a step pass without events, because the counter stands still."""
@@ -222,8 +222,8 @@ class TrainerJob(JobLoop):
         self._trainer.control.should_evaluate = self._trainer.control.should_save = False
 
     def _skip_to_job(self) -> None:
-        self._move_to(self.shared.position)
-        start_averages_at(self._trainer, self.shared.position)
+        self._move_to(self.driver.position)
+        start_averages_at(self._trainer, self.driver.position)
 
     def watch_end(self) -> Callable[[], None]:
         """See :meth:`TorchAccess.watch_end`. A best model stays as it was scored, unless a hook may replace it."""
@@ -233,8 +233,8 @@ class TrainerJob(JobLoop):
 
     def show_stop(self) -> None:
         """After the training, set the counters to the step of an early stop. The model is that of this step."""
-        if self.shared.stop_step is not None:
-            self._move_counters(self.shared.stop_step)
+        if self.driver.stop_step is not None:
+            self._move_counters(self.driver.stop_step)
 
     def _move_to(self, position: int) -> None:
         self._schedules.move_to(position)

@@ -83,8 +83,8 @@ class TrainerEvaluator(TorchEvaluator):
 
     @property
     def _shared(self) -> plugin.SharedEvaluations:
-        assert self._loop.shared.evaluations is not None, "it is attached only then"
-        return self._loop.shared.evaluations
+        assert self._loop.driver.evaluations is not None, "it is attached only then"
+        return self._loop.driver.evaluations
 
     @property
     def _listeners(self) -> list[Any]:
@@ -95,11 +95,11 @@ class TrainerEvaluator(TorchEvaluator):
         return [one for one in vars(trainer)["callbacks"] if one in self.decisions.callbacks or one in readers]
 
     def _offer(self) -> None:
-        trainer, step = self._trainer, self._loop.shared.position
+        trainer, step = self._trainer, self._loop.driver.position
         offered, self._offered = self._offered, max(self._offered, trainer.fit_loop.total_batch_idx)
         if offered == self._offered:  # the counter stands still
             return
-        if not self._loop.shared.has_trained and self.decided_step is None and self._shared.is_alone:
+        if not self._loop.driver.has_trained and self.decided_step is None and self._shared.is_alone:
             self._validate_stock()  # the checkpoint is from the middle of this validation, and from before the run
             return
 
@@ -117,14 +117,14 @@ class TrainerEvaluator(TorchEvaluator):
                     self._shared.release()
                 return
             internals.note_validation(trainer)
-            if step == self._loop.shared.job.steps:
+            if step == self._loop.driver.job.steps:
                 self._shared.wait_for_results(step)
         for callback in self._find_own_callbacks():
             callback.on_validation_end(trainer, trainer.lightning_module)
 
     def _end_epoch(self, stock: Callable[[], None]) -> None:
-        decisions, step = self.decisions, self._loop.shared.position
-        is_stop_delayed = decisions.stops_at(step) and self._loop.shared.stop_step is None  # as by min_epochs
+        decisions, step = self.decisions, self._loop.driver.position
+        is_stop_delayed = decisions.stops_at(step) and self._loop.driver.stop_step is None  # as by min_epochs
         if is_stop_delayed and self._shared.is_pending(step):  # the last epoch may be the best one
             with internals.interruptible_waits():
                 self._shared.wait_for_results(step)
@@ -140,7 +140,7 @@ class TrainerEvaluator(TorchEvaluator):
             if interval == "step":
                 if internals.is_accumulating(self._trainer):
                     return
-                self._is_held_back = not self._take_turn("step", self._loop.shared.position)
+                self._is_held_back = not self._take_turn("step", self._loop.driver.position)
             configs = self.decisions.find_own_plateaus() if self._is_held_back else configs
         with replacing(self._trainer.strategy, lr_scheduler_configs=configs):
             stock(interval, update_plateau_schedulers)
@@ -154,7 +154,7 @@ class TrainerEvaluator(TorchEvaluator):
         decisions = self.decisions
         if decisions.reached[kind] >= step or self._shared.is_pending(step):
             return False
-        if self._loop.shared.stop_step not in (None, step):
+        if self._loop.driver.stop_step not in (None, step):
             return False
         decisions.catch_up(step - 1)
         decisions.reached[kind] = step

@@ -97,7 +97,7 @@ class ManualAccumulation:
 
     def check_join(self) -> None:
         """Raise :class:`ConfigurationError` before this machine takes steps from one that accumulates."""
-        if self._job.shared.data.look_up(_MARK):
+        if self._job.driver.data.look_up(_MARK):
             self._check_alone()
 
     def begin_batch(self, *, is_followed: bool) -> None:
@@ -115,7 +115,7 @@ class ManualAccumulation:
         elif self.watch.is_accumulating:
             if not self._is_marked:
                 self._is_marked = True
-                self._job.shared.data.agree(_MARK, True)
+                self._job.driver.data.agree(_MARK, True)
             self._check_alone()
             self._tell(f"no other machine can join. {_CAUSE} {_REMEDY}")
 
@@ -127,13 +127,13 @@ class ManualAccumulation:
         updates = self._trainer.global_step - self._step_before
         if self._batches >= _JUDGED_BATCHES and updates != len(self._trainer.optimizers):
             self._tell(
-                f"the job has {self._job.shared.job.steps:,} batches, as if each optimizer stepped once in each. "
+                f"the job has {self._job.driver.job.steps:,} batches, as if each optimizer stepped once in each. "
                 "training_step doesn't do that, so the number of updates will differ from max_steps. Give the length "
                 "as max_epochs, with limit_train_batches if needed."
             )
 
     def _check_alone(self) -> None:
-        if self._has_followed or self._job.shared.data.find_progress().elsewhere:
+        if self._has_followed or self._job.driver.data.find_progress().elsewhere:
             raise ConfigurationError(f"{_CAUSE} So the batches of an update would go to different machines.", _REMEDY)
 
 

@@ -118,16 +118,16 @@ class TrainerJob(JobLoop):
     def adopt(self) -> None:
         if self.manual is not None:
             self.manual.check_join()
-        if self.shared.job != self._job:  # with packing, the first node may have a few steps more or fewer
-            self._job, self._epoch_steps = self.shared.job, self.shared.job.epoch_steps
+        if self.driver.job != self._job:  # with packing, the first node may have a few steps more or fewer
+            self._job, self._epoch_steps = self.driver.job, self.driver.job.epoch_steps
             self._batches = self._data.length = self._epoch_steps * self._accumulate
             internals.set_epoch_length(self._trainer, self._batches)
         self.decisions.steps, every = self._job.steps, self._trainer.val_check_batch
         every = int(every or 0) if self._trainer.enable_validation and every != math.inf else 0
         self._validation = [every, self._accumulate, self._batches]
-        if (fit := self._data.fit) is not None and (first := self.shared.data.shape) is not None:
+        if (fit := self._data.fit) is not None and (first := self.driver.data.shape) is not None:
             self._shapes = fit.own, first
-            check_schedules(self.shared, fit.own, self._list_schedulers())
+            check_schedules(self.driver, fit.own, self._list_schedulers())
             fit.adapt_schedulers()
             if every and every != self._batches:
                 self._follow_validations(fit, is_first=fit.own == first)
@@ -136,7 +136,7 @@ class TrainerJob(JobLoop):
     def _follow_validations(self, fit: TrainerFit, *, is_first: bool) -> None:
         """Validate in the same steps as the first machine. With other batches, Lightning would round differently."""
         own = self._validation if fit.own == fit.job else fit.describe_validation()
-        match self.shared.data.agree(f"validation-{self._job.steps}", own):
+        match self.driver.data.agree(f"validation-{self._job.steps}", own):
             case [int(every), int(accumulate), int(batches)] if min(every, accumulate) > 0 <= batches and not is_first:
                 self._validation = [every, accumulate, batches or self._epoch_steps * accumulate]
                 self._attached.enter_context(internals.validating_if(self._trainer, self._is_validation_due))
@@ -157,7 +157,7 @@ class TrainerJob(JobLoop):
         if self._is_automatic:
             # The last step of an epoch may have fewer batches, and a node may train it anywhere in its own epoch.
             internals.set_accumulation(self._trainer, lambda: self._batches_read == 1, lambda: self.batches_left > 0)
-        if self.shared.evaluations is not None:
+        if self.driver.evaluations is not None:
             self._attached.enter_context(self.evaluator.attached())
         fit = self._trainer.fit_loop
         self._attached.enter_context(replacing(fit, on_advance_end=partial(self._end_epoch, fit.on_advance_end)))
@@ -166,14 +166,14 @@ class TrainerJob(JobLoop):
 
     def show_initial_weights(self) -> None:
         """Call this before the others' ``on_train_start``. It lasts until :meth:`catch_up`."""
-        self._access.start_hooks.load_averages(self.shared.state)
+        self._access.start_hooks.load_averages(self.driver.state)
         self._until_start.enter_context(self._access.start_hooks.running(self._access.adapter, self._position))
 
     def catch_up(self) -> None:
         """When all callbacks have begun, give them the job's results so far, and wait for the first step."""
         self._until_start.close()
-        if not self.shared.wait_for_step():  # a checkpoint of the last step still has the end of its epoch to come
-            self._trainer.should_stop |= self.shared.position != self._resumed or self.shared.stop_step is not None
+        if not self.driver.wait_for_step():  # a checkpoint of the last step still has the end of its epoch to come
+            self._trainer.should_stop |= self.driver.position != self._resumed or self.driver.stop_step is not None
         self._skip_to_job()
         self.hooks.throw_epoch_switches()
         adapter, is_inside = self._access.adapter, self._position % self._epoch_steps > 0
@@ -192,7 +192,7 @@ class TrainerJob(JobLoop):
     def begin_batch(self, batch: object, index: int) -> None:
         """Call this before the others' ``on_train_batch_start``."""
         self._until_start.close()
-        self._access.start_hooks.watch_copies(self.shared.state, self._position)
+        self._access.start_hooks.watch_copies(self.driver.state, self._position)
         if self.manual is not None:
             self.manual.begin_batch(is_followed=self.is_following)
         self._last_batch = batch
@@ -209,21 +209,21 @@ class TrainerJob(JobLoop):
         self._release()
         if isinstance(self._schedules, ScriptSchedules):
             self._schedules.finish_step(is_usual=not self._trainer.is_last_batch)
-        self.shared.finish_step()
+        self.driver.finish_step()
 
     def wait_at_end(self) -> None:
-        if self.shared.wait_for_end():
+        if self.driver.wait_for_end():
             self._end()
-        elif (position := self.shared.position) < self._position:
+        elif (position := self.driver.position) < self._position:
             self._move_to(position)
             self._move_batches(position + 1, 1)
             internals.continue_epoch(self._trainer)
 
     def _end(self) -> None:
         # In manual optimization, the counter lacks the steps that an optimizer has left out.
-        is_short = self.shared.position > self._position or (not self._is_automatic and self._trainer.max_steps >= 0)
-        self._trainer.should_stop |= is_short or self.shared.stop_step is not None
-        self._move_to(self.shared.position)
+        is_short = self.driver.position > self._position or (not self._is_automatic and self._trainer.max_steps >= 0)
+        self._trainer.should_stop |= is_short or self.driver.stop_step is not None
+        self._move_to(self.driver.position)
 
     def _end_epoch(self, stock: Callable[[], None]) -> None:
         self._release()
@@ -234,10 +234,10 @@ class TrainerJob(JobLoop):
             return
         has_further = self._trainer.current_epoch < internals.count_trained_epochs(self._trainer)
         self._release()
-        if not self.shared.wait_for_step():  # a stop mustn't come when the next epoch has begun
+        if not self.driver.wait_for_step():  # a stop mustn't come when the next epoch has begun
             self._end()
             self._trainer.should_stop |= has_further
-        elif self.shared.has_trained and self._loop.batch_progress.current.completed < self._batches:
+        elif self.driver.has_trained and self._loop.batch_progress.current.completed < self._batches:
             self._training.continue_unshared()
 
     def _release(self) -> None:
@@ -249,7 +249,7 @@ class TrainerJob(JobLoop):
         """Give the trainer its own loader and accumulation back, and release the loader's workers."""
         self._release()
         self._attached.close()
-        if (step := self.shared.stop_step) is not None and step != self._position:  # the model is that of this step
+        if (step := self.driver.stop_step) is not None and step != self._position:  # the model is that of this step
             self._move_steps(step)
             self._move_epochs(-(-step // self._epoch_steps))
         self._data.job_batches = self._last_batch = self._last_outputs = None
@@ -260,14 +260,14 @@ class TrainerJob(JobLoop):
         """See :meth:`TorchAccess.watch_end`."""
         hooked = find_own(self._trainer, "on_train_end")
         has_average = any(is_a(one, "WeightAveraging") for one in hooked) or (
-            self.shared.stop_step is None and any(is_a(one, "StochasticWeightAveraging") for one in hooked)
+            self.driver.stop_step is None and any(is_a(one, "StochasticWeightAveraging") for one in hooked)
         )
         end, processes = self._training.take_end(), self._trainer.world_size
         return self._access.watch_end(end, processes, has_hooks=bool(hooked), has_average=has_average)
 
     def _read_batches(self) -> Iterator[object]:
         self._release()
-        for turn in self.shared.turns():
+        for turn in self.driver.turns():
             match turn:
                 case Follow():
                     yield from self._follow_batches(self._begin_step(), 0)
@@ -278,7 +278,7 @@ class TrainerJob(JobLoop):
 
     def _train_batches(self, turn: Train) -> Iterator[object]:
         usual = self._begin_step()
-        if self.shared.data.has_jumped and self._last_batch is not None:  # an epoch's short step can come anywhere
+        if self.driver.data.has_jumped and self._last_batch is not None:  # an epoch's short step can come anywhere
             yield from self._follow_batches(usual, turn.count)
         self._move_batches(self._position, turn.count)
         self.is_following = False
@@ -289,8 +289,8 @@ class TrainerJob(JobLoop):
 
     def _begin_step(self) -> int:
         """Move the trainer to the start of the step, and return how many batches that has on one machine."""
-        self._schedules.begin_step(self.shared.position)
-        self._move_steps(self.shared.position - 1)
+        self._schedules.begin_step(self.driver.position)
+        self._move_steps(self.driver.position - 1)
         before, self._position = self._position % self._epoch_steps * self._accumulate, self._position + 1
         return min(self._accumulate, self._batches - before)
 
@@ -312,9 +312,9 @@ class TrainerJob(JobLoop):
         # A checkpoint from a machine with another accumulation counts other batches.
         batches, step = self._loop.batch_progress.current.ready, (self._position - 1) % self._epoch_steps + 1
         is_foreign = self._is_automatic and batches > 0 and abs(batches / self._accumulate - step) >= 1
-        if self.shared.position != self._position or (is_foreign and 0 < self._position < self._job.steps):
+        if self.driver.position != self._position or (is_foreign and 0 < self._position < self._job.steps):
             internals.forget_restart(self._trainer)
-            self._move_to(self.shared.position)
+            self._move_to(self.driver.position)
             self._move_epochs(self._position // self._epoch_steps)
             internals.fill_empty_averages(self._trainer)
         if (fit := self._data.fit) is not None and fit.own.accumulate > fit.given.accumulate:

@@ -271,7 +271,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
             checkpoint["loops"] = own_loops
         super().save_checkpoint(checkpoint, filepath, storage_options=storage_options)
         # A file with a scored model stays as it is. A lone node's differs from its merge only by rounding.
-        is_scored = self._training.holds_scored_model and self._job is not None and self._job.shared.data.has_jumped
+        is_scored = self._training.holds_scored_model and self._job is not None and self._job.driver.data.has_jumped
         if self._training.node is not None and own_loops is None and not is_scored:
             step = cast(int, checkpoint["global_step"])
             self._saved_files = {path: saved for path, saved in self._saved_files.items() if saved.step == step}
@@ -481,7 +481,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         units = self._shared_datasets.state()
         if units:
             state["units"] = units
-        if self._job is not None and self._job.shared.evaluations is not None:
+        if self._job is not None and self._job.driver.evaluations is not None:
             state["decisions"] = dict(self._job.decisions.reached)
         if self.stages.current.number:
             state["stage"] = self.stages.current.state_dict()

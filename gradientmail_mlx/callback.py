@@ -138,8 +138,8 @@ class NodeCallback(TrainingCallback):
         if self._next_callback is not None and not (self._job is not None and self._job.is_validation_deferred):
             iteration = self._previous_iterations + int(val_info["iteration"])
             self._next_callback.on_val_loss_report({**val_info, "iteration": iteration})
-        if self._job is not None and self._job.shared.evaluations is not None:
-            self._job.shared.evaluations.release()
+        if self._job is not None and self._job.driver.evaluations is not None:
+            self._job.driver.evaluations.release()
 
     # -- batches -------------------------------------------------------------------------------------------
 

@@ -110,9 +110,9 @@ class TrainerJob(JobLoop):
         return self.evaluator is not None and self.evaluator.is_deferred
 
     def _evaluate(self, **arguments: Any) -> float:
-        if self.evaluator is None or self.shared.evaluations is None:
+        if self.evaluator is None or self.driver.evaluations is None:
             return cast(float, stock.evaluate(**arguments))
-        return self.evaluator.offer(self.shared.evaluations, self._iteration, **arguments)
+        return self.evaluator.offer(self.driver.evaluations, self._iteration, **arguments)
 
     def _wrap_report(self, report: Report) -> Report:
         if self.evaluator is not None:
@@ -124,22 +124,22 @@ class TrainerJob(JobLoop):
         return cast(Batch, next(self._batches))
 
     def _count_iterations(self) -> Iterator[int]:
-        shared, furthest = self.shared, 0
-        if not shared.position:
+        driver, furthest = self.driver, 0
+        if not driver.position:
             self._validate()
-        for turn in shared.turns():
+        for turn in driver.turns():
             if isinstance(turn, Follow):
-                self._schedules.move_to(shared.position)
-                self.follow(shared.position * self._accumulate)
+                self._schedules.move_to(driver.position)
+                self.follow(driver.position * self._accumulate)
                 self._validate()
             if not isinstance(turn, Train):
                 continue
             self._batches = turn.batches
-            furthest = max(furthest, shared.position)  # a step may follow what seemed to be this node's last one
+            furthest = max(furthest, driver.position)  # a step may follow what seemed to be this node's last one
             self._schedules.move_to(furthest - 1)
             self._updates_before = self._schedules.count_updates()
             self._is_in_step = True
-            end = shared.position * self._accumulate
+            end = driver.position * self._accumulate
             for iteration in range(end - self._accumulate + 1, end + 1):
                 self._iteration = iteration
                 yield iteration
@@ -147,13 +147,13 @@ class TrainerJob(JobLoop):
                 break
             self._count_step()
             self._validate()
-        self._schedules.move_to(shared.position)
+        self._schedules.move_to(driver.position)
         self._training.conclude()
 
     def finish(self) -> bool:
         """After the last known step of this node, wait for the job's end. Return False if another step turns up."""
         self._count_step()
-        self._has_ended = self.shared.wait_for_end()
+        self._has_ended = self.driver.wait_for_end()
         if self._has_ended:
             self._validate()
             self._training.conclude()
@@ -163,8 +163,8 @@ class TrainerJob(JobLoop):
         return self.evaluator.find_unknown() if self.evaluator is not None else []
 
     def _validate(self) -> None:
-        if self.evaluator is not None and self.shared.evaluations is not None:
-            self.evaluator.finish_step(self.shared.evaluations, self.shared.position)
+        if self.evaluator is not None and self.driver.evaluations is not None:
+            self.evaluator.finish_step(self.driver.evaluations, self.driver.position)
 
     def _count_step(self) -> None:
         if self._is_in_step:

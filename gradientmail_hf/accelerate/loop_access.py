@@ -124,7 +124,7 @@ class LoopAccess(torch_plugin.TorchAccess, plugin.JobLoop):
         return plugin.JobPlan(self._job, source, (), self.position)
 
     def adopt(self) -> None:
-        if (first := self.shared.data.shape) is not None and first != self.shape:
+        if (first := self.driver.data.shape) is not None and first != self.shape:
             raise plugin.refuse_step(self.shape, first, "A script computes its schedule and its caches from these.")
         if len(self.prepared.loaders) > 1 and not self.keeps_variables:
             self.evaluator = ScriptEvaluator(self, self)

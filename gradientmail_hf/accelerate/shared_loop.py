@@ -132,7 +132,7 @@ class SharedLoop:
             while self.position < self._epoch_end:
                 if self._validations is not None:
                     self._validations.finish()
-                turn = job.shared.next_turn()
+                turn = job.driver.next_turn()
                 self._before = self.position
                 match turn:
                     case plugin.Train():
@@ -182,9 +182,9 @@ class SharedLoop:
             )
         self._training.join(job, self._name, from_checkpoint=start > 0)
         job.warn_about_buffers()
-        has_steps = job.shared.wait_for_step()
+        has_steps = job.driver.wait_for_step()
         if has_steps:
-            reached, script = job.shared.position, job.script
+            reached, script = job.driver.position, job.script
             epochs = range(self._epochs.start, reached // job.shape.epoch_steps)
             missed = [text for text, epoch in script.epoch_switches if epoch in epochs]
             missed += [text for text, step in script.step_switches if start <= step <= reached > start]
@@ -248,8 +248,8 @@ class SharedLoop:
     def _skip_to_job(self) -> None:
         """Move to the job's position, and leave the run at its end."""
         job = self._job
-        is_over = job.shared.position == self.steps and not job.shared.wait_for_step()
-        job.skip_to(job.shared.position)
+        is_over = job.driver.position == self.steps and not job.driver.wait_for_step()
+        job.skip_to(job.driver.position)
         if is_over:
             self._close_validations()  # a restart validates the last model again
             self._training.finish(job)
@@ -264,12 +264,12 @@ class SharedLoop:
         job = self._job
         with plugin.replacing(self._accelerator, log=partial(_log_without_zeros, self._accelerator.log)):
             yield self._before, self._find_last_place(self._before), copy.copy(self._batch)
-        if self.position != job.shared.position:
+        if self.position != job.driver.position:
             raise ConfigurationError(_SKIPPED, USE_SESSION)
 
     def _train_step(self, step: plugin.Train) -> Iterator[tuple[int, int, Any]]:
         job = self._job
-        job.position, self._batches_left = job.shared.position, step.count
+        job.position, self._batches_left = job.driver.position, step.count
         job.schedules.begin_step(job.position)
         first = step.number % job.shape.epoch_steps * job.shape.accumulate
         for place, batch in enumerate(step.batches):
@@ -315,7 +315,7 @@ class SharedLoop:
 
     def _begin_evaluation(self, stock: Callable[[], None]) -> None:
         """Load the model that all machines evaluate, until the next step, unless the script has swapped in its own."""
-        evaluations, evaluator = self._job.shared.evaluations, self._job.evaluator
+        evaluations, evaluator = self._job.driver.evaluations, self._job.evaluator
         is_between_steps = self._training.node is not None and self._has_stepped and not self._batches_left
         if self._validations is not None and is_between_steps:
             self._validations.hold(self.position)

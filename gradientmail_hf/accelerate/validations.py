@@ -18,13 +18,13 @@ class Validations:
         kept = tuple(filter(variables.has, names.kept))
         self._scores = tuple(name for name in names.best if name in variables.describe(kept))
         self._job = job
-        self._files = plugin.EarlierFiles(job.shared.position)
+        self._files = plugin.EarlierFiles(job.driver.position)
         found = replace(names, kept=kept, best=self._scores)
-        self._state = plugin.LoopState(job.shared, found, variables, None, self._files)
-        self._stage = job.shared.state
+        self._state = plugin.LoopState(job.driver, found, variables, None, self._files)
+        self._stage = job.driver.state
         self._ended: int | None = None
         self._validated = self._state.restore(job.position)
-        if kept and not self._scores and job.shared.position > job.position:
+        if kept and not self._scores and job.driver.position > job.position:
             job.tell(
                 f"the loop continues with the job's `{kept[0]}`, but a model that it has chosen by that is only on the "
                 "machines of that time. To get it on every machine, compare with a variable for the best score."
@@ -41,14 +41,14 @@ class Validations:
     def catch_up(self, until: int) -> int | None:
         """Load the model of the next validation up to a step that a late machine must make. Return its step."""
         self.finish()
-        shared = self._job.shared
+        driver = self._job.driver
         length = self._job.shape.epoch_steps
         end = (self._validated // length + 1) * length
         best = self._state.missed
         if best is not None and best.step <= min(end, until):
             self._repeat(best)
             return best.step
-        if end > min(until, shared.position, shared.job.steps - 1):
+        if end > min(until, driver.position, driver.job.steps - 1):
             return None
         self._state.hold(end)
         return end
@@ -67,7 +67,7 @@ class Validations:
 
     def hold(self, step: int) -> None:
         """Load the model that all machines validate, unless the script has swapped in its own."""
-        if self._state.held_step is None and not self._job.shared.ask_between_steps(lambda job: job.model.is_changed):
+        if self._state.held_step is None and not self._job.driver.ask_between_steps(lambda job: job.model.is_changed):
             self._state.hold(step)
 
     def end_epoch(self, step: int) -> None:
@@ -82,11 +82,11 @@ class Validations:
         state = self._state
         if self._ended is not None:
             state.finish(plugin.EPOCHS, self._ended)
-        elif state.held_step is not None or self._stage is not self._job.shared.state:  # a new stage lacks them
+        elif state.held_step is not None or self._stage is not self._job.driver.state:  # a new stage lacks them
             state.finish(plugin.STEPS, self._job.position)
         else:
             state.note_step(self._job.position)
-        self._stage = self._job.shared.state
+        self._stage = self._job.driver.state
         self._ended = None
         self.release_files()
 

@@ -199,10 +199,10 @@ def test_machine_that_joins_as_the_others_unfreeze_follows_at_its_next_step(job,
 
     def join(training, *args):
         catch_up(training, *args)
-        training.job.shared.data.agree("unfrozen", "extra")  # as another machine does
+        training.job.driver.data.agree("unfrozen", "extra")  # as another machine does
 
     def change(training, names):
-        changes.append(training.job.shared.position)
+        changes.append(training.job.driver.position)
         return change_stage(training, names)
 
     monkeypatch.setattr(Training, "_catch_up", join)

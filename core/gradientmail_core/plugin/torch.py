@@ -244,8 +244,8 @@ class TorchEvaluator(Evaluator):
 
         def first_step(*args: object, **kwargs: object) -> object:
             stack.close()
-            if self._loop.shared.evaluations is not None:
-                self._loop.shared.evaluations.note_first_batch()
+            if self._loop.driver.evaluations is not None:
+                self._loop.driver.evaluations.note_first_batch()
             return getattr(owner, step)(*args, **kwargs)
 
         with replacing(self, is_running=True), ExitStack() as stack:
@@ -253,11 +253,11 @@ class TorchEvaluator(Evaluator):
             yield
 
 
-def check_schedules(shared: Driver, own: StepShape, schedulers: Iterable[object]) -> None:
+def check_schedules(driver: Driver, own: StepShape, schedulers: Iterable[object]) -> None:
     """Raise :class:`RunMismatch` if the script has computed another schedule from this machine's devices."""
-    if shared.data.shape is None or not (lengths := describe_lengths(schedulers)):
+    if driver.data.shape is None or not (lengths := describe_lengths(schedulers)):
         return
-    match shared.data.agree(f"schedule-{shared.job.steps}", [own.processes, lengths]):
+    match driver.data.agree(f"schedule-{driver.job.steps}", [own.processes, lengths]):
         case [int(processes), list(first)] if processes != own.processes:
             for here, there in zip(lengths, first, strict=False):
                 if isinstance(there, int) and abs(here - there) > 1 + PACKING_SPREAD * here:

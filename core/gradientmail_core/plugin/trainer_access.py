@@ -16,10 +16,10 @@ from gradientmail_core.session.remote_checkpoint import Checkpointable
 class JobLoop(ABC):
     """Translates the turns of the :class:`Driver` for a trainer's loop, and keeps its counters at the position."""
 
-    shared: Driver
+    driver: Driver
     """The training sets it before :meth:`adopt`."""
     evaluator: Evaluator | None = None
-    """The trainer's evaluations. The job makes them if there are ``shared.evaluations``."""
+    """The trainer's evaluations. The job makes them if there are ``driver.evaluations``."""
 
     @abstractmethod
     def describe(self) -> JobPlan:
@@ -30,15 +30,15 @@ class JobLoop(ABC):
 
     def begin(self) -> None:
         """Prepare the first step. The trainer isn't ready for evaluations yet."""
-        self.shared.wait_for_work()
+        self.driver.wait_for_work()
 
     def finish_step(self) -> None:
         """Note that the session has counted the step."""
-        self.shared.finish_step()
+        self.driver.finish_step()
 
     def wait_at_end(self) -> None:
         """After the node's last step, wait for the job's end. If another step turns up, take back the trainer's end."""
-        self.shared.wait_for_end()
+        self.driver.wait_for_end()
 
     def find_unknown(self) -> list[str]:
         """Return the names of the script's own hooks that run between steps."""
@@ -46,7 +46,7 @@ class JobLoop(ABC):
 
     def close(self) -> None:
         """Release the loader's workers, and undo changes to the trainer."""
-        self.shared.leave()
+        self.driver.leave()
 
 
 class TrainerAccess(ABC):

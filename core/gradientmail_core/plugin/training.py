@@ -106,7 +106,7 @@ class Training:
         self._first_step = route.count_earlier(plan.position) if route else plan.position
         with trainer.waiting():
             driver.open(node.reach_job(), plan, StepSet.between(0, self._first_step), trainer.adapter)
-            job.shared = driver
+            job.driver = driver
             self.job = job
             if route is not None:
                 route.confirm()
@@ -156,10 +156,10 @@ class Training:
         if (job := self.job) is None:
             return self.follow_unfreezing() if may_unfreeze else None
         job.finish_step()
-        self._steps += job.shared.data.has_jumped
+        self._steps += job.driver.data.has_jumped
         if self._steps == SETTLING_STEPS:
             self._trainer.check_model(has_hooks=self._has_hooks)
-        if job.shared.position == job.shared.job.steps and not self._trainer.is_stopping():
+        if job.driver.position == job.driver.job.steps and not self._trainer.is_stopping():
             self.follow_unfreezing()
             with self._trainer.waiting():
                 if self._is_replaced():
@@ -172,7 +172,7 @@ class Training:
         trainer = self._trainer
         job = self.job
         assert trainer is not None and job is not None, "the driver leaves with them"
-        driver = job.shared
+        driver = job.driver
         if driver.evaluations is not None:
             driver.evaluations.release()
         if not driver.is_behind and driver.position < driver.job.steps and self._is_replaced():
@@ -194,7 +194,7 @@ class Training:
     def _move_to_checkpoint(self, trainer: TrainerAccess, job: JobLoop) -> None:
         """Give up what the job has trained, because a machine has come with a checkpoint that is further."""
         assert self._route is not None, "only a route is replaced"
-        job.shared.close()
+        job.driver.close()
         self._route.move()
         step = self._route.count_earlier(0)
         if job.evaluator is not None:
@@ -203,20 +203,20 @@ class Training:
 
     def _follow_stages(self, trainer: TrainerAccess, job: JobLoop) -> None:
         """Go through the stages that the job has left behind."""
-        while isinstance(names := job.shared.data.look_up(_UNFROZEN), str) and trainer.unfreeze(names.split()):
+        while isinstance(names := job.driver.data.look_up(_UNFROZEN), str) and trainer.unfreeze(names.split()):
             if not self._change_stage(names.split()):
                 break
 
     def _catch_up(self, trainer: TrainerAccess, job: JobLoop, resumed_at: int) -> None:
         self._follow_stages(trainer, job)
-        if job.shared.data.look_up(_UNSHARED):
+        if job.driver.data.look_up(_UNSHARED):
             raise ConfigurationError(f"In this run, a {_SHORT_EPOCH}", _SHORT_EPOCH_REMEDY)
-        self._elders = self._find_elders() if job.shared.position > self._first_step else {}
-        self._resumed_at, self._is_late = None, job.shared.position > 0 and self._has_hooks
-        self._joined_at = job.shared.position
-        if job.shared.position > resumed_at and (unknown := job.find_unknown()):
+        self._elders = self._find_elders() if job.driver.position > self._first_step else {}
+        self._resumed_at, self._is_late = None, job.driver.position > 0 and self._has_hooks
+        self._joined_at = job.driver.position
+        if job.driver.position > resumed_at and (unknown := job.find_unknown()):
             trainer.tell(
-                f"this machine joins after step {job.shared.position:,}, as if it resumed there. Earlier steps and "
+                f"this machine joins after step {job.driver.position:,}, as if it resumed there. Earlier steps and "
                 f"evaluations don't run again, so a count, an average or a best model in {join_names(unknown)} may "
                 "lack them. A trainer's built-in best model and early stopping aren't affected."
             )
@@ -233,12 +233,12 @@ class Training:
     def continue_unshared(self) -> None:
         """After an epoch that a hook has ended early, give a lone trainer its own loop back. Others raise an error."""
         assert self._trainer is not None and self.job is not None, "only a job plans epochs"
-        data = self.job.shared.data
+        data = self.job.driver.data
         if data.has_jumped or data.find_progress().has_company:
             raise ConfigurationError(f"A {_SHORT_EPOCH}", _SHORT_EPOCH_REMEDY)
         data.agree(_UNSHARED, True)
         self.conclude()
-        self.job.shared.announce_next_stage()
+        self.job.driver.announce_next_stage()
         self.job.close()
         self.job, self._options.split_work, self._options.min_nodes = None, False, 1
         self._change_stage([])
@@ -248,24 +248,24 @@ class Training:
         """Continue in the next stage. Return False if the job has stopped in this one."""
         trainer, node, job = self._trainer, self.node, self.job
         assert trainer is not None and node is not None, "join comes first"
-        if job is not None and job.shared.evaluations is not None:
+        if job is not None and job.driver.evaluations is not None:
             # A checkpoint may be from a later stage.
-            reached = job.shared.position if job.shared.has_trained else len(job.shared.find_done_steps())
+            reached = job.driver.position if job.driver.has_trained else len(job.driver.find_done_steps())
             with trainer.waiting():
-                job.shared.evaluations.wait_for_results(reached)
-            if job.shared.stop_step is not None:
+                job.driver.evaluations.wait_for_results(reached)
+            if job.driver.stop_step is not None:
                 return False
             with trainer.waiting():
                 if not trainer.is_stopping():
-                    job.shared.evaluations.conclude()
+                    job.driver.evaluations.conclude()
         done = StepSet()
         with trainer.waiting():
             if job is not None:
-                _check_same_stage(job.shared, unfrozen)
-                job.shared.announce_next_stage()
+                _check_same_stage(job.driver, unfrozen)
+                job.driver.announce_next_stage()
                 node.run_on_leader(lambda session: session.close())
-                done = job.shared.find_done_steps()
-                job.shared.close()
+                done = job.driver.find_done_steps()
+                job.driver.close()
             node.close()
         self._stages.advance(trainer.count_steps()[0])
         if unfrozen:
@@ -284,9 +284,9 @@ class Training:
         assert self.node is not None, "it has joined the next run"
         plan = job.describe()
         self._elders = dict.fromkeys(self._elders, "")  # each stage has new incarnations
-        plan.source.continue_after(job.shared.source)
-        job.shared.open(self.node.reach_job(), plan, done, trainer.adapter)
-        job.shared.follow_all_steps(is_founder=False)
+        plan.source.continue_after(job.driver.source)
+        job.driver.open(self.node.reach_job(), plan, done, trainer.adapter)
+        job.driver.follow_all_steps(is_founder=False)
         self._share_evaluations(trainer, job)
 
     def evaluation(self) -> AbstractContextManager[object]:
@@ -297,7 +297,7 @@ class Training:
 
     def conclude(self) -> None:
         """Before the node leaves a job, get its last results and its best model. Safe to call twice."""
-        trainer, evaluations = self._trainer, self.job.shared.evaluations if self.job is not None else None
+        trainer, evaluations = self._trainer, self.job.driver.evaluations if self.job is not None else None
         if trainer is not None and evaluations is not None and not trainer.is_stopping():
             with trainer.waiting():
                 evaluations.conclude()
@@ -313,7 +313,7 @@ class Training:
 
     def step_noise(self) -> AbstractContextManager[object]:
         """Use this around the forward pass: Python and NumPy then draw other numbers in each step of a job."""
-        return nullcontext() if self.job is None else self.job.shared.data.noise
+        return nullcontext() if self.job is None else self.job.driver.data.noise
 
     def get_batch_part(self) -> BatchPart | None:
         """Return which samples of the next global batch are this node's, if the run has one."""
@@ -321,7 +321,7 @@ class Training:
 
     @property
     def holds_scored_model(self) -> bool:
-        return bool(self.job and self.job.shared.evaluations and self.job.shared.evaluations.is_held)
+        return bool(self.job and self.job.driver.evaluations and self.job.driver.evaluations.is_held)
 
     @property
     def stage_number(self) -> int:
@@ -360,7 +360,7 @@ class Training:
             return (own.name_end(), bool(elders & {*others, *own.finishers})) if own.finishers else None
 
         if (end := node.run_on_leader(close)) is not None:
-            self._end = JobEnd(*end, job.shared.has_trained, self._options, trainer.tell)
+            self._end = JobEnd(*end, job.driver.has_trained, self._options, trainer.tell)
 
     def finish(self, trainer: TrainerAccess) -> None:
         """Leave, and remember the result for later trainings of this process."""
@@ -405,7 +405,7 @@ class Training:
         if evaluator is None or (mode in ("local", "global") and not evaluator.decides_by_metrics):
             return
         evaluator.mode = mode
-        job.shared.share_evaluations(evaluator, trainer.tell)
+        job.driver.share_evaluations(evaluator, trainer.tell)
         if mode == "local" and evaluator.decided_step is None:
             trainer.tell(
                 "this script decides by its evaluations, and all machines must decide alike. So they evaluate the "
@@ -437,8 +437,8 @@ class Training:
             sigterm.restore_default_sigterm()  # any sooner, the signal would end the process while it leaves
 
 
-def _check_same_stage(shared: Driver, unfrozen: list[str]) -> None:
-    if shared.data.agree(_UNFROZEN, own := " ".join(sorted(unfrozen))) != own:
+def _check_same_stage(driver: Driver, unfrozen: list[str]) -> None:
+    if driver.data.agree(_UNFROZEN, own := " ".join(sorted(unfrozen))) != own:
         raise RunMismatch(
             f"This machine has unfrozen {unfrozen[0]}, and another one other parameters, so their models would differ.",
             "Unfreeze the same ones on every machine. If they are drawn at random, use the same seed everywhere.",

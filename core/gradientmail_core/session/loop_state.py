@@ -50,18 +50,18 @@ class LoopState:
 
     def __init__(
         self,
-        shared: Driver,
+        driver: Driver,
         names: LoopNames,
         variables: LoopVariables,
         schedules: "LoopSchedules | None",
         files: EarlierFiles,
     ) -> None:
-        self._shared = shared
+        self._driver = driver
         self._names = names
         self._variables = variables
         self._schedules = schedules
         self._files = files
-        self._ask = shared.ask_between_steps
+        self._ask = driver.ask_between_steps
         for name in names.best:
             if name not in variables.describe([name]):
                 raise ConfigurationError(
@@ -78,19 +78,19 @@ class LoopState:
         self.held_step: int | None = None
         """The step whose model the loop is validating."""
         self.repeated: Best | None = None
-        self.validated = shared.position
+        self.validated = driver.position
         """With ``every``, the variables include the validations up to this step."""
 
     def restore(self, start: int) -> int:
         """Give a loop that has ``start`` steps the job's state. Return the step that lies in its first epoch."""
-        shared = self._shared
-        reached = shared.position if shared.stop_step is None else shared.stop_step
-        length = shared.job.epoch_steps or shared.job.steps
-        by_epoch = shared.state.load(EPOCHS, reached)
+        driver = self._driver
+        reached = driver.position if driver.stop_step is None else driver.stop_step
+        length = driver.job.epoch_steps or driver.job.steps
+        by_epoch = driver.state.load(EPOCHS, reached)
         if by_epoch is None and reached // length == start // length:  # others may lack this loop's checkpoint
-            shared.state.agree(EPOCHS, start, self._describe())
+            driver.state.agree(EPOCHS, start, self._describe())
         first = max(start, reached if by_epoch is None else by_epoch.step)
-        newest = _choose_newest(by_epoch, shared.state.load(STEPS, reached))
+        newest = _choose_newest(by_epoch, driver.state.load(STEPS, reached))
         if newest is not None and isinstance(validated := newest.values.get(VALIDATED), int):
             self.validated = max(start, min(validated, reached))
         if newest is not None and newest.step <= start:
@@ -136,7 +136,7 @@ class LoopState:
         if self._schedules is not None:
             self._schedules.remember()
         # With today's patience, the loop could take that validation for its last.
-        earlier = _choose_newest(*(self._shared.state.load(topic, best.step - 1) for topic in (EPOCHS, STEPS)))
+        earlier = _choose_newest(*(self._driver.state.load(topic, best.step - 1) for topic in (EPOCHS, STEPS)))
         if earlier is not None:
             self._variables.write(self._names.kept, earlier.values | self._variables.read(self._names.best))
         self._files.protect(best.began_at)  # an older file has an earlier best model
@@ -179,7 +179,7 @@ class LoopState:
         usual = self._changed - set(self._names.best)
         self._changed = self._note_changes(step)
         if self._ask(lambda _: bool(self._changed - usual)):
-            self._shared.state.agree(STEPS, step, self._describe())
+            self._driver.state.agree(STEPS, step, self._describe())
 
     @contextmanager
     def idling(self) -> Iterator[None]:
@@ -203,11 +203,11 @@ class LoopState:
         self._ask(_load_stopped)
 
     def _is_after_stop(self, step: int) -> bool:
-        return self._shared.stop_step is not None and step > self._shared.stop_step
+        return self._driver.stop_step is not None and step > self._driver.stop_step
 
     def _agree(self, topic: str, step: int) -> None:
         own = {name: one.step for name, one in self._best.items()}
-        first = self._shared.state.agree(topic, step, self._describe())
+        first = self._driver.state.agree(topic, step, self._describe())
         if VALIDATED in first:  # one of the two machines has ended this epoch after a further validation
             return
         self._adopt(first)

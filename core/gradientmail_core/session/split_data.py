@@ -77,22 +77,22 @@ class SplitData(Generic[T]):
         plan = JobPlan(
             self._job.job, self._job.source, [Interval(names.every or 0)], min(self._start, self._job.job.steps - 1)
         )
-        self._shared = Driver(own_order=own_order)
+        self._driver = Driver(own_order=own_order)
         try:
-            self._shared.open(on_leader, plan, StepSet.between(0, start[1]), adapter)
-            may_pass = note_split(self._shared.stop_step is not None or self._shared.position >= self.steps)
-            if self._shared.stop_step is not None and not may_pass:
+            self._driver.open(on_leader, plan, StepSet.between(0, start[1]), adapter)
+            may_pass = note_split(self._driver.stop_step is not None or self._driver.position >= self.steps)
+            if self._driver.stop_step is not None and not may_pass:
                 raise RunFinished(
-                    f"Nothing is left to train: the run at {url} stopped early, at step {self._shared.stop_step:,}.",
+                    f"Nothing is left to train: the run at {url} stopped early, at step {self._driver.stop_step:,}.",
                     "Get its model with `gradientmail export`. For a new run, use another mailbox.",
                 )
             check_steps_left(
-                url, run_step=self._shared.position, trained_steps=may_pass or start[0], last_step=self.steps
+                url, run_step=self._driver.position, trained_steps=may_pass or start[0], last_step=self.steps
             )
         except (RunMismatch, RunFinished) as error:
             abort(f"{type(error).__name__} while joining")  # otherwise the run's rounds would wait for this node
             raise
-        self._epoch_steps = self._shared.job.epoch_steps or self.steps
+        self._epoch_steps = self._driver.job.epoch_steps or self.steps
         self._epochs = epochs or 1
         self._epoch = 0
         self._has_epochs = False
@@ -104,7 +104,7 @@ class SplitData(Generic[T]):
         self._is_closed = False
         self._loop: LoopSteps | None = None
         """It exists once the loop has begun."""
-        self._merged_at_join = self._shared.stop_step or len(self._shared.find_done_steps())
+        self._merged_at_join = self._driver.stop_step or len(self._driver.find_done_steps())
         self._files = EarlierFiles(self._merged_at_join)
         weakref.finalize(self, self._files.release)
         self._has_read_loop = False
@@ -115,16 +115,16 @@ class SplitData(Generic[T]):
         self._outputs = outputs
         self._has_assigned_result = False
         if outputs is not None:  # a loop that resumes after its last epoch never asks for a batch
-            self._assign_outputs(is_over=len(self._shared.find_done_steps()) >= self.steps)
+            self._assign_outputs(is_over=len(self._driver.find_done_steps()) >= self.steps)
         if names.counter and self._variables.has(names.counter):  # a `while` tests it before the first batch
-            self._counter.show(min(self._shared.position, self.steps - 1))
+            self._counter.show(min(self._driver.position, self.steps - 1))
 
     @property
     def position(self) -> int:
         """The steps that all nodes together have trained, including the one in progress; or the one evaluated."""
         if self._is_closed:  # steps after an early stop were taken back
             return self._last_step
-        return (self._evaluator.shown_step if self._evaluator else None) or (self._loop or self._shared).position
+        return (self._evaluator.shown_step if self._evaluator else None) or (self._loop or self._driver).position
 
     @property
     def batch_index(self) -> int:
@@ -144,12 +144,12 @@ class SplitData(Generic[T]):
     @property
     def steps(self) -> int:
         """The steps of the whole job."""
-        return self._shared.job.steps
+        return self._driver.job.steps
 
     @property
     def is_stopped(self) -> bool:
         """Whether the job has ended early. Further epochs have no batches, so leave your loop."""
-        return self._has_ended and self._shared.stop_step is not None
+        return self._has_ended and self._driver.stop_step is not None
 
     def epochs(self, start: int = 0) -> Iterator[int]:
         """Yield the epochs from where the job is. The job's first one has the number ``start``.
@@ -209,7 +209,7 @@ class SplitData(Generic[T]):
         step = held or (self.position if self._is_in_step else self._epoch_end)
         number = self._agreed[1] + 1 if self._agreed[0] == step else 1
         self._agreed = (step, number)
-        return cast(T, self._shared.state.agree(f"score-{number}", step, {"score": value}).get("score", value))
+        return cast(T, self._driver.state.agree(f"score-{number}", step, {"score": value}).get("score", value))
 
     def evaluate(
         self,
@@ -237,9 +237,9 @@ class SplitData(Generic[T]):
                 "Leave these out, and use monitor= and every= of evaluate().",
             )
         evaluator = LoopEvaluator(
-            self._shared.job, find_module(self._adapter), function, every, on_result, monitor, mode
+            self._driver.job, find_module(self._adapter), function, every, on_result, monitor, mode
         )
-        self._shared.share_evaluations(evaluator)
+        self._driver.share_evaluations(evaluator)
         self._evaluator = evaluator
 
     def load_best(self) -> int:
@@ -249,9 +249,9 @@ class SplitData(Generic[T]):
         """
         if self._is_in_step and self.position == self.steps:  # the loop was left in its last step
             self._finish_step()
-            if not self._shared.wait_for_step():
+            if not self._driver.wait_for_step():
                 self._end()
-        evaluations = self._shared.evaluations
+        evaluations = self._driver.evaluations
         if evaluations is None or not self._has_ended or not (best := evaluations.find_best()):
             raise ConfigurationError(
                 "There is no best model, because the job hasn't ended or monitors no metric.",
@@ -315,7 +315,7 @@ class SplitData(Generic[T]):
 
     @property
     def _last_step(self) -> int:
-        return self.steps if self._shared.stop_step is None else self._shared.stop_step
+        return self.steps if self._driver.stop_step is None else self._driver.stop_step
 
     def _run_epoch(self, loop: LoopSteps, epoch: int, start: int) -> Iterator[int]:
         self._epoch = epoch + 1
@@ -368,16 +368,16 @@ class SplitData(Generic[T]):
             self._files.back_up()
 
     def _read_epoch(self, loop: LoopSteps) -> Iterator[object]:
-        shared = self._shared
+        driver = self._driver
         self._finish_step()  # if the loop has left the last epoch early
-        for turn in shared.turns():
+        for turn in driver.turns():
             if isinstance(turn, Train):
                 yield from loop.train(turn)
                 self._finish_step()
             # Even an epoch that the others have finished gets a step, because loops divide by their number of steps.
             may_end = loop.batches_seen > 0 and self._epoch < self._epochs
-            is_over = may_end and self._epoch_end <= shared.position < self.steps
-            if is_over and (shared.evaluations is None or shared.wait_for_step()):  # a stop ends this epoch
+            is_over = may_end and self._epoch_end <= driver.position < self.steps
+            if is_over and (driver.evaluations is None or driver.wait_for_step()):  # a stop ends this epoch
                 return
         self._end()
         yield from loop.idle_at_marks(self._last_step)
@@ -401,7 +401,7 @@ class SplitData(Generic[T]):
         self._loop.finish()
         step = self.position
         evaluator = self._evaluator
-        evaluations = self._shared.evaluations
+        evaluations = self._driver.evaluations
         if evaluator and evaluations and step < self.steps and evaluator.plan.between(step - 1, step):
             evaluations.offer(step, partial(evaluator.evaluate, step), decides=False)
 
@@ -415,10 +415,10 @@ class SplitData(Generic[T]):
             outputs.apply(self._on_leader(lambda job: outputs.choose(self.steps if is_over else None, job.ask)))
 
     def _end(self) -> None:
-        shared = self._shared
-        if shared.evaluations is not None:
-            shared.evaluations.conclude()
-        elif self._loop is not None and shared.stop_step is not None:
+        driver = self._driver
+        if driver.evaluations is not None:
+            driver.evaluations.conclude()
+        elif self._loop is not None and driver.stop_step is not None:
             self._loop.state.load_stopped()
         self._has_ended = True
         self._counter.show(self._last_step if self._has_epochs else self.steps)  # which ends a `while`
@@ -429,7 +429,7 @@ class SplitData(Generic[T]):
             self._loop.followers.end()
 
     def _finish(self) -> None:
-        if self._is_closed or self._shared.wait_for_step():
+        if self._is_closed or self._driver.wait_for_step():
             return
         self._end()
         self._is_closed = True
@@ -440,20 +440,20 @@ class SplitData(Generic[T]):
         self._prepare()
         if self._is_program:
             self._on_leader(lambda _: unfinished_loops.note_begin(self._url))
-        shared = self._shared
+        driver = self._driver
         names = self._names
         is_kept = self._has_epochs or names.every is not None
-        followers = LoopFollowers(shared, self._adapter, self._job.accumulate, self._start, keeps_rates=is_kept)
+        followers = LoopFollowers(driver, self._adapter, self._job.accumulate, self._start, keeps_rates=is_kept)
         if followers.has_plateaus and self._evaluator is None and not is_kept:
             logger.warning(
                 "GradientMail: each machine steps ReduceLROnPlateau with its own evaluations, so their learning rates "
                 "may differ. Loop over loader.epochs(), or step it in on_result of loader.evaluate(...)."
             )
-        state = LoopState(shared, names, self._variables, followers.schedules, self._files)
+        state = LoopState(driver, names, self._variables, followers.schedules, self._files)
         # Released loops have none of these lines, and get no batch that isn't trained.
         may_lag = (is_kept or names.counter is not None) and self._evaluator is None
         self._loop = LoopSteps(
-            shared, self._job, names, self._counter, self._marks, followers, state, self._note_end, may_lag=may_lag
+            driver, self._job, names, self._counter, self._marks, followers, state, self._note_end, may_lag=may_lag
         )
         return self._loop
 
@@ -468,7 +468,7 @@ class SplitData(Generic[T]):
                 "first entries, and none the others.",
                 "Use loader.batch_index, and fill the list in the same order on every machine.",
             )
-            if self._shared.data.find_progress().has_company:
+            if self._driver.data.find_progress().has_company:
                 self._abort(error.cause)
                 raise error
             logger.warning("GradientMail: no other machine can join. %s", error)

@@ -14,7 +14,7 @@ from gradientmail_core.sim.node import ToyModel
 @pytest.fixture
 def state(tmp_path):
     with Session(ToyModel(), mailbox=tmp_path, split_work=True) as session:
-        yield session.split("abc", epochs=1)._shared.state
+        yield session.split("abc", epochs=1)._driver.state
 
 
 def test_values_keep_their_types(state):

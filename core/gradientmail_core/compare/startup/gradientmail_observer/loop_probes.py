@@ -59,7 +59,7 @@ class LoopProbes:
         loop = self._loop
         if not hasattr(loop, "is_stopped") or loop._loop is None:
             return False
-        if loop._loop.state.repeated is not None or loop.position != loop._shared.position:
+        if loop._loop.state.repeated is not None or loop.position != loop._driver.position:
             return True
         return bool(loop._has_epochs and loop.position > loop._epoch_end)
 
@@ -92,7 +92,7 @@ class LoopProbes:
         self._loop = loop
         self._model = model
         start = None if isinstance(loop, UnsharedLoop) else loop.position
-        job = getattr(loop, "_shared", loop)  # a plain loop shows an earlier step while it repeats its best epoch
+        job = getattr(loop, "_driver", loop)  # a plain loop shows an earlier step while it repeats its best epoch
         self._recorder.begin(model, lambda: job.position, start)
 
     def _end(self, *, is_early: bool = False) -> None:
