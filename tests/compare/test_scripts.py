@@ -64,3 +64,34 @@ def test_replacement_that_leaves_at_the_sight_of_earlier_files_gets_a_fresh_disk
 
     assert (late.code, late.find("end")[0].step, late.find("warning")[0].text) == (0, 10, ENDS_AT_ONCE)
     assert late.disk != first.disk
+
+
+KEEPS_BEST = """
+import torch
+from gradientmail_core import Session
+torch.manual_seed(0)
+net = torch.nn.Linear(4, 1)
+rows = torch.randn(40, 4)
+optimizer = torch.optim.SGD(net.parameters(), 0.02)
+best = 99
+loader = Session(net, split_work=True).attach(optimizer).split(torch.utils.data.DataLoader(rows, 4), epochs=4, {})
+for epoch in loader.epochs():
+    for batch in loader:
+        net(batch).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    torch.save(net.state_dict(), "a-checkpoint.pt")
+    if (score := net(rows).square().mean().item()) < best:
+        best = score
+        torch.save(net.state_dict(), "best.pt")
+"""
+
+
+def test_loop_must_name_its_best_score(tmp_path):
+    [row] = find_faults(KEEPS_BEST.format(""), tmp_path)
+    assert "seems to save best.pt" in row.reason
+
+
+@pytest.mark.soak
+def test_loop_that_names_its_best_score_agrees(tmp_path):
+    assert find_faults(KEEPS_BEST.format("best='best'"), tmp_path) == []

@@ -470,3 +470,30 @@ def test_counter_waits_for_a_run_that_is_behind_the_checkpoint(tmp_path):
     late = Machine(tmp_path, start_step=6).run(loop)
 
     assert late.seen == [7, 7, 7, 8, 9, 10]
+
+
+@pytest.mark.parametrize("every", [None, EPOCH])
+def test_loop_that_names_no_score_loses_no_best_model(tmp_path, every):
+    def loop(machine):
+        loader = machine.session.split("abcd", epochs=4, every=every)
+        for _ in loader.epochs():
+            for _ in loader:
+                machine.step(loader)
+            machine.save("best.pt")
+
+    files = Machine(tmp_path, leaves_at=9).run(loop).read_files()
+
+    assert Machine(tmp_path).run(loop).read_files()["best.pt.before-step-9"] == files["best.pt"]
+
+
+def test_loop_over_the_unshared_data_is_stopped_in_its_first_step(tmp_path):
+    def loop(machine):
+        loader = machine.session.split("abcd", epochs=4)
+        for _ in loader.epochs():
+            for _ in "abcd":
+                machine.step(loader)
+
+    machine = Machine(tmp_path)
+    with pytest.raises(ConfigurationError, match="Take the batches from the loader"):
+        machine.run(loop)
+    assert len(machine.rates) == 1

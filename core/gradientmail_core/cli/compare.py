@@ -30,7 +30,8 @@ from gradientmail_core.launcher.process import find_program
 EXAMPLE: Final = "gradientmail compare -- python train.py --max_steps 60"
 LEGEND: Final = """\
 "stock" is your command alone. "shared" has a number for each machine, and may save more files. A loss that is
-"shown" hasn't diverged, but a run this short doesn't predict the quality of the whole job. See docs/compare.md."""
+"shown" hasn't diverged, but a run this short doesn't predict the quality of the whole job. An "unproven" step
+had no gradient to compare, as after early stopping. See docs/compare.md."""
 RESULTS: Final = {
     "differs": (1, "red", "The shared run differs from the stock run."),
     "can't judge": (3, "yellow", "No difference was found, but not everything could be judged."),

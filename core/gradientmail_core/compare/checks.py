@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import zip_longest
 from typing import Final
 
-from gradientmail_core.compare.file_checks import check_best, check_files
+from gradientmail_core.compare.file_checks import check_best, check_files, find_unnamed_best
 from gradientmail_core.compare.gradients import check_gradients
 from gradientmail_core.compare.loss_checks import check_loss, check_scores
 from gradientmail_core.compare.record import Event, Record, Runs, are_close, count_samples, find_all
@@ -44,7 +44,8 @@ def judge(moving: Runs, still: Runs | str) -> list[Row]:
     sharing = _check_sharing(moving.shared)
     if isinstance(still, Runs) and (still_sharing := _check_sharing(still.shared)).reason:
         sharing = still_sharing
-    return [*rows, check_best(moving), check_files(moving), sharing, _check_merges(moving.shared)]
+    unnamed = find_unnamed_best(still.stock) if isinstance(still, Runs) else None
+    return [*rows, unnamed or check_best(moving), check_files(moving), sharing, _check_merges(moving.shared)]
 
 
 def check_ends(runs: Runs) -> list[Row]:

@@ -15,7 +15,10 @@ def check_best(runs: Runs) -> Row:
     """Judge whether the best and the final files hold the weights that they claim."""
     stock = runs.stock
     shared = runs.shared
-    scored, right = find_all(shared, "evaluation"), "as scored" if stock.find("evaluation") else "final"
+    scored = find_all(shared, "evaluation")
+    validated = [*scored, *find_all(shared, "validated model")]
+    validated_alone = [*stock.find("evaluation"), *stock.find("validated model")]
+    right = "as scored" if validated_alone else "final"
     row = Row("best and saved weights", right, right)
     wrong, claims = replace(row, shared="others"), _verify_scores(stock, stock.find("evaluation"))
     if not all(claims.values()):
@@ -25,7 +28,7 @@ def check_best(runs: Runs) -> Row:
     results = [
         path
         for path, file in stock.files.items()
-        if not _is_numbered(path) and _holds(file.tensors, [*stock.find("evaluation"), *stock.find("end")])
+        if not _is_numbered(path) and _holds(file.tensors, [*validated_alone, *stock.find("end")])
     ]
     for one in runs.survivors:
         verified = _verify_scores(one, scored)
@@ -34,7 +37,7 @@ def check_best(runs: Runs) -> Row:
         for path in (path for path, is_right in verified.items() if not is_right):
             return wrong.reject(f"On '{one.name}', {path or 'the model'} lacks the weights that got its score.", REPORT)
         for path in sorted(one.files.keys() & results):
-            if not _holds(one.files[path].tensors, [*scored, *one.find("end")]):
+            if not _holds(one.files[path].tensors, [*validated, *one.find("end")]):
                 # A loop's own validation isn't seen, and its best epoch needn't be the last, as in the stock run.
                 if not scored and one.files[path].time < one.find("end")[-1].time:
                     if len({other.files[path].tensors for other in runs.survivors if path in other.files}) == 1:
@@ -57,6 +60,26 @@ def check_best(runs: Runs) -> Row:
             reason = f"Each machine has saved other weights in {path}, and they aren't the trained ones."
             return Row(row.name, "", "unequal").doubt(reason, "Evaluate the file that you keep.")
     return row if claims or results else Row.skip(row.name, "none recognized")
+
+
+def find_unnamed_best(still: Record) -> Row | None:
+    """Return a doubt if a plain loop seems to keep its best model, without naming the score.
+
+    Still weights never beat their first score. A checkpoint at any fixed interval is saved in the second half, too.
+    """
+    for loop in still.find("loop without names"):
+        training = still.select(loop.training)
+        batches = training.find("batch")
+        if not batches or training.find("evaluation"):
+            continue
+        for path, file in sorted(still.files.items()):
+            is_early = batches[0].time < file.time < batches[len(batches) // 2].time
+            if is_early and not _is_numbered(os.path.basename(path)) and _holds(file.tensors, [loop]):
+                return Row("best and saved weights", "", "score unnamed").doubt(
+                    f"The loop seems to save {path} only with a better score, but a late machine has no earlier one.",
+                    'Name the variable of the best score, as in split(..., best="best_loss").',
+                )
+    return None
 
 
 def check_files(runs: Runs) -> Row:

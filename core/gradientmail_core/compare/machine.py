@@ -150,7 +150,8 @@ class Machine:
             self._temporary.unlink(missing_ok=True)
             lines = (self._folder / "output.txt").read_text("utf-8", "replace").strip().splitlines()
             output = "\n".join(lines[-OUTPUT_LINES:])
-            files = {} if code is None or self.orders.is_still else self.disk.read_saved()
+            needs_files = not self.orders.is_still or self.find("loop without names")
+            files = self.disk.read_saved() if code is not None and needs_files else {}
             is_replaced = self.orders.is_replaced and bool(self.find("call"))
             denials = [line.strip() for line in lines if self.disk.protection.is_enforced and DENIAL.search(line)]
             self._record = Record(

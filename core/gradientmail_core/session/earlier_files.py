@@ -74,7 +74,8 @@ class EarlierFiles:
                 self._own.add(path)
                 logger.warning(
                     "GradientMail: the loop saves %s again, but doesn't know the scores from before step %d. The "
-                    'earlier file is now %s. Loop over loader.epochs(), and name the best score: split(best="...").',
+                    "earlier file is now %s. If the loop keeps its best model, loop over loader.epochs(), and name the "
+                    'best score: split(best="...").',
                     path,
                     self._step,
                     path.rename(self._moved.choose_name(path)).name,

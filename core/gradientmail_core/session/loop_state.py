@@ -5,6 +5,7 @@ itself saves the model, in a file or a variable.
 """
 
 import copy
+import logging
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ from gradientmail_core.session.kept_state import Kept
 from gradientmail_core.session.loop_variables import LoopNames, LoopVariables
 from gradientmail_core.session.session_job import SessionJob
 from gradientmail_core.session.shared_evaluations import choose_model, hold_model
+from gradientmail_core.sinks.console_messages import write_line
 
 if TYPE_CHECKING:
     from gradientmail_core.adapters.torch_loop_schedules import LoopSchedules
@@ -128,7 +130,7 @@ class LoopState:
 
     def repeat(self, best: Best) -> None:
         """Until :meth:`finish`, let the script find this best model again."""
-        logger.warning("GradientMail: the loop repeats its validation of step %d, to save that best model.", best.step)
+        write_line(logging.INFO, f"The loop repeats its validation of step {best.step:,}, to save that best model.")
         self.repeated = best
         plain = self._variables.describe(self._names.kept)
         values = self._variables.read(self._names.kept)

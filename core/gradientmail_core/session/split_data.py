@@ -163,6 +163,7 @@ class SplitData(Generic[T]):
         self._epochs = -(-self.steps // self._epoch_steps)
         loop = self._begin()
         first = loop.state.restore(self._start)
+        self._back_up_files()
         try:
             while not self._names.every and not self._is_closed and (best := loop.state.missed) is not None:
                 loop.state.repeat(best)
@@ -362,9 +363,14 @@ class SplitData(Generic[T]):
         self._epoch = (self._epoch or min(self._start // self._epoch_steps, self._epochs - 1)) + 1
         if self._names.kept or (self._names.every and self._epochs == 1):
             state.restore(self._start)
-        elif self._epoch < self._epochs and self._epoch_end <= self._merged_at_join:
+        if self._epoch < self._epochs and self._epoch_end <= self._merged_at_join:
             self._files.protect()
-        elif self._merged_at_join > self._start:
+        else:
+            self._back_up_files()
+
+    def _back_up_files(self) -> None:
+        """A late loop that names no variables begins with a fresh best score, and would save over the best model."""
+        if not self._names.kept and self._merged_at_join > self._start:
             self._files.back_up()
 
     def _read_epoch(self, loop: LoopSteps) -> Iterator[object]:
@@ -392,6 +398,11 @@ class SplitData(Generic[T]):
         if self._rereads:
             raise ConfigurationError(
                 "The loop trains on the loader twice in an epoch.", "Count each pass as an epoch of split()."
+            )
+        if self._has_epochs and not (self._is_in_step or self._is_idling or self._is_between_epochs or self._has_ended):
+            raise ConfigurationError(
+                "The optimizer has stepped before the loop took a batch of the job.",
+                "Take the batches from the loader that split() returns, not from the one that you gave it.",
             )
         return self._loop is not None and self._loop.note_update()
 

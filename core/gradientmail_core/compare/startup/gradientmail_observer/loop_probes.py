@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from .digests import digest_samples
+from .digests import digest_samples, digest_weights
 from .hooks import around
 from .recorder import Recorder
 
@@ -38,6 +38,7 @@ class LoopProbes:
             "accelerate.data_loader": self._watch_prepared_loaders,
             "gradientmail_hf.accelerate": self._watch_shared_loop,
             "gradientmail_core.session.job_data": self._watch_job_data,
+            "gradientmail_core.session.loop_state": self._watch_validations,
             "gradientmail_core.session.session": self._watch_split,
             "gradientmail_core.session.distributed_session": lambda module: self._watch_session(
                 module.DistributedSession
@@ -110,6 +111,13 @@ class LoopProbes:
     def _watch_job_data(self, module: Any) -> None:
         around(module.JobData, "_read_batch")(lambda stock, *args: self._receive(stock(*args)))
 
+    def _watch_validations(self, module: Any) -> None:
+        @around(module.LoopState, "hold")
+        def hold(stock: Any, state: Any, step: int) -> None:
+            stock(state, step)
+            if self.is_training and not self._recorder.orders.is_still:
+                self._recorder.note("validated model", step=step, weights=digest_weights(self._model))
+
     def _watch_prepared_loaders(self, module: Any) -> None:
         def read(stock: Any, loader: Any) -> Any:
             before = (self._loop, getattr(self._loop, "position", 0))
@@ -169,6 +177,8 @@ class LoopProbes:
             recorder.seeds.seed_passes(data)
             loop = stock(session, data, *args, **kwargs)
             self._begin(loop, getattr(loop._adapter, "module", session.model))
+            if recorder.orders.is_still and not loop._names.kept:
+                recorder.note("loop without names", weights=digest_weights(self._model))
 
             def score(function: Any) -> Any:
                 result = function()
