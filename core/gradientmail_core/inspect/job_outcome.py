@@ -11,6 +11,9 @@ from gradientmail_core.protocol.logged_numbers import LOGS, LoggedNumbers, merge
 from gradientmail_core.protocol.parallel_transfers import run_together, transfer_each
 from gradientmail_core.protocol.records import MAX_PARTICIPANTS, MAX_RECORD_BYTES, Manifest
 
+LEADING_NUMBERS = ("reward", "loss")
+"""Views begin with these. Where there is a reward, the loss says little about the progress."""
+
 
 @dataclass(frozen=True, slots=True)
 class EvaluationStatus:
@@ -44,7 +47,7 @@ class JobOutcome:
         best: The evaluation of the best model, if the script ranks them.
         kept_models: The models that can be exported and forked, oldest first.
         stop: The early end of the job.
-        logged: The steps and the means of all nodes, for each number that the trainer logs.
+        logged: The steps and the means of all nodes, for each number that the trainer logs, the main one first.
     """
 
     metric: str = ""
@@ -101,7 +104,7 @@ class OutcomeReader:
             self._kept = newer or self._kept
             await self._read_logs()
         curves = merge_curves(one for one in self._logs.values() if isinstance(one, LoggedNumbers))
-        logged = {printable(name): curve for name, curve in sorted(curves.items())}
+        logged = {printable(name): curves[name] for name in (*LEADING_NUMBERS, *sorted(curves)) if name in curves}
         return replace(describe_outcome(self._decisions, self._kept), logged=logged)
 
     async def _read_logs(self) -> None:
@@ -132,9 +135,15 @@ def describe_outcome(decisions: Decisions, kept: KeptList) -> JobOutcome:
 
 
 def _choose_metric(curve: Sequence[Result]) -> str:
-    monitored = [monitor.name for result in curve for monitor in result.monitors]
+    monitored = [_name_score(monitor.name, result) for result in curve for monitor in result.monitors]
     losses = [name for result in curve for name in result.metrics if "loss" in name]
     return next(iter(monitored or losses or [name for result in curve for name in result.numbers]), "")
+
+
+def _name_score(monitored: str, result: Result) -> str:
+    """A plain loop ranks its models by the step at which its best score has changed. People want that score."""
+    score = monitored.removeprefix("step of ")
+    return score if score in result.numbers else monitored
 
 
 def printable(name: str) -> str:
