@@ -640,7 +640,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
                 module.log(
                     plugin.METRIC_PREFIX + name,
                     value,
-                    prog_bar=name in plugin.PROGRESS_BAR_METRICS,
+                    prog_bar=False,  # with one metric of the script, the bar already fills 80 columns
                     logger=bool(trainer.loggers),
                     on_step=True,
                     on_epoch=False,

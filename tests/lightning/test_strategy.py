@@ -174,7 +174,7 @@ def test_checkpoint_of_the_stock_strategy_resumes(pl, tmp_path):
 # Logs
 
 
-def test_metrics_reach_progress_bar_and_logger(pl, tmp_path):
+def test_metrics_reach_the_logger_and_leave_the_progress_bar_to_the_script(pl, tmp_path):
     logger = pl.pl.loggers.CSVLogger(tmp_path)
     bars = []
 
@@ -187,7 +187,7 @@ def test_metrics_reach_progress_bar_and_logger(pl, tmp_path):
     logged = {name: float(value) for name, value in trainer.logged_metrics.items()}
     expected = {"gradientmail/round": 1.0, "gradientmail/live_nodes": 2.0, "gradientmail/bytes_up": 5.0}
     assert logged == expected
-    assert bars[-1] == {"gradientmail/round", "gradientmail/live_nodes"}
+    assert bars[-1] == set()
     written = Path(logger.log_dir, "metrics.csv").read_text()
     assert "gradientmail/round" in written
 

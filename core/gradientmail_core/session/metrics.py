@@ -17,7 +17,7 @@ METRIC_PREFIX: Final = "gradientmail/"
 """The start of every metric's name in the logs."""
 
 PROGRESS_BAR_METRICS: Final = {"round": "round", "live_nodes": "nodes"}
-"""The metrics that the progress bar shows, with their labels in that of a ``Trainer``. Logs contain all of them."""
+"""The metrics that are renewed at each merge, with their labels in the progress bar of a Hugging Face ``Trainer``."""
 
 
 def collect_metrics(parts: Parts, learner: LearnerInterface | None) -> dict[str, float]:
