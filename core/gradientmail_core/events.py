@@ -11,6 +11,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from gradientmail_core.number_formatting import format_bytes
+
 logger = logging.getLogger("gradientmail")
 
 DATA_UNIT = "data units"
@@ -212,16 +214,24 @@ class SessionSummary:
         return self.steps > 0 and self.shared_merges == 0
 
     def __str__(self) -> str:
+        return f"trained {count_of(self.steps, 'step')} with {self._describe_merges()}"
+
+    def describe_after_job(self) -> str:
+        """Return what this adds to a :class:`JobSummary`. A lone node's traffic matters only if it has a price."""
+        if self.other_nodes or self.store or self.provider_dollars:
+            return self._describe_merges()
+        return self._explain_training_alone() if self.trained_alone else ""
+
+    def _describe_merges(self) -> str:
         alone = (
             f" and {self.lone_merges:,} while no other node trained" if self.shared_merges and self.lone_merges else ""
         )
         has_parts = self.shared_merges and self.fragments > 1
         parts = f" (a merge covers one of the model's {self.fragments} fragments)" if has_parts else ""
         text = (
-            f"trained {count_of(self.steps, 'step')} with {count_of(self.merges, 'merge')}, "
-            f"{self.shared_merges:,} of them with other nodes{alone}{parts}; "
+            f"{count_of(self.merges, 'merge')}, {self.shared_merges:,} of them with other nodes{alone}{parts}; "
             f"waited {format_duration(self.waited_seconds)} for the run; "
-            f"{self.bytes_up / 1e6:,.1f} MB sent, {self.bytes_down / 1e6:,.1f} MB received"
+            f"{format_bytes(self.bytes_up)} sent, {format_bytes(self.bytes_down)} received"
         )
         if self.store:
             text += f", for about ${self.dollars:,.2f} at the list prices of {self.store}"
@@ -273,6 +283,16 @@ class NodeGone:
         if self.left:
             return f"node {self.node} left the run"
         return f"node {self.node} is down: no heartbeat within the lease timeout; the other nodes continue without it"
+
+
+@dataclass(frozen=True, slots=True)
+class NodeSilent:
+    """With ``split_work``: the heartbeats of another node have stopped for some seconds, as after a crash."""
+
+    node: str
+
+    def __str__(self) -> str:
+        return f"node {self.node} isn't responding. The job continues without it, unless it comes back"
 
 
 # -- rounds --------------------------------------------------------------------------------------------------
@@ -720,8 +740,9 @@ class JobSummary:
         if self.own_steps >= self.finished_steps:
             text = f"this machine trained {count_of(self.own_steps, 'step')} of the job in {_precise(self.seconds)}"
         elif self.own_steps:
-            text += f". They took {_precise(self.seconds)}; alone it would have needed about "
-            text += _precise(self.alone_seconds)
+            text += f". They took {_precise(self.seconds)}"
+            if not self.verdict:  # that covers other steps and machines, so the two would seem to contradict each other
+                text += f"; alone it would have needed about {_precise(self.alone_seconds)}"
             advice = "`gradientmail plan` shows when they do"
             if self.lost_nodes:
                 advice = f"Part of the time may be a wait for {join_names(self.lost_nodes)}, which stopped responding"
@@ -1063,6 +1084,7 @@ Event: TypeAlias = (
     | SessionSummary
     | NodeAppeared
     | NodeGone
+    | NodeSilent
     | SnapshotPublished
     | SnapshotRefused
     | RoundCommitted
@@ -1163,6 +1185,7 @@ def event_level(event: Event) -> int:
             | SessionEnded()
             | NodeAppeared()
             | NodeGone()
+            | NodeSilent()
             | SyncerRoleChanged()
             | BatchShareChanged()
             | StepAgreed()

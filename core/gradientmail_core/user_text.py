@@ -19,6 +19,8 @@ _BYTE_ORDER_MARKS = {  # that of UTF-32 starts with that of UTF-16
 }
 
 ENV_PREFIX: Final = "GRADIENTMAIL_"
+LAUNCHED: Final = "_GRADIENTMAIL_RUN"
+"""Set in the processes under ``gradientmail run``."""
 MAX_TEXT_BYTES: Final = 16 * 2**20  # a config.json with the names of 21,000 classes has 2 MB
 
 

@@ -86,6 +86,7 @@ def test_other_data_begins_from_its_own_weights_and_the_first_training_is_kept(t
     [record] = mended.finish()
     assert record.count("batch") == SAMPLES and not any(record.end["weights"][:SAMPLES])
     assert re.search(r"in: data\. .* --continue-previous", mended.log.read_text())
+    assert mended.log.read_text().count("Joined the run") == 1 and "Left the run" not in mended.log.read_text()
     published = 4 if trainer == "lightning" else 5  # it drops the step that the signal has hit
     assert count_steps(start(tmp_path, "back", trainer).finish()) == [SAMPLES - published]
     assert "Continuing for node" not in mended.log.read_text()

@@ -11,6 +11,7 @@ from typing import Final
 
 from gradientmail_core.engine.presence import MAX_LATE_HEARTBEATS, Heartbeats
 from gradientmail_core.engine.run_view import RunView
+from gradientmail_core.events import NodeSilent
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import KnownNodes, Timeouts
 from gradientmail_core.units import SECONDS_PER_DAY
@@ -106,4 +107,8 @@ class Pulse:
             if host.clock.now() < trusted_at or self._heartbeats.are_missing:
                 found = Silences({one: at for one, at in found.silent.items() if one in silences.silent}, found.allowed)
             silences = found
+            silent_before = nodes.silent
             self._run_view.set_stalled(silent=frozenset(node for node, _ in silences.silent) - {host.node})
+            for node in nodes.crashed_nodes():
+                if node not in silent_before:
+                    host.emit(NodeSilent(node))

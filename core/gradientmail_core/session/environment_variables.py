@@ -22,6 +22,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOU
 from gradientmail_core.session.algorithm_dispatch import Algorithm
 from gradientmail_core.units import parse_budget, parse_count, parse_seconds
 from gradientmail_core.user_text import ENV_PREFIX, clean_text, read_variable
+from gradientmail_core.user_text import LAUNCHED as LAUNCHED
 
 SettingValue: TypeAlias = int | float | str | bool | None
 """A value that a command line or a YAML file can contain."""
@@ -66,8 +67,6 @@ SHARED_VARIABLES: Final = tuple(
 )
 """What a further machine should set as this one does."""
 CONTINUE_PREVIOUS: Final = "GRADIENTMAIL_CONTINUE_PREVIOUS"
-LAUNCHED: Final = "_GRADIENTMAIL_RUN"
-"""Set in the processes under ``gradientmail run``."""
 
 
 def mailbox_from_env(environment: Mapping[str, str]) -> str:

@@ -23,6 +23,7 @@ from gradientmail_core.events import (
     NodeGone,
     NodeInterrupted,
     NodePreempted,
+    NodeSilent,
     NodeWaiting,
     ObjectIgnored,
     PayloadRestored,
@@ -42,9 +43,12 @@ from gradientmail_core.events import (
     join_names,
 )
 from gradientmail_core.sinks.base import Sink
+from gradientmail_core.user_text import LAUNCHED
 
 REPORT = "_GRADIENTMAIL_REPORT"
 """Set if ``gradientmail run`` watches over this node. It names a file; see ``session/launcher_report.py``."""
+ANOTHER_TRAINING: Final = "this loop is another training"
+"""Why a plain loop takes back its join, once it has shown its data. People needn't know of that visit."""
 REPEAT_SECONDS = 600.0
 MAX_NODES_ANNOUNCED = 5
 LEAST_REPORTED_BYTES = 10**9
@@ -78,25 +82,51 @@ class Reporter(Sink):
         self._announced = set[str]()
         self._joining = dict[str, None]()  # nodes that appeared before this one had joined
         self._has_joined = False
+        self._partners = set[str]()  # nodes that this one has seen, and that haven't left in good order
+        self._postponed: list[str] = []  # the line of a join that may be taken back
+        self._is_taken_back = False
+        self._is_interrupted = False
+        self._has_summed_up_job = False
 
     def write(self, event: Event) -> None:
         """Print the event, unless it is of no interest or was printed a short while ago."""
-        text = self._describe(event)
-        if text is not None and REPORT in os.environ:  # the launcher starts the others, or says how
+        self._note(event)
+        text = None if self._is_taken_back else self._describe(event)
+        if text is not None and _is_launched():  # the launcher starts the others, or says how
             text = re.sub(r" Start the same script .*?(\.(?= )|$)", "", text)
-        if isinstance(event, RunJoined):
-            self._has_joined = True
-        elif isinstance(event, SessionSummary):
+        if self._postponed and (text is not None or isinstance(event, FragmentAligned | SessionEnded)):
+            write_line(logging.INFO, self._postponed.pop())
+        if text is None or not self._is_due(event, text):
+            if is_logging_configured():
+                logger.debug("%s", event)
+        elif isinstance(event, RunJoined) and event.job_step and _is_launched():
+            self._postponed.append(make_sentence(text))
+        else:
+            write_line(event_level(event), make_sentence(text))
+        if isinstance(event, SessionSummary):
             self._forget()
-        if text is not None and self._is_due(event, text):
-            write_line(event_level(event), f"{text[:1].upper()}{text[1:]}".rstrip(".") + ".")
-        elif is_logging_configured():
-            logger.debug("%s", event)
+
+    def _note(self, event: Event) -> None:
+        match event:
+            case RunJoined():
+                self._has_joined = True
+                self._partners.update(event.live_nodes)
+            case NodeAppeared():
+                self._partners.add(event.node)
+            case NodeGone(left=True):
+                self._partners.discard(event.node)
+            case NodeInterrupted():
+                self._is_interrupted = True
+            case JobSummary():
+                self._has_summed_up_job = True
+            case SessionEnded() if event.reason == ANOTHER_TRAINING:
+                self._is_taken_back = True
+                self._postponed.clear()
 
     def _is_due(self, event: Event, text: str) -> bool:
         # A wait for other nodes is another one than a wait for a merge, but not after some more seconds.
         topic = re.sub(r"\d+", "", text) if isinstance(event, NodeWaiting) else type(event).__name__
-        if isinstance(event, NodeAppeared | NodeGone):
+        if isinstance(event, NodeAppeared | NodeGone | NodeSilent):
             topic += event.node
         elif isinstance(event, NodeFaulty):
             topic += f"{event.node} {event.must_leave}"
@@ -121,6 +151,12 @@ class Reporter(Sink):
                 return self._describe_joining(event)
             case NodeAppeared() | NodeGone():
                 return self._describe_node(event)
+            case NodeSilent() | JobStepsFreed():
+                return str(event) if event.node in self._partners else None
+            case JobSummary() if event.missing_steps and self._is_interrupted and REPORT not in os.environ:
+                return f"{event}. To continue, start the same training again"
+            case SessionSummary() if self._has_summed_up_job:
+                return event.describe_after_job() or None
             case FragmentAligned(participants=participants) if participants > 1:
                 return f"first merge with other nodes: {participants} nodes took part"
             case GossipRoundFinished(partners=partners) if partners:
@@ -143,7 +179,6 @@ class Reporter(Sink):
                 | HandoverTaken()
                 | StepAgreed()
                 | WorkRepeated()
-                | JobStepsFreed()
                 | JobStopped()
                 | EvaluationTakenOver()
                 | EvaluationSkipped()
@@ -184,6 +219,15 @@ class Reporter(Sink):
         if isinstance(event, NodeAppeared):
             return f"node {event.node} joined"
         return str(event)
+
+
+def _is_launched() -> bool:
+    return LAUNCHED in os.environ or REPORT in os.environ
+
+
+def make_sentence(text: str) -> str:
+    """Return ``text`` with a capital letter and a full stop."""
+    return f"{text[:1].upper()}{text[1:]}".rstrip(".") + "."
 
 
 def write_line(level: int, text: str) -> None:

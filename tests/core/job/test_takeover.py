@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 
 from gradientmail_core import SGD, DiLoCo, WeightedMean
-from gradientmail_core.events import JobStepsFreed, RoundCommitted
+from gradientmail_core.events import JobStepsFreed, NodeSilent, RoundCommitted
 from gradientmail_core.sim.node import wait_until_done
 from gradientmail_core.sim.random_jobs import MarkedModel
 from tests.core.diloco.jobs import Cluster
@@ -64,6 +64,19 @@ async def test_aggregator_in_trouble_holds_up_neither_the_job_nor_its_merges(loo
     assert loop.time() - began < 48 - done + 15
     assert {event.node for _, event in find_events(nodes, JobStepsFreed)} == {victim.name}
     assert np.diff([at for at, _ in find_events(nodes, RoundCommitted)]).max() < 20
+
+
+async def test_each_survivor_reports_a_crash_once_and_soon(loop):
+    cluster = Cluster(loop, 96, FAST)
+    victim, *others = start(cluster, "abc")
+    await train_until(cluster, 12)
+    await victim.kill()
+    killed_at = loop.time()
+    await wait_until_done(others)
+
+    for node in others:
+        [(reported_at, event)] = find_events([node], NodeSilent)
+        assert event.node == victim.name and reported_at - killed_at < 15
 
 
 @pytest.mark.parametrize("trouble", ["crash", "hang"])

@@ -4,6 +4,7 @@ import logging
 import sys
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import pytest
 import torch
@@ -12,21 +13,30 @@ import gradientmail_core as gm
 from gradientmail_core.events import (
     Event,
     FragmentAligned,
+    JobStepsFreed,
+    JobSummary,
     NodeAppeared,
     NodeGone,
+    NodeInterrupted,
     NodePreempted,
+    NodeSilent,
     NodeWaiting,
     ObjectIgnored,
     OldRunContinued,
     RunJoined,
     SessionEnded,
+    SessionSummary,
     SnapshotRefused,
+    StepAgreed,
     StoreStalled,
 )
 from gradientmail_core.sinks import Reporter, console_messages
+from gradientmail_core.user_text import LAUNCHED
 
 JOINED = RunJoined("5a", "a", 0, 0, (), "s3://bucket/run")
 MERGED = FragmentAligned(fragment=0, round=1, step=8, participants=2, tokens=64, merged=True, cosine=None)
+IDLE = SessionSummary("a", "s3://bucket/run", 0, 0, 0, 0, 0.0, 2000, 30_000, (), ())
+FINISHED = JobSummary(200, 200, 0, 104, 61.0, 113.0)
 ALONE = "Nobody else has joined yet. Start the same script on another machine with the same mailbox."
 
 
@@ -175,3 +185,41 @@ def test_late_node_of_a_job_counts_merged_steps_and_asks_for_no_machine(caplog):
     with caplog.at_level("INFO", "gradientmail"):
         Reporter().write(RunJoined("run", "a", 65, 9, (), "s3://bucket/run", 101))
     assert caplog.text.endswith("No other node is training now. Steps merged in this run so far: 101.\n")
+
+
+def test_whole_output_of_a_launched_job(lines, monkeypatch):
+    monkeypatch.setenv(LAUNCHED, "folder")
+    summary = replace(IDLE, steps=104, merges=30, shared_merges=28, other_nodes=("b",))
+    assert lines(JOINED, NodeAppeared("b"), MERGED, replace(FINISHED, verdict="Twice as fast"), summary) == [
+        "GradientMail: Joined the run at s3://bucket/run as node a. Nobody else has joined yet.",
+        "GradientMail: Node b joined.",
+        "GradientMail: First merge with other nodes: 2 nodes took part.",
+        "GradientMail: This machine trained 104 of the 200 steps of the job (52%). They took 61 s. Twice as fast.",
+        "GradientMail: 30 merges, 28 of them with other nodes; waited 0 s for the run; 2 kB sent, 30 kB received.",
+    ]
+
+
+@pytest.mark.parametrize("following", [StepAgreed("4", ""), replace(MERGED, participants=1), SessionEnded("a", 0, "")])
+def test_only_a_join_that_lasts_is_reported(lines, monkeypatch, following):
+    monkeypatch.setenv(LAUNCHED, "folder")
+    late = replace(JOINED, job_step=40)
+    assert not lines(late, SessionEnded("a", 0, console_messages.ANOTHER_TRAINING), IDLE)
+    assert lines(late, following)[0].startswith("GradientMail: Joined the run")
+
+
+def test_lone_job_names_its_traffic_only_with_a_price(lines):
+    assert lines(FINISHED, IDLE)[1:] == []
+    assert lines(FINISHED, replace(IDLE, steps=9))[1].startswith("GradientMail warning: This node trained alone")
+    assert "$2.00" in lines(FINISHED, replace(IDLE, steps=9, store="S3", dollars=2.0))[1]
+
+
+def test_interrupted_job_says_how_to_continue(lines):
+    unfinished = replace(FINISHED, missing_steps=50)
+    assert "To continue" in lines(NodeInterrupted("a", 5.0), unfinished, IDLE)[-1]
+    assert "To continue" not in lines(unfinished)[-1]
+
+
+def test_only_lost_partners_are_reported_as_lost(lines):
+    lines(replace(JOINED, live_nodes=("b", "c", "d")), NodeGone("d", left=True))
+    assert not lines(JobStepsFreed("earlier", 3), NodeSilent("earlier"), JobStepsFreed("d", 3))
+    assert len(lines(NodeSilent("b"), NodeSilent("c"), NodeSilent("b"), JobStepsFreed("b", 3))) == 3
