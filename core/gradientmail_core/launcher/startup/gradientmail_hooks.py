@@ -42,7 +42,7 @@ _LOOP_CHOICES = """
 TORCH_LOOP = f"""\
 +from gradientmail_core import Session
 
- # right before the loop, after prepare() or setup():
+ # right before the loop, after prepare() or setup(); for each `loader`, write the name of your training loader:
 +loader = Session(model, split_work=True).attach(optimizer).split(loader, epochs=epochs)
 -for epoch in range(epochs):
 +for epoch in loader.epochs():
