@@ -18,6 +18,7 @@ from gradientmail_core.session.stages.run_finder import Request, RunFinder
 from gradientmail_core.session.stages.same_training import BATCH, SIZE
 from gradientmail_core.session.stages.stage import Stage
 from gradientmail_core.session.wiring import Parts
+from gradientmail_core.sinks.console_messages import ANOTHER_TRAINING
 from gradientmail_core.tensors.model import Model, backup_parameters
 
 
@@ -67,7 +68,7 @@ class LoopRoute(Route):
             self._session._resuming.take_handover()
             return
         parts = self._session._parts
-        self._leave("this loop is another training")
+        self._leave(ANOTHER_TRAINING)
         if self._has_remote_checkpoint and parts.statistics.has_resumed:
             raise RunMismatch(
                 "This loop has restored the remote checkpoint of a training with other data or another length.",

@@ -193,7 +193,7 @@ class RunFinder:
 
     def describe_pass(self) -> str:
         """Tell the user that there is nothing to train."""
-        text = "this training has finished before, so this machine gets its model, and trains no step."
+        text = "This training has finished before, so this machine gets its model, and trains no step."
         if self._differences:
             text += f" It differs in: {join_names(self._differences)}."
         return f"{text} To train it again, use another mailbox."
@@ -300,14 +300,15 @@ class RunFinder:
             record = replace(record, beginning=older)
             return record if log.append(record) else None
         choice = self._make_choice(log, request)
-        text = "this is another training, so it gets a run of its own in the same mailbox."
+        text = "This is another training, so it gets a run of its own in the same mailbox."
         if (rival := choice.find_rival()) is not None:
             text += f" It differs from the previous one in: {join_names(choice.find_differences(rival))}."
             if self._is_launched and not log.find_progress(rival.training).is_empty:
                 record = replace(record, instead_of=rival.training)
                 text += (
-                    " That one is kept. To continue it instead, run its command again, or add --continue-previous "
-                    "after `gradientmail run`."
+                    " That one is kept: undo the change to return to it. To continue it with the change, add "
+                    "--continue-previous after `gradientmail run`. That needs the same layers, and as many samples "
+                    "in the data and in a step."
                 )
         record = replace(record, beginning=log.make_beginning(_begin_with(request)))
         if not log.append(record):
