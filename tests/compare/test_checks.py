@@ -128,6 +128,14 @@ def test_counter_that_runs_ahead_is_found():
     assert [row.verdict for row in rows if row.name == "learning rate"] == [DIFFERS]
 
 
+@pytest.mark.parametrize(("held", "verdict"), [(3, DIFFERS), (5, "agrees")])
+def test_schedule_may_count_as_many_claims_as_the_job_has_freed(held, verdict):
+    shared = [make_record("first", [2], code=-9, is_replaced=True), make_record("late", [80] * 79)]
+    shared[1].events.append(Event(kind="freed", rank=0, training=1, steps=held))
+    rows = judge(make_record("stock", range(1, 81)), shared)
+    assert [row.verdict for row in rows if row.name == "learning rate"] == [verdict]
+
+
 def test_schedule_may_count_the_claims_of_a_killed_machine():
     shared = [make_record("first", [2], is_replaced=True), make_record("late", [4, 6, 8, 8, 8, 8, 8])]
     rows = judge(make_record("stock", range(1, 9)), shared)

@@ -17,7 +17,7 @@ from gradientmail_core.compare.row import OWN_COUNTER, REPORT, STOPPED, Row
 RATE_FACTOR: Final = 1.25
 """A shared counter may be off by a few steps, which changes the sum of a short schedule by less than this."""
 COUNTED_AFTER_KILL: Final = 3
-"""Until a kill is noticed, the schedule also counts the steps that the machine had claimed: about this many."""
+"""Until a kill is noticed, the schedule counts the machine's claimed steps: about this many, unless the job says."""
 LEAST_AVERAGED: Final = 0.9
 """An average that lacks the steps of one other machine gets about half of its updates."""
 DISTINCT_SPREAD: Final = 3.0
@@ -179,6 +179,8 @@ def _check_rates(moving: Runs, still: Runs | None) -> Row:
         return next(iter(wrong), row)
     kept = sum(max(one.rates) for one in find_all(moving.survivors, "update"))
     lost = COUNTED_AFTER_KILL * sum(one.is_replaced for one in moving.shared)
+    if any(one.is_replaced and one.code == -9 for one in moving.shared):
+        lost = max([lost, *(one.steps for one in find_all(moving.shared, "freed"))])
     slack = max(expected) * (lost + len(find_all([moving.stock, *moving.shared], "overflow")))
     if not min(kept / RATE_FACTOR, kept - slack) <= sum(expected) <= max(sum(seen) * RATE_FACTOR, sum(seen) + slack):
         return row.reject(f"The rates of all steps add up to {sum(seen):.3g}, instead of {sum(expected):.3g}.", REPORT)

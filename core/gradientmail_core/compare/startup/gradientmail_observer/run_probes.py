@@ -25,7 +25,7 @@ class RunProbes:
             "gradientmail_core.session.session": self._watch_session,
             "gradientmail_core.session.driver": self._watch_steps,
             "gradientmail_core.sinks.console_messages": self._watch_messages,
-            "gradientmail_core.events": self._watch_merges,
+            "gradientmail_core.events": self._watch_events,
             "gradientmail_mlx.training": self._watch_prints,
         }
 
@@ -54,12 +54,17 @@ class RunProbes:
                 self._recorder.shift = job.position - turn.number - 1
             return turn
 
-    def _watch_merges(self, module: Any) -> None:
+    def _watch_events(self, module: Any) -> None:
         @around(module.RoundCommitted, "__init__")
         def create(stock: Any, event: Any, *args: Any, **kwargs: Any) -> None:
             stock(event, *args, **kwargs)
             if len(event.participants) > 1:
                 self._recorder.note("merge")
+
+        @around(module.JobStepsFreed, "__init__")
+        def free(stock: Any, event: Any, *args: Any, **kwargs: Any) -> None:
+            stock(event, *args, **kwargs)
+            self._recorder.note("freed", steps=event.steps)
 
     def _watch_messages(self, module: Any) -> None:
         make_record = logging.getLogRecordFactory()
