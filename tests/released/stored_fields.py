@@ -24,6 +24,7 @@ from gradientmail_core.job.ending import Ending
 from gradientmail_core.job.script_weights import ScriptWeights, WeightsRecord
 from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records, training_records
 from gradientmail_core.protocol.committed_payloads import encode_section
+from gradientmail_core.protocol.copy_records import copy_record_key, encode_copy_record
 from gradientmail_core.protocol.logged_numbers import LOGS, LoggedNumbers
 from gradientmail_core.protocol.model_files import (
     FILE_NAMES,
@@ -289,6 +290,8 @@ def write_format_11():
     evidence = training_records.Evidence(data=training_records.Data())
     yield from list_fields("training.identity.evidence", json.loads(canonical_json(evidence)))
     yield "training.instead_of"
+    yield from (f"key {copy_record_key(3)}", f"key {keys.WantedCopyKey(1).path}")
+    yield from list_fields("full", json.loads(encode_copy_record(RUN, ROUND.sections[0])))
     files = ModelFiles({name: {} for name in FILE_NAMES})
     yield from list_fields("model", json.loads(zlib.decompress(files.encode())))
     yield from (f"snapshot.{name}" for name in json.loads(replace(SNAPSHOT, unmoved=0.5).encode()))

@@ -1,4 +1,4 @@
-"""``gradientmail gc URL``: deletes the files that crashed machines left in a run's mailbox.
+"""``gradientmail gc URL``: deletes the files that crashed machines left in a run's mailbox, and compacts jobs.
 
 It may run while nodes train, and can be interrupted at any time.
 """
@@ -6,16 +6,19 @@ It may run while nodes train, and can be interrupted at any time.
 import asyncio
 import posixpath
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from gradientmail_core.cli.shared_options import DEFAULT_LEASE, Duration, JsonFile, LeaseTimeout, Url
 from gradientmail_core.console import console, write_json
+from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import MailboxError, RunMismatch
+from gradientmail_core.inspect.compaction import CompactionFailed, compact_job, count_idle_seconds
 from gradientmail_core.inspect.gc_rules import (
     CHECKPOINT_RETENTION_SECONDS,
     DEFAULT_MIN_AGE_SECONDS,
     MIN_UPLOAD_AGE_SECONDS,
+    MailboxContents,
     delete_garbage,
     find_garbage,
     read_mailbox,
@@ -79,7 +82,8 @@ def collect_garbage(
 ) -> None:
     """Delete files that crashed machines left behind.
 
-    Keeps everything that the run needs, and may run while nodes train.
+    Keeps everything that the run needs, and may run while nodes train. If a job has no running node, its kept models
+    are stored in less space. That downloads and uploads them.
 
     Example: `gradientmail gc s3://my-bucket/run-1 --dry-run`
 
@@ -122,10 +126,18 @@ async def find_and_delete(
     """
     removed: dict[str, Mapping[str, int]] = {}
     live_nodes, unrecognized, too_recent = dict[str, None](), list[str](), 0
+    notes: list[str] = []
+    may_compact = connection.protection is None or connection.protection.has_secret
     for stage in reversed(await connection.trainings.open_all()):
         contents = await read_mailbox(stage.host, connection.now())
         if contents.run is None and not contents.objects:
             raise RunMismatch(f"There is no run at {stage.host.mailbox.url}.", "Check the URL.")
+        idle_seconds = count_idle_seconds(contents, lease_timeout) if may_compact else None
+        if idle_seconds is not None and idle_seconds < min_age:
+            notes.append("The job's last merge is too recent to compact it. Run gc later, or with --older-than 1s.")
+        elif idle_seconds is not None:
+            contents, note = await _compact(stage.host, contents, report_progress, dry_run)
+            notes += note
         garbage = find_garbage(contents, min_age, lease_timeout, checkpoint_age)
         live_nodes |= {node: None for node, activity in contents.nodes.items() if activity.is_alive(lease_timeout)}
         unrecognized += [posixpath.join(stage.folder, entry.key) for entry in garbage.unrecognized]
@@ -137,7 +149,8 @@ async def find_and_delete(
         for kind, figures in counts.items():
             removed[kind] = {unit: count + removed.get(kind, {}).get(unit, 0) for unit, count in figures.items()}
     upload_age = max(min_age, MIN_UPLOAD_AGE_SECONDS if live_nodes else 0.0)
-    uploads, notes = await _remove_unfinished_writes(connection, upload_age, dry_run)
+    uploads, note = await _remove_unfinished_writes(connection, upload_age, dry_run)
+    notes += note
     if uploads.count:
         removed = {**removed, UPLOADS: {"objects": uploads.count, "bytes": uploads.size}}
     if connection.store_info.versioned and removed:
@@ -154,6 +167,20 @@ async def find_and_delete(
         notes=tuple(notes),
         requests=connection.usage.requests,
     )
+
+
+async def _compact(
+    host: Host, contents: MailboxContents, report_progress: Callable[[str], None], dry_run: bool
+) -> tuple[MailboxContents, list[str]]:
+    """Return the contents with the payloads that an idle job still needs, and a note for the user."""
+    try:
+        compaction = await compact_job(host, contents, report_progress, dry_run=dry_run)
+    except CompactionFailed as failure:
+        everything = frozenset(entry.key for entry in contents.objects)
+        return replace(contents, needed=everything), [f"The job wasn't compacted, because {failure}. Run gc again."]
+    verb = "Would write up to" if dry_run else "Wrote"
+    note = f"{verb} {format_bytes(compaction.written)} of full copies, which replace the changes of the job's models."
+    return replace(contents, needed=compaction.needed), [note] if compaction.written else []
 
 
 def _report_deleted(report_progress: Callable[[str], None], total: int, count: int) -> None:

@@ -6,13 +6,14 @@ changes after it. Both get the exact bytes that were committed: a change is adde
 run's master format, as the aggregator did, and the record holds the digest of the result.
 
 A record may also name a ``copy`` of an earlier version, which was uploaded in the background and counts as full.
+So does a copy with a record of its own, see :mod:`gradientmail_core.protocol.copy_records`.
 
 A round in which nothing was merged names the sections of the version before it, so two versions in a row may name the
 same change. It counts once.
 """
 
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import get_args
@@ -26,16 +27,17 @@ from gradientmail_core.algorithms.stored_precision import Dtype
 from gradientmail_core.clock import Clock
 from gradientmail_core.diloco.latest_commit import LatestCommit, make_initial_commit
 from gradientmail_core.diloco.messages import LoadedCommit
-from gradientmail_core.engine.initial_model_transfer import BaseReader, HeldPart
-from gradientmail_core.engine.lost_objects import read_until_lost
+from gradientmail_core.engine.initial_model_transfer import BaseReader
+from gradientmail_core.engine.lost_objects import MIN_FAILED_READS, read_until_lost
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import CommitSkipped, ObjectIgnored
 from gradientmail_core.mailbox.base import Mailbox
 from gradientmail_core.protocol.commit_log import CommittedRound, find_latest_commit, read_round
 from gradientmail_core.protocol.committed_payloads import get_encoded_section, get_section
+from gradientmail_core.protocol.copy_records import read_copy_record
 from gradientmail_core.protocol.keys import MissingPayloadKey, parse_blob_round
-from gradientmail_core.protocol.parallel_transfers import PARALLEL_TRANSFERS, transfer_each
+from gradientmail_core.protocol.parallel_transfers import PARALLEL_TRANSFERS, run_together, transfer_each
 from gradientmail_core.protocol.records import LEAN_FORMAT, Manifest, Section
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.codecs import Codec, get_codec
@@ -71,11 +73,26 @@ class VersionSource:
 
     async def read_sections(self, version: int) -> Sequence[Section] | None:
         """Return the sections that the version's record names, or None if there is no such record."""
-        fragment, fragments = self.layout.fragment, len(self.manifest.plan)
         if version == 0:
-            return (self.manifest.parameters[fragment],)
-        state = await read_round(self.mailbox, self.manifest.run, version * fragments + fragment)
+            return (self.manifest.parameters[self.layout.fragment],)
+        state = await read_round(self.mailbox, self.manifest.run, self.find_round(version))
         return state.record.sections if isinstance(state, CommittedRound) else None
+
+    async def find_copy(self, version: int) -> Section | None:
+        """Return the version's copy, if it has one with a record of its own."""
+        return await read_copy_record(self.mailbox, self.manifest, self.find_round(version))
+
+    def find_round(self, version: int) -> int:
+        """Return the round that makes a version."""
+        return version * len(self.manifest.plan) + self.layout.fragment
+
+
+@dataclass(frozen=True, slots=True)
+class Chain:
+    """A way to load a version: the full parameters of ``start``, and the ``changes`` after it, oldest first."""
+
+    start: Section
+    changes: tuple[Section, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,36 +104,46 @@ class HeldVersion:
     parameters: FlatArray
 
 
-async def load_latest_commits(
-    host: Host, run: Run, hints: Mapping[int, int], own: Sequence[FlatArray] = (), held: Sequence[HeldPart] = ()
-) -> list[LoadedCommit]:
-    """Load the newest commit of every fragment, as a node does that joins.
+async def load_latest_commits(host: Host, run: Run, hints: Mapping[int, int]) -> list[LoadedCommit]:
+    """Load the newest commit of every fragment. Raises :class:`RunMismatch` if the store has lost one."""
+    base = BaseReader(host.mailbox, host.clock, run.manifest)
+
+    async def load(fragment: int) -> LoadedCommit:
+        return await load_fragment(host, run, await find_newest_commit(host, run, fragment, hints), (), base)
+
+    return await transfer_each(range(run.fragment_count), load)
+
+
+async def find_newest_commit(host: Host, run: Run, fragment: int, hints: Mapping[int, int]) -> LatestCommit:
+    """Return a fragment's newest commit, for a reader that hasn't followed the run.
 
     ``hints`` maps fragments to rounds that were probably committed, so that finding the newest takes few requests.
-    Of the initial parameters, the parts aren't downloaded that are ``held`` in the node's ``own`` model. If no node
-    supplies the others, the run continues from that model.
-    Raises :class:`RunMismatch` if the store has lost the parameters of a fragment.
     """
-    base = BaseReader(host.mailbox, host.clock, run.manifest, held)
-    return await transfer_each(run.layouts, lambda layout: _load_latest_commit(host, run, layout, hints, own, base))
-
-
-async def _load_latest_commit(
-    host: Host, run: Run, layout: FragmentLayout, hints: Mapping[int, int], own: Sequence[FlatArray], base: BaseReader
-) -> LoadedCommit:
-    latest = make_initial_commit(run, layout.fragment, host.clock.now())
-    hint = hints.get(layout.fragment)
-    if hint is not None and hint % run.fragment_count == layout.fragment:
+    latest = make_initial_commit(run, fragment, host.clock.now())
+    hint = hints.get(fragment)
+    if hint is not None and hint % run.fragment_count == fragment:
         state = await read_round(host.mailbox, run.id, hint)
         if isinstance(state, CommittedRound):
             latest = latest.advance(state, host.clock.now())
     latest = await _find_newer_commit(host, run, latest) or latest
-    latest = await _limit_by_previous_commit(host, run, latest)
+    return await _limit_by_previous_commit(host, run, latest)
+
+
+async def load_fragment(
+    host: Host, run: Run, latest: LatestCommit, own: Sequence[FlatArray], base: BaseReader
+) -> LoadedCommit:
+    """Load this commit or a newer one, for a reader that holds no version.
+
+    If no node supplies the initial parameters that it needs, the run continues from the node's ``own`` model.
+    Raises :class:`RunMismatch` if the store has lost the parameters.
+    """
+    layout = run.layouts[latest.fragment]
     source = VersionSource(host.mailbox, host.clock, run.manifest, layout, base)
-    is_from_base = run.manifest.base and await needs_initial_parameters(source, latest)
-    initial = await base.wait_for(host, layout, asks=bool(own)) if is_from_base else None
-    if isinstance(initial, Rejected):
-        return _continue_without_base(host, latest, own, initial)
+    if run.manifest.base and base.measure_missing(layout) and await needs_initial_parameters(source, latest):
+        initial = await base.wait_for(host, layout, asks=bool(own))
+        # gc may have replaced them with a copy, whose record is new or was missed.
+        if isinstance(initial, Rejected) and not await _has_recorded_copy(source, latest.version, MIN_FAILED_READS):
+            return _continue_without_base(host, latest, own, initial)
     latest, parameters = await load_commit(host, run, source, latest)
     if isinstance(parameters, Rejected):
         older = await _load_older_commit(host, run, source, latest)
@@ -137,11 +164,16 @@ async def needs_initial_parameters(source: VersionSource, latest: LatestCommit) 
     version, sections = latest.version, latest.sections
     while (full := find_full_version(sections, latest.fragment_count)) is None:
         if source.manifest.algorithm.get("commit_codec") == AUTOMATIC:  # each commit names the newest full version
-            return True
+            break
         version -= 1
         if version < 0 or not (sections := tuple(await source.read_sections(version) or ())):
             return False
-    return full == 0
+    return not full and not await _has_recorded_copy(source, latest.version)
+
+
+async def _has_recorded_copy(source: VersionSource, newest: int, attempts: int = 1) -> bool:
+    versions = [*range(1, newest + 1)] if source.manifest.splits_work else []
+    return any(await transfer_each(versions * attempts, source.find_copy))
 
 
 def _continue_without_base(host: Host, latest: LatestCommit, own: Sequence[FlatArray], why: Rejected) -> LoadedCommit:
@@ -262,26 +294,41 @@ async def _load_from_full_version(
     source: VersionSource, version: int, sections: Sequence[Section]
 ) -> FlatArray | Rejected:
     """Load the newest full version up to ``version``, and apply the changes after it."""
+    parameters: FlatArray | Rejected = Rejected("no record of a full version was found")
+    async for chain in find_chains(source, version, sections):
+        parameters = await source.read_full(chain.start)
+        if not isinstance(parameters, Rejected):  # if only a copy is lost, an older one will do
+            return await _apply_changes(source, parameters, chain.changes)
+    return parameters
+
+
+async def load_chain(source: VersionSource, chain: Chain) -> FlatArray | Rejected:
+    """Return the parameters at the end of a chain, or why they can't be read now."""
+    parameters = await source.read_full(chain.start)
+    return parameters if isinstance(parameters, Rejected) else await _apply_changes(source, parameters, chain.changes)
+
+
+async def find_chains(source: VersionSource, version: int, sections: Sequence[Section]) -> AsyncIterator[Chain]:
+    """Yield the ways to load a version whose record names ``sections``, the shortest first."""
     changes: list[Section] = []
     copies: dict[int | None, Section] = {}
     named: Sequence[Section] | None = sections
     while named is not None:
-        full, change = find_section(named, "parameters"), find_section(named, "change")
+        full = find_section(named, "parameters")
+        change = find_section(named, "change")
+        later = tuple(one for one in changes if one != change)
         if (copy := find_section(named, "copy")) is not None:
             copies[find_full_version([copy], len(source.manifest.plan))] = copy
         if (start := full or copies.get(version)) is not None:
-            parameters = await source.read_full(start)
-            if not isinstance(parameters, Rejected):
-                return await _apply_changes(source, parameters, [later for later in changes if later != change])
-            if full is not None:  # if only a copy is lost, an older one will do
-                return parameters
-        if change is None:
-            return Rejected("no parameters are named")
+            yield Chain(start, later)
+        if full is not None or change is None:
+            return
+        recorded, named = await run_together(source.find_copy(version), source.read_sections(version - 1))
+        if recorded is not None and recorded != start:
+            yield Chain(recorded, later)
         if change not in changes:
             changes.insert(0, change)
         version -= 1
-        named = await source.read_sections(version)
-    return Rejected("the record of an older version was not found")
 
 
 async def _apply_changes(

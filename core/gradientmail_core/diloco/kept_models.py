@@ -142,6 +142,8 @@ class KeptModels:
         host, collector = self._host, self._fragments[latest.fragment].garbage_collector
         failures = 0
         while (start := await collector.find_start(latest)) is None or (start < floor and latest.version > 0):
+            if 0 < floor <= latest.version and await self._fragments[latest.fragment].state.source.find_copy(floor):
+                return latest, floor  # gc has made this copy, so no commit names it
             if failures == MIN_FAILED_READS:  # the floor is false, and no node deletes by it
                 break
             newer = await find_latest_commit(

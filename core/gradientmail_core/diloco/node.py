@@ -16,7 +16,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo, parse_diloco
 from gradientmail_core.algorithms.global_batch import current_shares
 from gradientmail_core.clock import DeadlineExceeded
 from gradientmail_core.diloco.aligner import AlignmentPolicy
-from gradientmail_core.diloco.commit_reader import load_latest_commits
+from gradientmail_core.diloco.copy_requests import CopyRequests
 from gradientmail_core.diloco.counters import count_merged_tokens
 from gradientmail_core.diloco.finishing_together import FinalModel
 from gradientmail_core.diloco.fragment import Fragment
@@ -35,7 +35,13 @@ from gradientmail_core.diloco.saved_counters import (
     read_merged_tokens,
     resume_from,
 )
-from gradientmail_core.engine.initial_model_transfer import BaseUploader, HeldPart, describe_base, find_held_parts
+from gradientmail_core.engine.initial_model_transfer import (
+    BaseUploader,
+    HeldPart,
+    describe_base,
+    find_held_parts,
+    find_needed_parts,
+)
 from gradientmail_core.engine.learner_interface import FINISHED, Leaving
 from gradientmail_core.engine.node_base import EngineLoop, NodeBase
 from gradientmail_core.engine.pulse import Pulse
@@ -150,9 +156,12 @@ class Node(NodeBase[Learner]):
             self._syncer_election = SyncerElection(self._host, run, self.run_view) if self._role == "either" else None
             own = parameters if run.manifest.base and tuple(layouts) == run.layouts else ()
             held = await find_held_parts(self._host.clock, run.manifest, run.layouts, own, described)
-            self._base = BaseUploader(self._host, run, self.run_view.nodes, held, self._note_lost_base)
+            needed = held
+            if held and self.run_view.hinted_rounds:
+                needed = await find_needed_parts(self._host.mailbox, run.manifest, held)
+            self._base = BaseUploader(self._host, run, self.run_view.nodes, needed, self._note_lost_base)
             self._base_upload = self._start_task(self._base.upload())
-            commits = await load_latest_commits(self._host, run, self.run_view.hinted_rounds, own, held)
+            commits = await CopyRequests(run, self.run_view, self._heartbeats.list_nodes, own, held).load_commits()
             self._commits = commits
         finally:
             heartbeats.cancel()

@@ -24,6 +24,7 @@ from gradientmail_core.mapped_files import count_faults, surviving
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol import base_parts
 from gradientmail_core.protocol.committed_payloads import encode_section, get_section, put_section
+from gradientmail_core.protocol.kept_records import read_kept_list
 from gradientmail_core.protocol.keys import BASE, base_key, blob_key
 from gradientmail_core.protocol.parallel_transfers import transfer_each
 from gradientmail_core.protocol.records import BasePart, Manifest, Section, digest
@@ -123,6 +124,12 @@ async def find_held_parts(
     if groups != [[one.part.pieces for one in described if one.layout == layout] for layout in layouts]:
         described = await clock.compute(partial(_describe_parts, layouts, own, groups))
     return [one for one in described if one.part in manifest.base[one.layout.fragment]]
+
+
+async def find_needed_parts(mailbox: Mailbox, manifest: Manifest, held: Sequence[HeldPart]) -> list[HeldPart]:
+    """Return the parts from which a model of the run may still be loaded. ``gc`` deletes the others."""
+    kept = await read_kept_list(mailbox, manifest)
+    return [one for one in held if not kept.floors[one.layout.fragment] or kept.needs(one.layout.fragment)]
 
 
 def list_held_parts(
@@ -245,6 +252,11 @@ class BaseReader:
         self._own = {one.layout.fragment: one.values for one in held}
         self._values: dict[int, FlatArray] = {}
         self._has_reported_wait = False
+
+    def measure_missing(self, layout: FragmentLayout) -> float:
+        """Return the share of a fragment's parameters that must be downloaded."""
+        parts = self._missing[layout.fragment]
+        return sum(base_parts.make_part_layout(layout, part).size for part in parts) / layout.size
 
     async def read(self, layout: FragmentLayout) -> FlatArray | Rejected:
         """Return a fragment's initial parameters, or why they can't be read now. Arrived parts aren't read again."""

@@ -13,7 +13,7 @@ from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.description_record import DESCRIPTIONS
 from gradientmail_core.protocol.format_versions import check_format
 from gradientmail_core.protocol.fragment_plan import manifest_layouts, manifest_schema
-from gradientmail_core.protocol.keys import BASE, HEARTBEATS, JOB, MANIFEST, HeartbeatKey, parse_live_key
+from gradientmail_core.protocol.keys import BASE, FULL, HEARTBEATS, JOB, MANIFEST, HeartbeatKey, parse_live_key
 from gradientmail_core.protocol.records import (
     MAX_MANIFEST_BYTES,
     Manifest,
@@ -29,6 +29,7 @@ RUN_PREFIXES = (
     "live/",
     "blobs/",
     BASE,
+    FULL,
     "units/",
     "ranks/",
     "orders/",

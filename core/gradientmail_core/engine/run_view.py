@@ -22,6 +22,7 @@ from gradientmail_core.protocol.keys import (
     LiveKey,
     MissingPayloadKey,
     SnapshotKey,
+    WantedCopyKey,
 )
 from gradientmail_core.protocol.step_sets import StepSet
 
@@ -93,6 +94,9 @@ class RunView:
         self.claims: defaultdict[int, set[int]] = defaultdict(set)
         self.missing_payload_rounds: set[int] = set()
         """Rounds with a payload that a node could not find."""
+        self.wanted_copies: set[int] = set()
+        """Fragments of which a joining node wants a new full copy."""
+        self.on_wanted_copy: dict[int, Callable[[], None]] = {}
         self.hinted_rounds: dict[int, int] = {}
         """For each fragment, the newest round that a hint names as committed."""
         self.hint_keys: list[CommitHintKey] = []
@@ -106,6 +110,7 @@ class RunView:
             if self.open_rounds and not self.is_open(round):
                 self.forget_round(round)
         self.hint_keys, self.missing_payload_rounds = [], set()
+        self.wanted_copies = set()
         heartbeats: list[HeartbeatKey] = []
         snapshots: defaultdict[int, set[str]] = defaultdict(set)
         for key in keys:
@@ -119,6 +124,10 @@ class RunView:
                     self.hinted_rounds[key.fragment] = max(self.hinted_rounds.get(key.fragment, 0), key.round)
                 case MissingPayloadKey():
                     self.missing_payload_rounds.add(key.round)
+                case WantedCopyKey():
+                    self.wanted_copies.add(key.fragment)
+                    if key.fragment in self.on_wanted_copy:
+                        self.on_wanted_copy[key.fragment]()
                 case ClaimKey():
                     self.claims[key.round].add(key.number)
         publishers: set[str] = set()

@@ -9,6 +9,7 @@ is still needed follows from the commit log, never from a listing alone. These o
   record or a listing that is minutes old.
 * The initial payloads, and those of the versions since each fragment's second newest full one. If one of these records
   can't be read, all payloads of the fragment.
+  After :mod:`gradientmail_core.inspect.compaction`, a job keeps only the payloads that its models need.
 * Snapshots of open rounds. Payloads and claims of open rounds while a node is alive, because its next commit may refer
   to them.
 * The payloads of a job's kept models. While a node is alive, also those of the versions that it may still keep.
@@ -51,6 +52,7 @@ from gradientmail_core.protocol.keys import (
     CommitHintKey,
     HeartbeatKey,
     SnapshotKey,
+    base_key,
     is_blob_key,
     parse_blob_round,
     parse_live_key,
@@ -118,6 +120,8 @@ class MailboxContents:
         now: The store's clock, in seconds since 1970.
         referenced: For each fragment, the payloads to which its newest versions refer; None if a record is missing.
         kept: The kept models, if the run is a job that keeps some.
+        kept_count: How many lists of them were written.
+        needed: The only payloads that the commits need, if the job was compacted since this was read.
     """
 
     run: RunContents | None
@@ -125,6 +129,8 @@ class MailboxContents:
     now: float
     referenced: tuple[frozenset[str] | None, ...] = ()
     kept: KeptList | None = None
+    kept_count: int = 0
+    needed: frozenset[str] | None = None
 
     @property
     def nodes(self) -> Mapping[str, NodeActivity]:
@@ -149,19 +155,19 @@ async def read_mailbox(host: Host, now: float) -> MailboxContents:
         )
     )
     payloads = tuple(None if keys is None else frozenset(keys) for keys in referenced)
-    kept = await _read_kept_models(host, run.definition.manifest)
-    return MailboxContents(run, tuple(by_key.values()), run.now, payloads, kept)
+    kept_count, kept = await _read_kept_models(host, run.definition.manifest)
+    return MailboxContents(run, tuple(by_key.values()), run.now, payloads, kept, kept_count)
 
 
-async def _read_kept_models(host: Host, manifest: Manifest) -> KeptList | None:
+async def _read_kept_models(host: Host, manifest: Manifest) -> tuple[int, KeptList | None]:
     """Search several times: a single missed answer gives an older list, which lacks the newest models."""
     if not manifest.splits_work:
-        return None
+        return 0, None
     count, kept = 0, make_empty_list(manifest)
     for _ in range(MIN_FAILED_READS):
         count, newer = await find_newer_list(host.mailbox, manifest, count)
         kept = newer or kept
-    return kept
+    return count, kept
 
 
 def find_garbage(
@@ -269,14 +275,31 @@ def _find_unneeded(contents: MailboxContents, lease_timeout: float) -> tuple[lis
         unneeded += _find_old_hints(contents, contents.run)
         for item in _find_round_objects(contents, contents.run):
             kept, round = contents.kept if item[0] == "payloads" else None, _parse_round(item[1].key) or 0
-            if kept is not None and kept.needs(round):
+            if kept is not None and (contents.needed is not None or _may_be_needed(kept, round)):
                 continue
             unneeded.append(item)
             if not _is_committed(contents.run, item[1].key) or (kept is not None and not kept.frees(round)):
                 only_when_idle.add(item[1].key)
+        for entry in _find_replaced_payloads(contents, contents.run):
+            unneeded.append(("payloads", entry))
+            only_when_idle.add(entry.key)
     if _is_node_joining(contents, lease_timeout):
         unneeded = [(kind, entry) for kind, entry in unneeded if kind != "payloads"]
     return unneeded, only_when_idle
+
+
+def _may_be_needed(kept: KeptList, round: int) -> bool:
+    """Whether a round belongs to a kept model or is at a floor, where a copy may be that no commit names."""
+    version, fragment = divmod(round, len(kept.floors))
+    return kept.needs(round) or 0 < version == kept.floors[fragment]
+
+
+def _find_replaced_payloads(contents: MailboxContents, run: RunContents) -> Iterator[Entry]:
+    """The payloads and initial parameters that a compacted job can do without."""
+    if contents.needed is not None:
+        initial = {base_key(part.sha256) for parts in run.definition.manifest.base for part in parts}
+        payloads = (entry for entry in contents.objects if is_blob_key(entry.key) or entry.key in initial)
+        yield from (entry for entry in payloads if entry.key not in contents.needed)
 
 
 def _is_node_joining(contents: MailboxContents, lease_timeout: float) -> bool:

@@ -15,9 +15,10 @@ Written with a plain put::
     live/members/{member}/{n:06d}                           odd n: the member was invited; even n: it was expelled
     live/latest/{fragment:03d}/{round:010d}                 hint: this round of the fragment is committed
     live/missing/{round:010d}                               request: a payload of this round can't be read
+    live/wanted/{fragment:03d}                              request: a joining node waits for a new full copy
     blobs/{round:010d}/{node}-{sha256}.safetensors[.zst]    a committed payload, named by its content
     blobs/{round:010d}/{node}-{sha256}.json                 participants of a round that are too many for its record
-    base/{sha256}.safetensors                               a part of the initial parameters; never deleted
+    base/{sha256}.safetensors                               a part of the initial parameters
     base/{sha256}.wanted                                    request: a joining node waits for this part
 
 The round ``version * P + p`` creates ``version`` of fragment ``p``, where ``P`` is the number of fragments. Version 0
@@ -40,6 +41,7 @@ SNAPSHOTS = "live/deltas/"
 BLOBS = "blobs/"
 BASE = "base/"
 COMMITS = "commits/"
+FULL = "full/"
 MEMBERS = "live/members/"
 SYNCERS = "syncer/"
 JOB = "job/"
@@ -66,6 +68,7 @@ _HEARTBEAT = re.compile(
 )
 _COMMIT_HINT = re.compile(r"live/latest/(\d{3})/(\d{10})\Z", re.ASCII)
 _MISSING_PAYLOAD = re.compile(r"live/missing/(\d{10})\Z", re.ASCII)
+_WANTED_COPY = re.compile(r"live/wanted/(\d{3})\Z", re.ASCII)
 _CLAIM = re.compile(r"live/claims/(\d{10})/(\d{3})\Z", re.ASCII)
 _COMMIT = re.compile(r"commits/\d{6}/(\d{10})-\d+\Z", re.ASCII)
 _BLOB = re.compile(r"blobs/(\d{10})/")
@@ -140,7 +143,19 @@ class MissingPayloadKey:
         return f"live/missing/{self.round:010d}"
 
 
-LiveKey: TypeAlias = HeartbeatKey | CommitHintKey | ClaimKey | SnapshotKey | MissingPayloadKey
+@dataclass(frozen=True, slots=True)
+class WantedCopyKey:
+    """A joining node's request for a new full copy of a fragment. The node that has stored one deletes it."""
+
+    fragment: int
+
+    @property
+    def path(self) -> str:
+        """The key as text."""
+        return f"live/wanted/{self.fragment:03d}"
+
+
+LiveKey: TypeAlias = HeartbeatKey | CommitHintKey | ClaimKey | SnapshotKey | MissingPayloadKey | WantedCopyKey
 
 
 @lru_cache(maxsize=1 << 14)  # most keys of a listing were in the previous one
@@ -155,6 +170,8 @@ def parse_live_key(key: str) -> LiveKey | None:
         return ClaimKey(int(match[1]), int(match[2]))
     if match := _MISSING_PAYLOAD.match(key):
         return MissingPayloadKey(int(match[1]))
+    if match := _WANTED_COPY.match(key):
+        return WantedCopyKey(int(match[1]))
     if match := _SNAPSHOT.match(key):
         return SnapshotKey(int(match[1]), match[2])
     return None

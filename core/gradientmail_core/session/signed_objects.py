@@ -12,17 +12,18 @@ from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
 from gradientmail_core.mailbox.protected import Contents, ProtectedMailbox
 from gradientmail_core.mailbox.secret import clean_secret, read_literal_secret
-from gradientmail_core.protocol.keys import BASE, BLOBS, COMMITS, JOB, MANIFEST, MEMBERS, SNAPSHOTS
+from gradientmail_core.protocol.keys import BASE, BLOBS, COMMITS, FULL, JOB, MANIFEST, MEMBERS, SNAPSHOTS
 from gradientmail_core.user_text import ENV_PREFIX
 
 RUN_CONTENTS: Final = Contents(
-    permanent=(MANIFEST, COMMITS),
+    permanent=(MANIFEST, COMMITS, FULL),
     self_verifying=(BLOBS, BASE, SNAPSHOTS),
     shared=(
         BLOBS,
         BASE,
         "live/latest/",
         "live/missing/",
+        "live/wanted/",
         "units/",
         "ranks/",
         "orders/",

@@ -28,10 +28,10 @@ def count_trainings(model):
     return model.values["block.0.weight"].tolist()
 
 
-def train(mailbox, **options):
+def train(mailbox, algorithm=EVERY_STEP, **options):
     """Each step adds one to a value of its own. Return the model, and the session's state after each step."""
     model, states = ToyModel(1, STEPS), {}
-    with Session(model, mailbox=mailbox, split_work=True, algorithm=EVERY_STEP, **options) as session:
+    with Session(model, mailbox=mailbox, split_work=True, algorithm=algorithm, **options) as session:
         for step in session.split(range(STEPS)):
             model.values["block.0.weight"][step] += 1
             session.step()
@@ -75,10 +75,25 @@ def after(steps):
 
 def test_listed_models_are_exported_after_gc(run, capsys):
     assert run_command(["gc", str(run), "--older-than", "1ms"]) == 0
-    assert len(list(run.glob("blobs/*"))) == 1 + 4 + 2
+    assert len({path.parent for path in run.glob("blobs/*/*")}) == 4 + 1
     assert [model["step"] for model in read_status(run)["kept_models"]] == [4, 8, 12, 16]
     assert "step 8: contains 8 merged steps" in capsys.readouterr().out
     assert all(export(run, "--step", str(step)) == after(step) for step in (4, 8, 12, 16, 20))
+
+
+def test_gc_compacts_an_encrypted_job_only_when_asked_to(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("GRADIENTMAIL_SECRET", "the secret of a finished job")
+    run = tmp_path / "run"
+    train(run, DiLoCo(sync_every=1, overlap_steps=0, delta_codec="INT8", commit_codec="auto"), encrypt=True)
+    choices = [(), *(("--step", str(model["step"])) for model in read_status(run)["kept_models"])]
+    models = [export(run, *choice) for choice in choices]
+    payloads = set(run.glob("blobs/*/*"))
+    for options, text in (([], "too recent to compact"), (["--older-than", "1ms", "--dry-run"], "Would write")):
+        assert run_command(["gc", str(run), *options]) == 0
+        assert text in capsys.readouterr().out and set(run.glob("blobs/*/*")) == payloads
+    assert run_command(["gc", str(run), "--older-than", "1ms"]) == 0
+    assert len(list(run.glob("blobs/*/*"))) <= len(models) + 1, "one is the outer optimizer's state"
+    assert [export(run, *choice) for choice in choices] == models
 
 
 def test_model_that_is_not_kept_is_refused_with_those_that_are(run):
