@@ -181,7 +181,7 @@ def plan_run(
         machine_price: What it costs to rent a machine, such as 2/hour. A number alone is the price of a day.
         traffic_price: What the machines' own provider charges: 0.01/GB for both directions, or "0.09/GB sent".
         mtbf: Mean time between failures of a machine, such as 6h. By default, none fails.
-        down: Time until a failed machine is back.
+        down: Time until a failed machine is back. The plan adds its download of the model.
         picture: Also draw the comparison. Needs matplotlib.
     """
     if nodes < 2:
@@ -315,7 +315,14 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
         f"Each machine costs ${forecast.store_dollars:,.2f} for the store, besides its own price: "
         f"${forecast.egress_dollars:,.2f} for downloads and ${forecast.request_dollars:,.2f} for requests.",
         f"It sends {format_bytes(forecast.bytes_up)} and receives {format_bytes(forecast.bytes_down)}. {provider}",
+        f"It needs about {format_bytes(forecast.host_bytes)} of host memory beside your training's. On Linux, most of "
+        f"that can be temporary files, if their disk has {format_bytes(forecast.disk_bytes)} free.",
     ]
+    if forecast.replacements:
+        lines.append(
+            f"Time and traffic include {forecast.replacements:,.1f} replacements of each machine. A new one downloads "
+            f"about {format_bytes(forecast.replacement.bytes_down)}, in {format_time(forecast.replacement.seconds)}."
+        )
     if (
         forecast.leaving_seconds > LONG_LEAVING_SHARE * forecast.seconds
         and request.dtype == "F32"
@@ -457,6 +464,10 @@ def plan_to_json(forecast: Forecast, estimates: Sequence[Rhythm]) -> dict[str, o
         "provider_dollars_per_node": forecast.provider_dollars,
         "upload_bytes_per_node": forecast.bytes_up,
         "download_bytes_per_node": forecast.bytes_down,
+        "host_memory_bytes_per_node": forecast.host_bytes,
+        "free_disk_bytes_per_node": forecast.disk_bytes,
+        "replacements_per_node": forecast.replacements,
+        "download_bytes_per_replacement": forecast.replacement.bytes_down,
         "recommended": {"code": make_code(request), **_estimate_to_json(forecast, estimates[0])},
         "compared": [_estimate_to_json(forecast, estimate) for estimate in estimates],
     }

@@ -10,6 +10,7 @@ from gradientmail_core.engine.pulse import choose_pulse_interval
 from gradientmail_core.events import CostExpected
 from gradientmail_core.mailbox.prices import QUOTA_SECONDS, Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
+from gradientmail_core.protocol.run_guard import TRUST_SECONDS
 from gradientmail_core.units import SECONDS_PER_DAY
 
 GROWTH: Final = 0.05
@@ -44,6 +45,25 @@ class JobTraffic:
         return 2 / self.timeouts.heartbeat_interval + (2 / pulse_seconds if pulse_seconds else 0.0)
 
     @property
+    def idle_reads(self) -> float:
+        """How often in a second a node checks that its run is still there.
+
+        It does so before it deletes an old heartbeat, and before it writes one if the last check is too old.
+        """
+        heartbeats = self.idle_writes / 2
+        return heartbeats if heartbeats * TRUST_SECONDS > 1 else 2 * heartbeats
+
+    @property
+    def idle_requests(self) -> float:
+        """A node's requests of all kinds in a second without merges."""
+        return REQUESTS_PER_WRITE * self.idle_writes + self.idle_reads
+
+    @property
+    def idle_dollars(self) -> float:
+        """The price of these requests."""
+        return self.prices.cost(self.idle_writes, self.idle_reads, 0)
+
+    @property
     def _merge_writes(self) -> float:
         """A node's usual writes in a merge. Each round has about two more than nodes."""
         return self.cost.settings.fragments * (1 + 2 / self.cost.nodes)
@@ -75,7 +95,7 @@ class JobTraffic:
         seconds, cost, prices = min(steps * self.step_seconds, LONGEST_SECONDS), self.cost, self.prices
         merges, up, down = self.count_merges(step, seconds / self.step_seconds)
         reads = merges * cost.settings.fragments * READS_PER_ROUND
-        store = prices.cost(merges * self._merge_writes + seconds * self.idle_writes, reads, down)
+        store = prices.cost(merges * self._merge_writes, reads, down) + seconds * self.idle_dollars
         provider = prices.count_provider_dollars(up, down)
         advice = advise_on_bill(prices, cost.nodes, seconds, store, provider), self.advise_on_quota(step)
         remedy = " ".join(filter(None, advice))

@@ -15,16 +15,18 @@ from gradientmail_core.algorithms.job_rules import RULES
 from gradientmail_core.algorithms.merge_interval import count_busy_seconds
 from gradientmail_core.algorithms.settings_json import change_setting
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
-from gradientmail_core.diloco.job_traffic import REQUESTS_PER_WRITE, JobTraffic
+from gradientmail_core.diloco.job_traffic import JobTraffic
 from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.diloco.merge_warnings import find_budget_limit
 from gradientmail_core.events import BudgetLimitsMerges
 from gradientmail_core.job import capacity
 from gradientmail_core.job.evaluation_plan import EvaluationPlan
+from gradientmail_core.large_arrays import CHECKPOINT_BYTES, MIN_FREE_BYTES
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.sim.computing import estimate_work_seconds
 from gradientmail_core.sim.fleet import Fleet
 from gradientmail_core.sim.job_timing import ALIGN_COPIES, HOST_COPY_SECONDS, time_job
+from gradientmail_core.sim.replacements import Replacement, estimate_replacement
 from gradientmail_core.sim.settings_search import (
     BYTES_MERGED,
     MAX_SIMULATED_FRAGMENTS,
@@ -51,6 +53,10 @@ PARTS, MOST_TRAINING = 50, 1000
 """The nodes that train are counted in so many parts of the job, and up to so many, which keeps a plan quick."""
 MAX_CYCLE_SECONDS: Final = 30.0
 """Longer transfers, and the steps with them, are simulated faster: nodes poll while they wait, which takes long."""
+HOST_BYTES: Final = 22
+"""What a node adds for each trained parameter, in memory or in temporary files. See ``benchmarks/memory.py``."""
+EVALUATING_BYTES: Final = 8
+"""A node that evaluates also holds the merged model and its own weights, in fp32."""
 RARER: Final = (4, 16)
 """The run's own interval is compared with these multiples. Shorter ones are beyond its link or budget, or don't pay."""
 
@@ -101,6 +107,9 @@ class Forecast:
     settings: DiLoCo
     rhythms: tuple[Rhythm, ...]
     quota_warning: str
+    replacement: Replacement
+    replacements: float
+    """How often each machine is replaced."""
     resting_seconds: float = 0.0
     """What is added to ``seconds`` if the machines' deltas overlap so much that as many rest as the rules allow."""
 
@@ -108,6 +117,16 @@ class Forecast:
     def alone_seconds(self) -> float:
         """The time of the same training on one machine, without the library."""
         return self.request.steps * self.request.step_seconds + self.request.evaluations * self.request.eval_seconds
+
+    @property
+    def host_bytes(self) -> int:
+        """The most that sharing adds to a machine's memory or temporary files."""
+        return self.request.parameters * (HOST_BYTES + (EVALUATING_BYTES if self.request.evaluations else 0))
+
+    @property
+    def disk_bytes(self) -> int:
+        """The free space with which all of that can be in files."""
+        return self.host_bytes + CHECKPOINT_BYTES * self.request.parameters + MIN_FREE_BYTES
 
     @property
     def speed_up(self) -> float:
@@ -176,20 +195,24 @@ def forecast_job(request: PlanRequest) -> Forecast:
     # With another number of nodes, the simulated steps have other merges, except for the first and the last.
     added = max(timing.merges - 2, 0.0) * (pace.find_interval(nodes) / interval - 1)
     later_merges, middle = later_merges + added, later.find_merge(request.steps / 2 / training)[0]
-    crashed_steps = (later_steps + simulated_steps) * (1 / _find_useful_share(request, middle) - 1)
+    replacement = estimate_replacement(request, settings, timing.merges + later_merges)
+    delayed = replace(request, down=request.down + replacement.seconds)
+    crashed_steps = (later_steps + simulated_steps) * (1 / _find_useful_share(delayed, middle) - 1)
     later_seconds = (later_steps + crashed_steps) * request.step_seconds + _time_evaluations(request, own_steps)
     copying = 0.0 if request.trains_on_cpu else request.parameters * ALIGN_COPIES * HOST_COPY_SECONDS
     later_seconds += later_merges * max(timing.interval * timing.pause_seconds * speed, copying)
     seconds = timing.seconds * speed + later_seconds
-    idle_writes = later.idle_writes
-    idle_dollars = prices.cost(idle_writes, 0, 0)
+    replacements = 0.0 if request.mtbf is None else seconds / (request.mtbf + delayed.down)
+    idle_dollars = later.idle_dollars
     simulated_dollars, training_dollars = (
         prices.cost(each.puts + each.lists, each.gets, 0) / nodes for each in (traffic, timing.training_traffic)
     )
     training_seconds = timing.seconds - timing.joining_seconds - timing.leaving_seconds
     merge_dollars = max(training_dollars - idle_dollars * training_seconds, 0.0) / max(timing.merges, 1.0)
-    busy_requests = timing.training_traffic.requests / nodes - REQUESTS_PER_WRITE * idle_writes * training_seconds
+    busy_requests = timing.training_traffic.requests / nodes - later.idle_requests * training_seconds
     merge_requests = max(busy_requests, 0.0) / max(timing.merges, 1.0)
+    later_up += replacements * replacement.bytes_up
+    later_down += replacements * replacement.bytes_down
     return Forecast(
         request=request,
         seconds=seconds,
@@ -207,8 +230,10 @@ def forecast_job(request: PlanRequest) -> Forecast:
         paying_nodes=pace.count_paying(),
         simulated_nodes=nodes,
         settings=settings,
-        rhythms=tuple(_list_rhythms(request, later, merge_requests, merge_dollars)),
+        rhythms=tuple(_list_rhythms(delayed, later, merge_requests, merge_dollars)),
         quota_warning=later.advise_on_quota(0),
+        replacement=replacement,
+        replacements=replacements,
         resting_seconds=max(replace(pace, carried=0.0).count_own_steps() - own_steps, 0.0) * request.step_seconds,
     )
 
@@ -243,7 +268,6 @@ def _list_rhythms(
 ) -> Iterator[Rhythm]:
     """Yield the run's own interval and some longer ones, from a node's requests in a merge and their price."""
     (own, cost), prices = traffic.find_merge(request.steps / 2 / traffic.cost.nodes), request.prices
-    idle_writes = traffic.idle_writes * SECONDS_PER_DAY
     for factor in (1, *RARER):
         interval = factor * round(own)
         seconds = (own if factor == 1 else interval) * request.step_seconds
@@ -257,9 +281,9 @@ def _list_rhythms(
             useful_share=_find_useful_share(request, interval),
             bytes_up=bytes_up,
             bytes_down=bytes_down,
-            requests=merges * merge_requests + REQUESTS_PER_WRITE * idle_writes,
+            requests=merges * merge_requests + traffic.idle_requests * SECONDS_PER_DAY,
             egress_dollars=prices.cost(0, 0, bytes_down),
-            request_dollars=merges * merge_dollars + prices.cost(idle_writes, 0, 0),
+            request_dollars=merges * merge_dollars + traffic.idle_dollars * SECONDS_PER_DAY,
             provider_dollars=prices.count_provider_dollars(bytes_up, bytes_down),
         )
 

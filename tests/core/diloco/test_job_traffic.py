@@ -9,6 +9,7 @@ from gradientmail_core import DiLoCo
 from gradientmail_core.diloco.job_traffic import advise_on_bill
 from gradientmail_core.events import BudgetLimitsMerges, CostExpected
 from gradientmail_core.mailbox.prices import R2, S3
+from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.sim.forecast import _describe_traffic, make_job_fleet
 from gradientmail_core.sim.job_timing import _JobRun
 from gradientmail_core.sim.virtual_time import run_virtually
@@ -47,6 +48,17 @@ def test_each_node_predicts_its_bill_once_within_the_first_merges(caplog):
     with caplog.at_level("INFO", "gradientmail"):
         Reporter().write(cost)
     assert "With 2 machines, this one will send about" in caplog.text
+
+
+def test_checks_of_the_run_are_counted(monkeypatch):
+    checks = []
+    find_run = RunGuard._find_run
+    monkeypatch.setattr(RunGuard, "_find_run", lambda *arguments: checks.append(1) or find_run(*arguments))
+    job = make_job(1e6, 2, 100, 300.0, 4)
+    timing, _ = simulate(job)
+    traffic = _describe_traffic(job, DiLoCo().for_size(job.parameters), 1.0)
+    assert len(checks) / job.nodes / timing.seconds == pytest.approx(traffic.idle_reads, rel=0.25)
+    assert traffic.idle_dollars > job.prices.cost(traffic.idle_writes, 0, 0)
 
 
 def test_endless_job_is_priced_for_a_week():

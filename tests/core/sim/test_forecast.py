@@ -64,6 +64,13 @@ def test_crashes_take_time():
     assert predict(replace(ADAPTERS, mtbf=300.0)).seconds > 1.1 * predict(ADAPTERS).seconds
 
 
+def test_replacements_download_the_model():
+    spot = predict(replace(ADAPTERS, mtbf=300.0))
+    added = (spot.bytes_down - predict(ADAPTERS).bytes_down) / spot.replacements
+    assert 2 < added / ADAPTERS.parameters < 6
+    assert spot.seconds / spot.replacements == pytest.approx(300 + ADAPTERS.down + added / ADAPTERS.bandwidth)
+
+
 def test_initial_model_takes_the_time_of_its_stored_bytes(monkeypatch):
     slow = PlanRequest(parameters=8_000_000, nodes=2, bandwidth=1e5, steps=20)
     plain, adapters = predict(slow), predict(replace(slow, dtype="BF16", is_lora=True))
