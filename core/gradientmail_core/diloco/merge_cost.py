@@ -49,7 +49,8 @@ class MergeCost:
     def bytes_up(self) -> float:
         """What a node uploads on average: its deltas, and as an aggregator the results and full copies instead."""
         copies = max(4 * self.parameters / COPY_EVERY, self._commit_bytes / MAX_CHANGES)
-        copies *= 1 + len(self.settings.outer.state_names())
+        state_codec = "F32" if self.settings.momentum_dtype == AUTOMATIC else self.settings.momentum_dtype
+        copies *= 1 + len(self.settings.outer.state_names()) * count_bytes(state_codec, 2**16) / (4 * 2**16)
         return self._delta_bytes + (self._commit_bytes + copies - self._delta_bytes) / max(self.nodes, 1)
 
     @property

@@ -55,3 +55,8 @@ def test_budget_also_holds_for_a_fixed_interval() -> None:
 @pytest.mark.parametrize("text", ["12/Day", "12 USD/day", "12$/day", "0.5/h", ".5/hour"])
 def test_forms_of_a_budget(text: str) -> None:
     assert DiLoCo(max_cost=text) == DiLoCo(max_cost=12)
+
+
+def test_copies_count_the_outer_state_in_its_own_format():
+    cost = MergeCost(DiLoCo().for_size(10**8), 10**8, 1, "INT2")
+    assert cost.bytes_up / 10**8 == pytest.approx(2.125 / 8 + (4 + 0.5) / 28.6, rel=0.02)
