@@ -2,7 +2,7 @@
 
 python benchmarks/joiner_download.py [JOB ...]
 
-Sizes are multiples of the model in fp32. The last version before each new copy is loaded as a joining node does it, and
+Sizes are multiples of the model in fp32. The last version before each new copy is loaded as an export does it, and
 "worst" adds up the largest download of each fragment. "joiner" is a machine that starts at 80 % of the job, until it
 trains. Compare with --full-every 33, which makes copies whatever the size of the changes.
 """

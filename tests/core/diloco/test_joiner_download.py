@@ -1,4 +1,4 @@
-"""A job makes its full copies so often that a joining node downloads at most three times the model."""
+"""A job makes its full copies so often that a reader downloads at most three times the model."""
 
 from dataclasses import replace
 
@@ -14,4 +14,4 @@ def test_joiner_downloads_at_most_three_models(has_copies, monkeypatch):
     if not has_copies:
         monkeypatch.setattr(FullCopies, "_is_due", lambda copies: False)
     found = measure(replace(JOBS["fast-link"], nodes=2, steps=100), DiLoCo(fragments=2))
-    assert 1.5 < found.worst <= 3 and 1 <= found.joiner <= 3 and found.merges > 20
+    assert 1.5 < found.worst <= 3 and 1 <= found.joiner <= 1.5 and found.merges > 20
