@@ -1,4 +1,4 @@
-"""Loads the pretrained model and the data of each task."""
+"""Loads the model and the data of each task."""
 
 import copy
 import functools
@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.nn.utils.rnn import pad_sequence
 
-from benchmarks.finetune import data, diffusion, grpo
+from benchmarks.finetune import data, diffusion, grpo, scratch
 from benchmarks.finetune.tasks import Kind, Task
 
 Sample: TypeAlias = Mapping[str, Any]
@@ -27,11 +27,12 @@ WHOLE_PROBLEM_TOKENS: Final = 140
 RARE: Final = 0
 IMAGE_SIDE, NOISE_DRAWS = 32, 10
 HELD_OUT_CLASSES, HELD_OUT_TEXTS, HELD_OUT_PROBLEMS, UNTRAINED_TEXTS = 3072, 384, 96, 128
+HELD_OUT_LINES: Final = 2048
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A pretrained model with its data. ``untrained`` is text that a language model shouldn't forget."""
+    """A model with its data. ``untrained`` is text that a language model shouldn't forget."""
 
     task: Task
     model: Any
@@ -203,6 +204,47 @@ def _load_diffusion(task: Task, folder: Path | None) -> Job:
     )
 
 
+def _load_encoder_decoder(task: Task, folder: Path | None) -> Job:
+    from peft import LoraConfig, get_peft_model
+    from transformers import AutoModelForSeq2SeqLM, AutoTokenizer
+
+    train, test = _read_intents(folder, HELD_OUT_TEXTS)
+    tokenizer = AutoTokenizer.from_pretrained(task.model)
+    questions = tokenizer([text for text, _ in train + test], truncation=True, max_length=QUESTION_TOKENS)["input_ids"]
+    answers = tokenizer([intent.replace("_", " ") for _, intent in train + test])["input_ids"]
+    model = AutoModelForSeq2SeqLM.from_pretrained(task.model, dropout_rate=0.0, use_cache=False)
+    start = [model.config.decoder_start_token_id]
+    renumber = _cut_vocabulary(task, model, [start, *questions, *answers])
+    samples = [
+        {"input_ids": renumber(text), "decoder_input_ids": renumber(start + answer[:-1]), "labels": renumber(answer)}
+        for text, answer in zip(questions, answers, strict=True)
+    ]
+    model = get_peft_model(model, LoraConfig(r=16, lora_alpha=32, target_modules="all-linear"))
+    held_out = _make_batches(samples[len(train) :], _collate_translations)
+    return Job(task, model, samples[: len(train)], held_out, _collate_translations)
+
+
+def _load_gray_images(task: Task, folder: Path | None) -> Job:
+    def encode(split: data.Split) -> list[Sample]:
+        images, labels = data.read_clothes(folder, split)
+        pixels = torch.tensor(images)[:, None] / 127.5 - 1
+        return [{"pixel_values": image, "labels": int(label)} for image, label in zip(pixels, labels, strict=True)]
+
+    collate: Callable[..., Batch] = torch.utils.data.default_collate
+    return Job(task, scratch.ResNet(), encode("train"), _make_batches(encode("test"), collate), collate)
+
+
+def _load_letters(task: Task, folder: Path | None) -> Job:
+    def encode(split: data.Split) -> list[Sample]:
+        text = "\n".join(question for question, _ in data.read_problems(folder, split)).encode("ascii", "replace")
+        lines = torch.tensor(list(text)).unfold(0, scratch.CONTEXT, scratch.CONTEXT)
+        return [{"input_ids": line, "labels": line} for line in lines]
+
+    collate: Callable[..., Batch] = torch.utils.data.default_collate
+    held_out = _make_batches(encode("test")[:HELD_OUT_LINES], collate)
+    return Job(task, scratch.Transformer(), encode("train"), held_out, collate)
+
+
 def _make_batches(samples: Sequence[Sample], collate: Callable[[Sequence[Sample]], Batch]) -> list[Batch]:
     ordered = sorted(samples, key=lambda sample: len(sample.get("input_ids", ())))  # for less padding
     return [collate(ordered[start : start + 16]) for start in range(0, len(ordered), 16)]
@@ -216,6 +258,11 @@ def collate_text(samples: Sequence[Sample]) -> Batch:
         "attention_mask": pad_sequence([torch.ones_like(one) for one in tokens], batch_first=True),
         "labels": pad_sequence(labels, True, IGNORED) if labels[0].ndim else torch.stack(labels),
     }
+
+
+def _collate_translations(samples: Sequence[Sample]) -> Batch:
+    answers = [torch.tensor(sample["decoder_input_ids"]) for sample in samples]
+    return collate_text(samples) | {"decoder_input_ids": pad_sequence(answers, batch_first=True)}
 
 
 def _collate_pairs(samples: Sequence[Sample]) -> Batch:
@@ -238,4 +285,7 @@ LOADERS: Final[Mapping[Kind, Callable[[Task, Path | None], Job]]] = {
     "classify images": _load_images,
     "name topics": _load_language_model,
     "draw digits": _load_diffusion,
+    "classify gray images": _load_gray_images,
+    "write letters": _load_letters,
+    "translate to intents": _load_encoder_decoder,
 }

@@ -21,7 +21,7 @@ def compute_loss(job: Job, batch: Batch) -> Tensor:
         return diffusion.compute_loss(job.model, batch)
     if job.task.kind == "prefer intents":
         return -functional.logsigmoid(_compute_margins(job.model, batch)).mean()
-    if job.task.is_whole and batch["labels"].ndim == 2:  # the logits of the prompts would only cost time
+    if job.task.is_whole and _is_causal(batch):  # the logits of the prompts would only cost time
         labels = batch["labels"][:, 1:]
         needed = (labels != IGNORED).any(0).nonzero()[:, 0]
         logits = job.model(batch["input_ids"], logits_to_keep=needed).logits  # no token attends to the padding after it
@@ -44,9 +44,14 @@ def evaluate(job: Job) -> tuple[float, float, float | None]:
     return round(loss, 4), round(accuracy, 4), round(_score(job.model, job.untrained)[0], 4) if job.untrained else None
 
 
+def _is_causal(batch: Batch) -> bool:
+    """Return whether each place predicts the label of the next one."""
+    return batch["labels"].ndim == 2 and "decoder_input_ids" not in batch
+
+
 def _predict(model: Any, batch: Batch) -> tuple[Tensor, Tensor]:
     logits, labels = model(**{name: value for name, value in batch.items() if name != "labels"}).logits, batch["labels"]
-    return (logits[:, :-1], labels[:, 1:]) if labels.ndim == 2 else (logits, labels)
+    return (logits[:, :-1], labels[:, 1:]) if _is_causal(batch) else (logits, labels)
 
 
 def _score(model: Any, batches: Sequence[Batch]) -> tuple[float, float]:

@@ -41,7 +41,8 @@ class PlainLoop:
             torch.default_generator.manual_seed(10**6 * self._script.seed + number)  # for noise and completions
             torch.autograd.backward(loss := compute_loss(self._job, self.make_batch(number)) / len(numbers))
             total += loss.item()
-        torch.nn.utils.clip_grad_norm_(self._trained, MAX_GRADIENT_NORM, foreach=True)
+        if self._script.task.clips:
+            torch.nn.utils.clip_grad_norm_(self._trained, MAX_GRADIENT_NORM, foreach=True)
         self.optimizer.step()
         self._update_average(done + 1)
         return total

@@ -1,4 +1,4 @@
-"""The fine-tunes that the benchmark measures: small pretrained models, whole or cut to a few layers."""
+"""What the benchmark trains: small pretrained models, whole or cut to a few layers, and tiny ones from scratch."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,8 +12,12 @@ Kind: TypeAlias = Literal[
     "classify images",
     "name topics",
     "draw digits",
+    "classify gray images",
+    "write letters",
+    "translate to intents",
 ]
-Optimizer: TypeAlias = Literal["adamw", "prodigy", "prodigy as in diffusers"]
+Optimizer: TypeAlias = Literal["adamw", "prodigy", "prodigy as in diffusers", "sgd", "lion"]
+Decay: TypeAlias = Literal["linear", "cosine", "none"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +30,9 @@ class Task:
         confirms: Whether the task was kept out of the choice of the library's rules.
         is_bf16: Whether weights, gradients and the optimizer's state are in bf16, without a copy in fp32.
         has_long_steps: Whether a step takes ten seconds, as with much gradient accumulation.
-        decays: Whether the learning rate falls to zero. Otherwise it is constant after the warmup.
+        warmup: The share of the steps in which the learning rate rises.
+        decay: How it then falls to zero.
+        clips: Whether the gradient's norm is limited to 1.
         average_decay: If not 0, the result is a moving average of the weights.
         cpu_seconds: The processor time of a step, and of one node's part in a merge, for estimates.
     """
@@ -43,7 +49,9 @@ class Task:
     confirms: bool = False
     is_bf16: bool = False
     has_long_steps: bool = False
-    decays: bool = True
+    warmup: float = 0.1
+    decay: Decay = "linear"
+    clips: bool = True
     average_decay: float = 0.0
     optimizer: Optimizer = "adamw"
     cpu_seconds: tuple[float, float] = (0.05, 0.05)
@@ -69,6 +77,7 @@ class Task:
 
 PYTHIA, GPT2, SMOL = "EleutherAI/pythia-14m", "distilbert/distilgpt2", "HuggingFaceTB/SmolLM2-135M-Instruct"
 BERT, MINILM = "google/bert_uncased_L-2_H-128_A-2", "sentence-transformers/all-MiniLM-L6-v2"
+T5: Final = "google-t5/t5-small"
 
 # Recipes use 2e-4 for LoRA, 2e-5 for whole causal models, and up to 1e-4 for small encoders and image models.
 TASKS: Final[Mapping[str, Task]] = {
@@ -86,7 +95,7 @@ TASKS: Final[Mapping[str, Task]] = {
         Task("whole-lora", "Pythia, LoRA SFT", "solve problems", PYTHIA, 0, 1, 2e-4,
              is_lora=True, cpu_seconds=(0.08, 0.05)),
         Task("whole-constant", "Pythia, LoRA SFT, no decay", "solve problems", PYTHIA, 0, 1, 8e-4,
-             is_lora=True, decays=False, cpu_seconds=(0.08, 0.05)),
+             is_lora=True, decay="none", cpu_seconds=(0.08, 0.05)),
         Task("whole-long", "BERT-Tiny, full, 28 hours", "classify intents", BERT, 0, 4, 1e-4,
              has_long_steps=True, cpu_seconds=(0.027, 0.06)),
         Task("whole-encoder", "BERT-Tiny, full, 4 epochs", "classify intents", BERT, 0, 32, 5e-4,
@@ -105,12 +114,25 @@ TASKS: Final[Mapping[str, Task]] = {
         Task("whole-grpo-lora", "Pythia, LoRA GRPO", "name topics", PYTHIA, 0, 4, 1e-4, is_lora=True, confirms=True),
         Task("whole-grpo", "Pythia, full GRPO", "name topics", PYTHIA, 0, 4, 1e-5, confirms=True),
         Task("whole-diffusion", "Diffusion, LoRA, moving average", "draw digits", "", 0, 4, 4e-4,
-             is_lora=True, confirms=True, decays=False, average_decay=0.99, cpu_seconds=(0.005, 0.01)),
+             is_lora=True, confirms=True, decay="none", average_decay=0.99, cpu_seconds=(0.005, 0.01)),
         Task("whole-prodigy", "Diffusion, LoRA, diffusers' Prodigy", "draw digits", "", 0, 4, 1.0,
-             is_lora=True, decays=False, optimizer="prodigy as in diffusers", cpu_seconds=(0.008, 0.01)),
+             is_lora=True, decay="none", optimizer="prodigy as in diffusers", cpu_seconds=(0.008, 0.01)),
         Task("whole-plain-prodigy", "Diffusion, LoRA, Prodigy", "draw digits", "", 0, 4, 1.0,
              is_lora=True, optimizer="prodigy", cpu_seconds=(0.008, 0.01)),
         Task("whole-text-prodigy", "Pythia, LoRA on intents, Prodigy", "write intents", PYTHIA, 0, 4, 1.0,
              is_lora=True, optimizer="prodigy"),
+        # These have the batches, schedules and optimizers of other common recipes.
+        Task("whole-batches", "Pythia, LoRA on intents, no warmup", "write intents", PYTHIA, 0, 16, 1e-3,
+             is_lora=True, confirms=True, warmup=0.0, cpu_seconds=(0.2, 0.05)),
+        Task("whole-t5", "T5, LoRA", "translate to intents", T5, 0, 8, 1e-3,
+             is_lora=True, confirms=True, warmup=0.0, cpu_seconds=(0.5, 0.15)),
+        Task("whole-lion", "BERT-Tiny, full, Lion", "classify intents", BERT, 0, 32, 2e-4,
+             confirms=True, decay="cosine", optimizer="lion", cpu_seconds=(0.06, 0.06)),
+        Task("whole-sgd", "BERT-Tiny, full, SGD", "classify intents", BERT, 0, 32, 0.05,
+             confirms=True, decay="cosine", optimizer="sgd", cpu_seconds=(0.06, 0.06)),
+        Task("scratch-resnet", "ResNet from scratch, SGD", "classify gray images", "", 0, 64, 0.1,
+             warmup=0.0, decay="cosine", clips=False, optimizer="sgd", cpu_seconds=(0.012, 0.03)),
+        Task("scratch-letters", "Transformer from scratch", "write letters", "", 0, 16, 1e-2,
+             warmup=0.05, decay="cosine", cpu_seconds=(0.015, 0.03)),
     )
 }  # fmt: skip

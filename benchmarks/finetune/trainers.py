@@ -1,5 +1,6 @@
 """The training scripts. One machine and several run the same script, apart from the arguments for this library."""
 
+import math
 import tempfile
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -11,11 +12,12 @@ from torch.optim.lr_scheduler import LambdaLR
 from torch.utils.data import DataLoader
 
 from benchmarks.finetune.jobs import IGNORED, Batch, Job, Sample
+from benchmarks.finetune.lion import Lion
 from benchmarks.finetune.tasks import Task
 
 WORKERS: Final = 2
 """As in common recipes. Their steps are claimed in advance."""
-WARMUP_SHARE, MAX_GRADIENT_NORM = 0.1, 1.0
+MAX_GRADIENT_NORM: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +35,17 @@ class Script:
 
     @property
     def warmup_steps(self) -> int:
-        return round(WARMUP_SHARE * self.steps)
+        return round(self.task.warmup * self.steps)
 
     def make_optimizer(self, job: Job) -> tuple[torch.optim.Optimizer, LambdaLR]:
-        """Return the optimizer and schedule that the Hugging Face Trainer would make."""
+        """Return the optimizer and its schedule. AdamW is as the Hugging Face Trainer makes it."""
+        optimizer: torch.optim.Optimizer
         if self.task.optimizer == "adamw":
             optimizer = torch.optim.AdamW(job.trained, self.rate, weight_decay=0.0, fused=True)
+        elif self.task.optimizer == "sgd":
+            optimizer = torch.optim.SGD(job.trained, self.rate, momentum=0.9, weight_decay=5e-4, fused=True)
+        elif self.task.optimizer == "lion":
+            optimizer = Lion(job.trained, self.rate)
         else:
             is_careful = self.task.optimizer == "prodigy as in diffusers"
             optimizer = Prodigy(job.trained, self.rate, use_bias_correction=is_careful, safeguard_warmup=is_careful)
@@ -47,7 +54,8 @@ class Script:
     def compute_rate_factor(self, step: float) -> float:
         if step < self.warmup_steps:
             return step / self.warmup_steps
-        return max(0.0, (self.steps - step) / (self.steps - self.warmup_steps)) if self.task.decays else 1.0
+        left = max(0.0, (self.steps - step) / (self.steps - self.warmup_steps))
+        return {"linear": left, "cosine": (1 - math.cos(math.pi * left)) / 2, "none": 1.0}[self.task.decay]
 
 
 def prepare(script: Script, job: Job) -> Callable[[], object]:
