@@ -23,7 +23,7 @@ def warns_of_harm(event: events.Event) -> bool:
     """Return whether an event says that the model may be worse than one machine's."""
     if isinstance(event, events.TooManyNodes):
         return event.prefers_speed and bool(event.spare)
-    return isinstance(event, events.ModelMayBeWorse | events.RareMerges | events.BudgetLimitsMerges)
+    return isinstance(event, events.RareMerges | events.BudgetLimitsMerges)
 
 
 class Signals:

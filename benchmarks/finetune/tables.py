@@ -128,7 +128,7 @@ def _read_seeds(cell: Trial, rows: Rows) -> list[Result]:
 def _format_fleet(trial: Trial, seeds: Sequence[Verdict]) -> Line:
     mean = average(seeds)
     forgotten = (mean.result.untrained_loss or 0.0) - (mean.most_untrained_loss or 0.0)
-    each = (("good" if one.is_as_good else "worse") + (", warned" if one.result.warning else "") for one in seeds)
+    each = ("good" if one.is_as_good else "worse" for one in seeds)
     return (
         f"on {trial.nodes}, {_name_link(trial)}",
         f"{mean.result.loss:.3f}",

@@ -131,8 +131,8 @@ TASKS: Final[Mapping[str, Task]] = {
         Task("whole-sgd", "BERT-Tiny, full, SGD", "classify intents", BERT, 0, 32, 0.05,
              confirms=True, decay="cosine", optimizer="sgd", cpu_seconds=(0.06, 0.06)),
         Task("scratch-resnet", "ResNet from scratch, SGD", "classify gray images", "", 0, 64, 0.1,
-             warmup=0.0, decay="cosine", clips=False, optimizer="sgd", cpu_seconds=(0.012, 0.03)),
+             warmup=0.0, decay="cosine", clips=False, optimizer="sgd", cpu_seconds=(0.023, 0.07)),
         Task("scratch-letters", "Transformer from scratch", "write letters", "", 0, 16, 1e-2,
-             warmup=0.05, decay="cosine", cpu_seconds=(0.015, 0.03)),
+             warmup=0.05, decay="cosine", cpu_seconds=(0.023, 0.07)),
     )
 }  # fmt: skip

@@ -695,16 +695,29 @@ class NodeUnneeded:
 
 @dataclass(frozen=True, slots=True)
 class ModelMayBeWorse:
-    """With ``split_work``: the ``redundant_share`` of the job's steps is too large. Emitted once, near its end."""
+    """Never emitted; it exists for programs that import it. Use ``QualityUnknown``."""
 
     redundant_share: float
 
     def __str__(self) -> str:
-        return (
-            f"the model may be worse than on one machine: about {self.redundant_share:.0%} of the steps only repeated "
-            "what other machines learned at the same time. Check it on held-out data. To make up for that, train "
-            "longer or on fewer machines"
-        )
+        return f"the model may be worse than on one machine: {self.redundant_share:.0%} of the steps were redundant"
+
+
+@dataclass(frozen=True, slots=True)
+class QualityUnknown:
+    """With ``split_work``: more nodes train than the ``safe_nodes`` of our measurements. Emitted once."""
+
+    safe_nodes: int
+
+    def __str__(self) -> str:
+        if self.safe_nodes == 1:
+            known = "with an optimizer like SGD, even two machines gave a worse model than one in our measurements"
+        else:
+            known = (
+                f"more than {self.safe_nodes} machines train. In our measurements, fine-tunes with Adam were as good "
+                f"on {self.safe_nodes} as on one. On more, some were worse, as were trainings from scratch"
+            )
+        return f"{known}. The run can't measure this for your model, so check it on held-out data"
 
 
 @dataclass(frozen=True, slots=True)
@@ -1109,6 +1122,7 @@ Event: TypeAlias = (
     | TooManyNodes
     | NodeUnneeded
     | ModelMayBeWorse
+    | QualityUnknown
     | JobSummary
     | TokensAccounted
     | SyncerRoleChanged
@@ -1195,6 +1209,7 @@ def event_level(event: Event) -> int:
             | EvaluationTakenOver()
             | EvaluationSkipped()
             | JobSummary()
+            | QualityUnknown()
             | NodeInterrupted()
             | NodePreempted()
             | HandoverTaken()

@@ -7,10 +7,11 @@ from dataclasses import replace
 import pytest
 import torch
 
-from benchmarks.finetune import grpo, jobs, tasks, virtual
+from benchmarks.finetune import grpo, jobs, scratch, tasks, virtual
 from benchmarks.finetune.__main__ import build_parser, claim_missing, main
 from benchmarks.finetune.grid import ABLATIONS, find_best_rate
 from benchmarks.finetune.link import Direction, throttle
+from benchmarks.finetune.lion import Lion
 from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.picture import draw
 from benchmarks.finetune.plain_loop import train_synchronously
@@ -72,11 +73,11 @@ def test_headline_has_only_whole_models(tmp_path):
 def test_good_mean_does_not_hide_a_worse_seed():
     rows = ROWS | {
         replace(ALONE, steps=270, seed=1): Result(1.1, 0.5, 5.0),
-        replace(TWO, seed=1): Result(1.25, 0.6, 5.0, 80, warning="!"),
+        replace(TWO, seed=1): Result(1.25, 0.6, 5.0, 80),
     }
     rows = {replace(trial, task="whole-lora"): result for trial, result in rows.items()}
     table = format_whole(rows)
-    assert "| 1.000 | 60.0% | 1.25 |" in table and "| good | good; worse, warned |" in table
+    assert "| 1.000 | 60.0% | 1.25 |" in table and "| good | good; worse |" in table
     assert "| worse in 1 of 2 seeds |" in format_summary(rows)
 
 
@@ -99,6 +100,22 @@ def test_grpo_learns_to_name_both_keywords():
         grpo.compute_loss(model, batch).backward()
         optimizer.step()
     assert grpo.score(model, [batch])[1] > 0.8
+
+
+def test_transformer_does_not_see_later_letters():
+    letters = torch.zeros(2, scratch.CONTEXT, dtype=torch.long)
+    letters[1, -1] = 1
+    first, second = scratch.Transformer()(letters).logits
+    assert torch.allclose(first[:-1], second[:-1], atol=1e-4) and not torch.allclose(first[-1], second[-1], atol=1e-4)
+
+
+def test_lion_follows_its_momentum_against_a_small_gradient():
+    weights = torch.zeros(2)
+    optimizer = Lion([weights], 0.5)
+    for gradient in ([100.0, 100.0], [-1.0, -100.0]):
+        weights.grad = torch.tensor(gradient)
+        optimizer.step()
+    assert weights.tolist() == [-1.0, 0.0]
 
 
 def test_finished_rows_are_skipped(tmp_path, capsys):

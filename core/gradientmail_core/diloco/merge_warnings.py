@@ -18,7 +18,7 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.events import BudgetLimitsMerges, BudgetTooSmall, IdenticalData, MixedUnits, RareMerges
 from gradientmail_core.job.claims import JobClaims
-from gradientmail_core.job.harm import JUDGED_FROM, find_harm
+from gradientmail_core.job.measured_range import find_unknown_quality
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import RoundRecord
@@ -36,7 +36,7 @@ class MergeWarnings:
         self._has_reported_data = self._has_reported_units = self._has_reported_shortfall = False
         self._alarms: set[object] = set()
         self._priced_nodes = 1
-        self._has_reported_harm = False
+        self._has_reported_quality = False
 
     def report_cost(self, run: Run, view: RunView, claims: JobClaims, latest: LatestCommit) -> None:
         """Say what the rest of the job will cost, once its pace is known, and again when the nodes have doubled."""
@@ -60,14 +60,14 @@ class MergeWarnings:
         )
         host.emit(traffic.predict_cost(done / nodes, left / nodes))
 
-    def check_quality(self, view: RunView, claims: JobClaims, latest: LatestCommit) -> None:
-        """Warn if sharing has probably harmed the model."""
-        merged, steps = len(read_merged_steps(latest)), len(view.job_steps or ())
-        if self._has_reported_harm or not steps or merged < JUDGED_FROM * steps:
+    def check_quality(self, host: Host, latest: LatestCommit) -> None:
+        """Say if a job's commit has more nodes than are known to be safe for its model."""
+        if self._has_reported_quality or latest.record is None:
             return
-        if (warning := find_harm(claims.find_capacity().measures, merged, steps)) is not None:
-            self._has_reported_harm = True
-            view.host.emit(warning)
+        rates = (size.rate for size in latest.checks.recent)
+        if (notice := find_unknown_quality(latest.record.participant_count, rates)) is not None:
+            self._has_reported_quality = True
+            host.emit(notice)
 
     def check_machines(self, host: Host, latest: LatestCommit) -> None:
         """Name the machines that a commit shows to be faulty."""

@@ -6,7 +6,6 @@ from dataclasses import asdict, dataclass, replace
 
 from gradientmail_core.algorithms.diloco import parse_diloco
 from gradientmail_core.diloco.job_ledger import intersect
-from gradientmail_core.diloco.job_measures import combine_measures
 from gradientmail_core.diloco.merge_cost import MergeCost, guess_delta_codec
 from gradientmail_core.engine.pulse import SILENT_PULSES, choose_pulse_interval
 from gradientmail_core.engine.run import Host
@@ -23,7 +22,6 @@ from gradientmail_core.inspect.run_reader import (
     read_run,
 )
 from gradientmail_core.job.ending import describe_endings, read_endings
-from gradientmail_core.job.harm import describe_harm
 from gradientmail_core.mailbox.base import Entry
 from gradientmail_core.mailbox.prices import Prices, find_prices
 from gradientmail_core.protocol.create_once import bounded_get
@@ -165,10 +163,7 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
     job = await count_job_steps(host, run.definition.manifest, (next(iter(c.records), None) for c in run.chains))
     outcome = await OutcomeReader(host.mailbox, run.definition.manifest).read()
     end = (outcome.stop.step if outcome.stop else job[1]) if job and outcome.is_finished(*job) else None
-    measures = combine_measures(record.measures for chain in run.chains for record in chain.records[:1])
-    checks = (
-        () if end is None else (describe_endings(await read_endings(host.mailbox, end)), describe_harm(measures, end))
-    )
+    check = "" if end is None else describe_endings(await read_endings(host.mailbox, end))
     return RunStatus(
         run=run.definition.manifest.run,
         url=run.url,
@@ -186,7 +181,7 @@ async def read_status(host: Host, now: float, lease_timeout: float) -> RunStatus
         data_unit=await read_data_unit(host, run.definition.manifest, run.objects)
         or name_data_unit(record for chain in run.chains for record in chain.records),
         outcome=outcome,
-        check=" ".join(filter(None, checks)),
+        check=check,
         faulty=faulty.names,
         warnings=faulty.warnings,
     )

@@ -7,14 +7,11 @@ import numpy as np
 import pytest
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.events import ModelMayBeWorse
-from gradientmail_core.inspect.status_data import read_status
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.tensors.codec_float import round_like_bf16
 from gradientmail_core.tensors.schema import Schema
 from tests.core.diloco.jobs import Cluster
-from tests.core.inspect.simulated_runs import LEASE, InspectedStore
 
 SHAPE, SIZE, STEPS = (4, 512), 2048, 160
 
@@ -46,11 +43,7 @@ async def test_noise_has_no_trend_and_its_common_part_is_redundant(loop, common,
     measures = [one.latest.measures for one in commits[len(commits) // 2 :] if one.latest.measures.overlap is not None]
     assert fmean(one.trend for one in measures) == pytest.approx(0, abs=0.02)
     assert fmean(one.overlap for one in measures) == pytest.approx(common, abs=0.02)
-    for node in nodes:
-        shares = [event.redundant_share for _, event in node.events if isinstance(event, ModelMayBeWorse)]
-        assert shares == pytest.approx([1 - 1 / (1 + 3 * common)] if common else [], abs=0.05)
-    status = await read_status(InspectedStore(loop).host(cluster.shared), loop.time(), LEASE)
-    assert ("The model may be worse" in status.check) == bool(common)
+    assert measures[-1].redundant / STEPS == pytest.approx(1 - 1 / (1 + 3 * common), abs=0.05)
 
 
 class WalkInBf16(Walk):

@@ -1,7 +1,6 @@
 import pytest
 
 from gradientmail_core.job.capacity import Capacity
-from gradientmail_core.job.harm import find_harm
 from gradientmail_core.protocol.job_records import Holder
 from gradientmail_core.protocol.records import JobMeasures
 from gradientmail_core.protocol.step_sets import NO_STEPS
@@ -18,13 +17,6 @@ def test_node_rests_if_deltas_overlap_and_longer_steps_do_not_help(trend, overla
 def test_trend_counts_for_less_during_warm_up_and_with_slow_merges(free, delay, trusted):
     capacity = Capacity(300, free, JobMeasures(delay, delay, 0.3), HOLDERS[0], HOLDERS[1:])
     assert capacity.find_trusted_trend() == pytest.approx(trusted)
-
-
-def test_harm_needs_redundant_steps_that_were_not_won_back():
-    assert "about 20% of the steps" in str(find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 60), 300, 300))
-    assert not find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 30), 300, 300)
-    assert not find_harm(JobMeasures(1.0, 1.0, 0.2, 0.03, 60), 300, 300)
-    assert not find_harm(JobMeasures(1.0, 1.0, 0.0, 0.03, 60), 150, 300)
 
 
 def test_trials_of_a_short_job_are_far_apart():

@@ -77,7 +77,7 @@ def check_job(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
     state = f"All {step:,} steps are merged" if share.stop_step is None else f"The job stopped early at step {step:,}"
     if skipped := share.skipped:
         state += f", except for {describe_steps(skipped)}, which gave NaN"
-    return " ".join(filter(None, (f"{state}.", describe_endings(endings), job.describe_harm()))).rstrip(". ")
+    return f"{state}. {describe_endings(endings)}".rstrip(". ")
 
 
 def choose_close_timeout(given: float | None, lease_timeout: float) -> float:
