@@ -14,7 +14,6 @@ from gradientmail_core.diloco.node import Node
 from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, MailboxError
 from gradientmail_core.events import NodeWaiting
-from gradientmail_core.job.harm import describe_harm
 from gradientmail_core.job.number_log import NumberLog
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
@@ -156,10 +155,6 @@ class SessionJob:
 
     def find_incarnations(self) -> dict[str, str]:
         return self.call(self._claims.others.find_incarnations)
-
-    def describe_harm(self) -> str:
-        """For a finished job, return a sentence if sharing has probably harmed its model."""
-        return describe_harm(self.call(self._claims.find_capacity).measures, len(self.share.done))
 
     def name_end(self) -> str:
         """Return a name that no other job in the mailbox has, nor this one with more steps."""

@@ -27,6 +27,7 @@ from gradientmail_core.events import (
     NodeWaiting,
     ObjectIgnored,
     PayloadRestored,
+    QualityUnknown,
     RoundTakenOver,
     RunJoined,
     RunResumed,
@@ -183,6 +184,7 @@ class Reporter(Sink):
                 | EvaluationTakenOver()
                 | EvaluationSkipped()
                 | JobSummary()
+                | QualityUnknown()
             ):
                 return str(event)
             case ObjectIgnored(remedy=remedy) if remedy:
