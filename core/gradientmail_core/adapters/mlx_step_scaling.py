@@ -107,8 +107,10 @@ def _rescale_moments(state: object, factor: mx.array) -> None:
 
 
 def _choose_factors(optimizer: Any, scaling: Scaling) -> list[float]:
-    """Return the factor of the rate, and Adam's betas."""
+    """Return the factor of the rate, and Adam's betas, or SGD's momentum and the weight of its gradient."""
     factor = scaling.choose_rate_factor()
+    if isinstance(optimizer, SGD) and 0 < optimizer.momentum < 1:
+        return [factor, scaling.fade_momentum(optimizer.momentum), scaling.weigh_gradient(optimizer.momentum)]
     if not isinstance(optimizer, Adam):
         return [factor]
     first, second = scaling.fade_momentum(optimizer.betas[0]), optimizer.betas[1]
@@ -122,6 +124,12 @@ def _choose_factors(optimizer: Any, scaling: Scaling) -> list[float]:
     return [factor * ((1 - second**step) / (1 - faded**step)) ** 0.5, first, faded]
 
 
+def _fade_velocity(optimizer: Any, velocity: mx.array, gradient: mx.array) -> Any:
+    """Return the velocity from which SGD's own step gives the faded one. Its momentum can't be an array."""
+    _, faded, weight = optimizer.state[KEY]
+    return (faded * velocity + (weight - 1) * (1 - optimizer.dampening) * gradient) / optimizer.momentum
+
+
 def _scale(optimizer: Any, scaling: Scaling) -> None:
     optimizer.state[KEY], stock = mx.array(_choose_factors(optimizer, scaling)), optimizer.apply_single
 
@@ -129,6 +137,9 @@ def _scale(optimizer: Any, scaling: Scaling) -> None:
         rate, betas = optimizer.state["learning_rate"], getattr(optimizer, "betas", None)
         factor, *faded = optimizer.state[KEY]
         dtypes = {name: value.dtype for name, value in state.items() if faded}
+        if faded and isinstance(optimizer, SGD):
+            state["v"] = _fade_velocity(optimizer, state["v"], gradient + optimizer.weight_decay * parameter)
+            faded = []
         optimizer.state["learning_rate"] = rate * factor
         vars(optimizer).update({"betas": faded} if faded else {})
         try:

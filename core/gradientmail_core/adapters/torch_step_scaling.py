@@ -16,7 +16,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import SGD, Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
@@ -248,5 +248,13 @@ def _choose_values(optimizer: Optimizer, group: dict[str, Any], scaling: Scaling
     if _is_adam(optimizer, group):
         momentum, *others = group["betas"]
         yield "betas", (scaling.fade_momentum(momentum), *others)
-    if scaling.nodes > 1 and group.get("lr") is not None and _OWN_RATE_KEYS.isdisjoint(group):
-        yield "lr", group["lr"] * scaling.choose_rate_factor()
+    if scaling.nodes <= 1 or group.get("lr") is None or not _OWN_RATE_KEYS.isdisjoint(group):
+        return
+    factor = scaling.choose_rate_factor()
+    if isinstance(optimizer, SGD) and 0 < group["momentum"] < 1:
+        faded = scaling.fade_momentum(group["momentum"])
+        yield "momentum", faded
+        yield "dampening", 1 - (1 - group["dampening"]) * scaling.weigh_gradient(group["momentum"])
+        if group["nesterov"]:  # its step has the momentum as a factor once more
+            factor /= 1 - group["momentum"] + faded
+    yield "lr", group["lr"] * factor

@@ -48,8 +48,15 @@ class Scaling(NamedTuple):
         return min(self.stride, self.max_stride)
 
     def fade_momentum(self, momentum: float) -> float:
-        """Return the ``beta1`` with which Adam remembers as many steps of the job as alone (arXiv 2205.10287)."""
+        """Return the momentum with which a node remembers as many steps of the job as alone (arXiv 2205.10287)."""
         return momentum**self.momentum_power
+
+    def weigh_gradient(self, momentum: float) -> float:
+        """Return the weight of a new gradient with which SGD's sum of them keeps its size, although it fades faster.
+
+        A higher rate instead would make the steps jump whenever a node joins.
+        """
+        return (1 - self.fade_momentum(momentum)) / (1 - momentum)
 
     def choose_rate_factor(self) -> float:
         """Return the factor of the learning rate."""
