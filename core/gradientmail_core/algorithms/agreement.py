@@ -22,7 +22,11 @@ class Agreement:
         """Return the share of the steps of ``nodes`` that only repeat what another one learns."""
         return 1 - 1 / (1 + (nodes - 1) * self.overlap)
 
+    def count_within(self, overlap: float) -> float:
+        """Return with how many nodes a delta has this ``overlap`` with all others together."""
+        return 1 + overlap / self.overlap if self.overlap else math.inf
+
     def count_nodes(self, delay: float, rules: JobRules) -> float:
         """Return how many nodes can train without harm, if each lacks ``delay`` steps of each other one."""
-        others = rules.max_overlap / self.overlap if self.overlap else math.inf
-        return 1 + others + rules.trend_steps / max(delay, 1.0) * min(max(self.trend / rules.full_trend, 0.0), 1.0)
+        further = rules.trend_steps / max(delay, 1.0) * min(max(self.trend / rules.full_trend, 0.0), 1.0)
+        return self.count_within(rules.max_overlap) + further

@@ -26,6 +26,8 @@ class JobRules:
     """Recipes warm up for a tenth of the job at most, and the trend lags."""
     max_stride: int = 8
     """A ``beta1`` of 0.9 then becomes 0.43. Without any momentum, the loss was much higher."""
+    slow_lag: float = 2
+    """A merge is slow if a node makes so many steps during it. A faster one arrives as soon as its pullback."""
 
     # -- the outer step: algorithms/job_step.py
     adds_independent: bool = True
@@ -67,6 +69,9 @@ class JobRules:
     """Longer steps make up for redundant ones. From this trend on, they did for ``trend_steps`` unknown steps.
 
     It isn't a number of nodes, because stale weights cause a trend too: with a delay of 14 steps, LoRA ended worse."""
+    slow_overlap: float = 0.4
+    """With slow merges, this replaces both terms, and grows with the ramp. Their trend is highest at first, when more
+    nodes harm most. Good fine-tunes reached this overlap, and models from scratch were far worse with 0.6."""
     assumed_delay: float = 4.0
     """Until merges were measured: that of a whole model on a good link."""
     tolerance: float = 1.15
@@ -84,6 +89,14 @@ class JobRules:
 
     # -- when they merge: algorithms/job_rhythm.py
     spaces_merges: bool = True
+
+    def find_ramp(self, progress: float) -> float:
+        """Return the share of their full values that the limits on the nodes have reached."""
+        return self.first_factor + (1 - self.first_factor) * min(progress / self.ramp_share, 1.0)
+
+    def find_early_doubt(self, progress: float) -> float:
+        """Return how little it means that merges continue each other: 1 during the warm-up, and 0 at twice its end."""
+        return min(max(2 - progress / self.warm_up_share, 0.0), 1.0)
 
 
 RULES: Final = JobRules()
@@ -105,7 +118,7 @@ WITHOUT: Final[Mapping[str, JobRules]] = {
     "smoothing": JobRules(new_weight=1.0, max_growth=math.inf),
     "delay_limit": JobRules(limits_unknown=False),
     "ramp": JobRules(first_factor=1.0),
-    "overlap_limit": JobRules(max_overlap=math.inf),
+    "overlap_limit": JobRules(max_overlap=math.inf, slow_overlap=math.inf),
     "tolerance": JobRules(tolerance=1.0),
     "waiting": JobRules(min_unmerged=math.inf),
     "trials": JobRules(trial_steps=0),

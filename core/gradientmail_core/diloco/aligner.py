@@ -6,7 +6,7 @@ needs of one fragment, such as its last snapshot, and copies parameters from and
 
 import math
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -29,6 +29,7 @@ from gradientmail_core.algorithms.alignment import (
 )
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import Nesterov, OuterOptimizer
+from gradientmail_core.diloco.pullback import Pullback, subtract_pullback
 from gradientmail_core.mapped_files import count_faults
 from gradientmail_core.tensors.batchnorm_buffers import limit_buffer, make_buffer_layout
 from gradientmail_core.tensors.codec_buffers import buffer_spans
@@ -39,6 +40,7 @@ from gradientmail_core.tensors.model_formats import (
     AddableModel,
     ModelArray,
     RoundedSpan,
+    add_to_model,
     choose_dtype,
     copy_as_fp32,
     edit_model,
@@ -93,11 +95,13 @@ class PreparedChange:
     """What a commit adds to the parameters of a model that trains on from ``origin``.
 
     Another thread computes this, so that the training thread only has to add it. ``buffers`` are the committed ones.
+    It also ends this ``pullback``.
     """
 
     origin: ModelArray
     values: ModelArray
     buffers: FlatArray = field(default_factory=lambda: np.empty(0, np.float32))
+    pullback: Pullback | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +143,8 @@ class Aligner:
         self._last_round: tuple[LastRound, MergeOutcome] | None = None
         self.continues_snapshot = False
         """Whether the model has been trained on from the last snapshot, and not from an older commit."""
+        self.pullback: Pullback | None = None
+        """What the model contains only until the next commit."""
         self._mode = state.mode
         self._rebases = state.rebases
         trained = self._read() if keep else None
@@ -166,6 +172,16 @@ class Aligner:
                 self._delta = compute_delta(self.base, values, self.rounded_spans)
                 self._predict_commit(self._delta, version)
 
+    def pull_back(self, pullback: Pullback) -> bool:
+        """Add a pullback to the model if that still trains on from its snapshot; return whether it does."""
+        if self._snapshot is None or not large_arrays.is_readable(pullback.values):
+            return False
+        with large_arrays.requiring_disk():
+            add_to_model(self._model, self._layout, pullback.values)
+        self.pullback = pullback
+        self.continues_snapshot = False
+        return True
+
     @property
     def can_prepare(self) -> bool:
         """Whether :meth:`prepare_change` may return something."""
@@ -182,6 +198,11 @@ class Aligner:
         if not self.can_prepare or not large_arrays.is_readable(parameters):
             return None
         change = self._compute_change(parameters, merged)
+        pullback = self.pullback
+        if change is not None and pullback is not None and large_arrays.is_readable(pullback.values):
+            values = change.values
+            for_blocks(values.size, lambda start, stop: subtract_pullback(pullback, values[start:stop], start))
+            change = replace(change, pullback=pullback)
         if count_faults() == faults:
             return change
         self._snapshot = self._anchor = None  # a failing disk may have spoiled the change that took their place
@@ -227,7 +248,10 @@ class Aligner:
         rebase = rebase and large_arrays.is_readable(self.base)
         kept, origin = KeptWork.NOTHING, self._find_origin(merged, rebase)
         is_prepared = change is not None and change.origin is origin and not (rebase and self._has_left_snapshot)
-        if change is not None and is_prepared and not drop_work and large_arrays.is_readable(change.values):
+        if change is not None and not (is_prepared and large_arrays.is_readable(change.values)):
+            change = None
+        drop_work = not self._end_pullback(change) or drop_work
+        if change is not None and not drop_work:
             with large_arrays.requiring_disk() if rebase else nullcontext():  # only that change is in a file
                 self._add_change(change)
             kept = KeptWork.EVERYTHING if rebase else KeptWork.SINCE_SNAPSHOT
@@ -241,6 +265,20 @@ class Aligner:
         self._rebases = self._rebases + 1 if kept is KeptWork.EVERYTHING else 0
         self._remember_round(outcome if merged else None)
         return kept
+
+    def _end_pullback(self, change: PreparedChange | None) -> bool:
+        """Take the pullback out of the model, unless ``change`` will. Return False if that is no longer possible."""
+        pullback = self.pullback
+        self.pullback = None
+        if change is not None and change.pullback is not None:
+            return change.pullback is pullback  # otherwise the model was reset meanwhile
+        if pullback is None:
+            return True
+        if not large_arrays.is_readable(pullback.values):
+            return False
+        with large_arrays.requiring_disk():
+            edit_model(self._model, self._layout, lambda start, local: subtract_pullback(pullback, local, start))
+        return True
 
     def _add_change(self, change: PreparedChange) -> None:
         """Add a change to the model, and keep its buffers between their own values and the committed ones."""
@@ -314,6 +352,7 @@ class Aligner:
 
     def load_commit(self) -> None:
         """Set the model to the last commit."""
+        self.pullback = None
         with large_arrays.requiring_disk(self.base):
             self._model.write(self._layout, self.base)
 

@@ -153,7 +153,9 @@ def merge_snapshots(
         state = tuple(flat_state.reshape(-1, layout.size))
         if run.scales_steps and isinstance(settings.outer, Isotropic):
             boost = 0.0 if is_average else choose_boost(latest.newest_step, last_step, run.rules.cooldown_share)
-            step = plan_step(settings.outer, layout, accepted, weights, _find_squares(layout, merged), boost, run.rules)
+            progress = latest.newest_step / last_step if last_step else 1.0
+            squares = _find_squares(layout, merged)
+            step = plan_step(settings.outer, layout, accepted, weights, squares, boost, progress, run.rules)
             cosines = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, state[0], stepped))
             agreement = measure_agreement(step, cosines, accepted, run.layouts)
         else:

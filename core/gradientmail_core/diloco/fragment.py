@@ -13,6 +13,7 @@ from functools import partial
 from statistics import median_low
 from typing import Final
 
+from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.default_codec import EXACT
 from gradientmail_core.algorithms.diloco import AUTOMATIC
 from gradientmail_core.algorithms.outer_optimizers import CommittedState
@@ -26,12 +27,14 @@ from gradientmail_core.diloco.early_uploads import PublishPrompter
 from gradientmail_core.diloco.failures import has_new_evidence
 from gradientmail_core.diloco.follower import Follower
 from gradientmail_core.diloco.fragment_state import FragmentState, RoundState
+from gradientmail_core.diloco.job_measures import count_nodes
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.lost_payload_repair import PayloadRepairer
 from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.merge_queue import MergeQueue
 from gradientmail_core.diloco.messages import LearnerLink, LoadedCommit, RestoredBase, Snapshot
 from gradientmail_core.diloco.old_version_cleanup import GarbageCollector
+from gradientmail_core.diloco.pullback import Pullback, compute_pullback, find_excess
 from gradientmail_core.diloco.snapshots import EncodedSnapshot, FragmentFeedback, encode_snapshot
 from gradientmail_core.diloco.takeover_timeout import own_upload_delay
 from gradientmail_core.engine.lost_objects import MIN_FAILED_READS
@@ -39,7 +42,7 @@ from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.token_accounting import UNKNOWN_PARTICIPANTS, count_round
 from gradientmail_core.events import CommitSkipped, SnapshotPublished, SnapshotRefused
-from gradientmail_core.mapped_files import surviving
+from gradientmail_core.mapped_files import count_faults, surviving
 from gradientmail_core.polling import PAUSED
 from gradientmail_core.protocol.commit_log import CommittedRound, read_round
 from gradientmail_core.protocol.committed_payloads import load_participants
@@ -127,6 +130,8 @@ class Fragment:
             feedback = None
             self.feedback.reset()
         own = await self.state.repeat_after_faults(partial(self._encode, snapshot, feedback, keep_trained, codec))
+        if not keep_trained:
+            await self._pull_back(snapshot)
         fragment, version, steps, tokens = snapshot.fragment, snapshot.version, snapshot.steps, snapshot.tokens
         del snapshot  # the next one may use its memory
         if self.state.latest.version != version:
@@ -154,6 +159,22 @@ class Fragment:
                 encode_snapshot, self._host, self._run, snapshot, feedback, keep_trained=keep_trained, delta_codec=codec
             )
         )
+
+    async def _pull_back(self, snapshot: Snapshot) -> None:
+        """Give the learner a pullback if it will train several steps during the merge, with as many nodes as before."""
+        run = self._run
+        latest = self.state.latest
+        is_slow = snapshot.lag_steps >= run.rules.slow_lag and not (snapshot.final or snapshot.preempted)
+        if not (is_slow and run.scales_steps and isinstance(run.settings.alignment, Carry)):
+            return
+        if latest.version != snapshot.version or latest.record is None or len(latest.record.participants) < 2:
+            return
+        share = find_excess(count_nodes([one.steps for one in latest.record.participants]))
+        arguments = (self.state.layout, self.state.parameters, snapshot.values, snapshot.rounded_spans, share)
+        faults = count_faults()
+        values = await self._host.clock.compute(partial(compute_pullback, *arguments))
+        if count_faults() == faults:
+            self._learner.deliver(Pullback(snapshot.fragment, snapshot.version, values))
 
     def set_own_snapshot(self, snapshot: EncodedSnapshot) -> None:
         """Make an encoded snapshot part of the open round."""

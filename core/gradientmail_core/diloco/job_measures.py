@@ -23,21 +23,25 @@ def plan_step(
     weights: Sequence[float],
     merged_squares: Sequence[float],
     boost: float,
+    progress: float,
     rules: JobRules,
 ) -> JobStep:
     """Return the outer step for snapshots whose mean has these squared lengths in its pieces."""
+    nodes = count_nodes([one.record.steps for one in accepted])
+    is_slow = median_high(one.record.lag_steps for one in accepted) >= rules.slow_lag
+    if is_slow:  # at first, stale weights make merges repeat each other, although one was enough
+        rules = replace(rules, continued_gain=(1 - rules.find_early_doubt(progress)) * rules.continued_gain)
     gains = {}
     for index, (piece, after) in enumerate(zip(layout.pieces, merged_squares, strict=True)):
         before = math.fsum(weight * one.squares[index] for one, weight in zip(accepted, weights, strict=True))
         # More than the number of nodes isn't noise: the nodes pull in opposite directions.
         gains[piece] = min(max(before / after, 1.0), len(accepted)) if after > 0 else 1.0
-    return JobStep(outer, layout, gains, len(accepted), count_nodes(accepted), boost, rules=rules)
+    return JobStep(outer, layout, gains, len(accepted), nodes, boost, rules=rules)
 
 
-def count_nodes(accepted: Sequence[AcceptedSnapshot]) -> float:
-    """Return how many nodes with equal steps the snapshots are worth. One with very few steps hardly counts."""
-    steps = [one.record.steps for one in accepted]
-    return sum(steps) ** 2 / sum(count**2 for count in steps)
+def count_nodes(steps: Sequence[int]) -> float:
+    """Return how many equal nodes the snapshots of so many ``steps`` are worth. One with very few hardly counts."""
+    return sum(steps) ** 2 / sum(count**2 for count in steps) if any(steps) else 1.0
 
 
 def measure_agreement(
@@ -99,7 +103,8 @@ def update_measures(
     overlap = smooth(usual.overlap or 0.0, agreement.overlap, rules.new_weight)
     is_safe = (len(accepted) - 1) * usual.delay <= rules.safe_share * job_steps
     steps = 0 if is_safe else sum(len(one.record.job_steps or ()) for one in accepted)
-    redundant = usual.redundant + steps * agreement.find_redundant_share(count_nodes(accepted))
+    nodes = count_nodes([one.record.steps for one in accepted])
+    redundant = usual.redundant + steps * agreement.find_redundant_share(nodes)
     return replace(usual, trend=round(trend, 4), overlap=round(overlap, 5), redundant=round(redundant, 2))
 
 

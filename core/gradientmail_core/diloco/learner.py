@@ -50,6 +50,7 @@ from gradientmail_core.diloco.messages import (
     RoundOverdue,
     Snapshot,
 )
+from gradientmail_core.diloco.pullback import Pullback
 from gradientmail_core.diloco.rate_history import RateHistory
 from gradientmail_core.diloco.training_waits_for_merge import WaitingState, end_wait, is_worth_waiting, start_wait
 from gradientmail_core.engine.diverged_nodes import MAX_POISONED
@@ -118,6 +119,7 @@ class Learner:
         self._request_restore = request_restore
         self._lost_commits: dict[int, list[LoadedCommit]] = {}
         self._inbox = Inbox()
+        self._pullbacks: dict[int, Pullback] = {}  # they wait for the end of a step
         self.rates = RateHistory()
         self._must_leave = False
         self._leaving: Leaving | None = None
@@ -187,6 +189,9 @@ class Learner:
             self.defers_merges = False
             return False
         changed = self.align() if self._inbox else False
+        while self._pullbacks:
+            fragment, pullback = self._pullbacks.popitem()
+            changed |= self._aligners[fragment].pull_back(pullback)
         if self.state.local_step >= self._next_due_step or self._early_fragments:
             self._publish_due()
         is_ahead = self._keeps_in_step and self.steps_left and is_blocked(self.state, 1)
@@ -212,6 +217,9 @@ class Learner:
             case LoadedCommit():
                 if message.latest.version > self.state.counters[message.latest.fragment].version:
                     self._receive_commit(message)
+            case Pullback():
+                if self.state.counters[message.fragment].version == message.version and not self._leaving:
+                    self._pullbacks[message.fragment] = message
             case RoundOverdue():
                 self.state = mark_overdue(self.state, message.fragment)
             case RestoredBase():
@@ -232,6 +240,7 @@ class Learner:
     def _receive_commit(self, commit: LoadedCommit) -> None:
         """Apply a commit. If its parameters are lost with a disk, training continues until there are intact ones."""
         fragment = commit.latest.fragment
+        self._pullbacks.pop(fragment, None)
         commits = [*self._lost_commits.pop(fragment, ()), commit]
         if len(commits) == 1 and commit.change is not None and is_readable(commit.change.values):
             with requiring_disk() if is_in_file(commit.change.values) else nullcontext():
@@ -398,12 +407,15 @@ class Learner:
     def back_up(self, fragment: int) -> Callable[[], bool]:
         """Return a function that sets a fragment back to its values of now, and returns whether it still could."""
         layout, counters = self._layouts[fragment], self.state.counters[fragment]
+        aligner = self._aligners[fragment]
+        was_pulled_back = aligner.pullback is not None
         values = empty_bytes(layout.size * np.dtype(np.float32).itemsize).view(np.float32)
         with requiring_disk():
             self._model.read(layout, values)
 
         def undo() -> bool:
-            if can_undo := self.state.counters[fragment] == counters and is_readable(values):
+            is_same = self.state.counters[fragment] == counters and was_pulled_back == (aligner.pullback is not None)
+            if can_undo := is_same and is_readable(values):
                 with requiring_disk(values):
                     self._model.write(layout, values)
             return can_undo

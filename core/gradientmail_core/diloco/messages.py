@@ -9,6 +9,7 @@ from gradientmail_core.diloco.aligner import (
     PreparedChange,
 )
 from gradientmail_core.diloco.latest_commit import LatestCommit
+from gradientmail_core.diloco.pullback import Pullback
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.update_checks import Rate, Suspect
 from gradientmail_core.tensors.model import FlatArray
@@ -108,7 +109,7 @@ class RestoredBase:
     parameters: FlatArray
 
 
-Message: TypeAlias = LoadedCommit | RoundOverdue | PublishRequest | RestoredBase
+Message: TypeAlias = LoadedCommit | RoundOverdue | PublishRequest | RestoredBase | Pullback
 
 
 @dataclass(frozen=True, slots=True)

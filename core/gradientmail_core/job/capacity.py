@@ -27,7 +27,7 @@ def count_carried_nodes(
     steps: int, delay: float, progress: float = 1.0, measured: float = math.inf, rules: JobRules = RULES
 ) -> float:
     """Return how many nodes a job carries: the ``measured`` number, within the range that its ``delay`` leaves."""
-    ramp = rules.first_factor + (1 - rules.first_factor) * min(progress / rules.ramp_share, 1.0)
+    ramp = rules.find_ramp(progress)
     least, most = (1 + ramp * share * steps / max(delay, 1.0) for share in (rules.safe_share, rules.unknown_share))
     return min(max(measured, least), most if rules.limits_unknown else steps)
 
@@ -82,7 +82,7 @@ class Capacity:
         """Return the trend as far as it may raise the rates."""
         if (trend := self.measures.trend) is None:
             return None
-        doubt = min(max(2 - self.progress / self.rules.warm_up_share, self.delay - 1, 0.0), 1.0)
+        doubt = min(max(self.rules.find_early_doubt(self.progress), self.delay - 1), 1.0)
         return min(trend, max(trend - doubt * self.rules.ignored_trend, 0.0))
 
     @property
@@ -119,7 +119,11 @@ class Capacity:
 
     def _count_carried(self) -> float:
         agreement = Agreement(self.measures.trend or 0.0, self.measures.overlap or 0.0)
-        measured = agreement.count_nodes(self.delay, self.rules)
+        lag = round(2 * self.measures.delay - self.measures.interval)  # the delay is the mean of both
+        if lag >= self.rules.slow_lag:
+            measured = agreement.count_within(self.rules.find_ramp(self.progress) * self.rules.slow_overlap)
+        else:
+            measured = agreement.count_nodes(self.delay, self.rules)
         return count_carried_nodes(self.steps, self.delay, self.progress, measured, self.rules)
 
     def needs_trial(self, trained: int) -> bool:

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from gradientmail_core import large_arrays
 from gradientmail_core.tensors.codec_float import round_like_bf16, widen_bf16
-from gradientmail_core.tensors.kernels import for_blocks
+from gradientmail_core.tensors.kernels import for_blocks, scratch
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.schema import FragmentLayout
 
@@ -140,3 +140,15 @@ def edit_model(model: Model, layout: FragmentLayout, change: Callable[[int, Flat
     model.read(layout, values)
     for_blocks(layout.size, lambda start, stop: change(start, values[start:stop]))
     model.write(layout, values)
+
+
+def add_to_model(model: Model, layout: FragmentLayout, change: ModelArray) -> None:
+    """Add a flat array to a fragment's parameters."""
+
+    def add(start: int, values: FlatArray) -> None:
+        values += widen(change, start, start + values.size, scratch("right", values.size, np.float32))
+
+    if isinstance(model, AddableModel):
+        model.add(layout, change)
+    else:
+        edit_model(model, layout, add)
