@@ -524,7 +524,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
             return
         reason = data.why_batches_fixed(loader)
         if reason is not None:
-            logger.warning("GradientMail: the training batches keep their size, because %s.", reason)
+            logger.warning("GradientMail: The training batches keep their size, because %s.", reason)
             return
         accumulated = args.gradient_accumulation_steps
         parts, largest = args.world_size * accumulated, self.max_batch_size or sys.maxsize

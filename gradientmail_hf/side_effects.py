@@ -27,7 +27,7 @@ class OutputDirectory:
         own = self._folders.choose(given, TRAINER_FOLDERS, node) if args.process_index == 0 else None
         if own is not None:
             Path(own).mkdir(exist_ok=True)
-            logger.warning("GradientMail: another node saves its checkpoints in %s: using %s", given, own)
+            logger.warning("GradientMail: Another node saves its checkpoints in %s: using %s", given, own)
         if (own := broadcast_object_list([own])[0]) is not None:
             self._undo.callback(setattr, args, "output_dir", args.output_dir)
             args.output_dir = own
@@ -92,7 +92,7 @@ class HubPushes:
             gives_way = bool(self._checkpoints) and not self._is_pusher
             if result.key not in self._results and not elect_uploader(result, self._training.ask, gives_way=gives_way):
                 logger.warning(
-                    "GradientMail: another machine pushes this model to the Hub. To push it from here anyway, call "
+                    "GradientMail: Another machine pushes this model to the Hub. To push it from here anyway, call "
                     "trainer.model.push_to_hub(...)."
                 )
                 internals.save_without_pushing(trainer)

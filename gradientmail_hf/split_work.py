@@ -91,7 +91,7 @@ class TrainerJob(JobLoop):
         args = self._trainer.args
         if not self._job.epoch_steps and "epoch" in (args.eval_strategy, args.save_strategy):
             self._access.tell(
-                "the train dataset has no length, so the whole job is one epoch, even if the data runs out and begins "
+                "The train dataset has no length, so the whole job is one epoch, even if the data runs out and begins "
                 "again. To evaluate and save before its end, set eval_strategy and save_strategy to 'steps'."
             )
         super().begin()

@@ -117,7 +117,7 @@ class ManualAccumulation:
                 self._is_marked = True
                 self._job.driver.data.agree(_MARK, True)
             self._check_alone()
-            self._tell(f"no other machine can join. {_CAUSE} {_REMEDY}")
+            self._tell(f"No other machine can join. {_CAUSE} {_REMEDY}")
 
     def _check_updates(self) -> None:
         # A script can also add up losses, or keep batches.
@@ -127,7 +127,7 @@ class ManualAccumulation:
         updates = self._trainer.global_step - self._step_before
         if self._batches >= _JUDGED_BATCHES and updates != len(self._trainer.optimizers):
             self._tell(
-                f"the job has {self._job.driver.job.steps:,} batches, as if each optimizer stepped once in each. "
+                f"The job has {self._job.driver.job.steps:,} batches, as if each optimizer stepped once in each. "
                 "training_step doesn't do that, so the number of updates will differ from max_steps. Give the length "
                 "as max_epochs, with limit_train_batches if needed."
             )

@@ -150,7 +150,7 @@ class TrainerJob(JobLoop):
         by_epoch = [one for one in self._trainer.lr_scheduler_configs if one.interval == "epoch"]
         if not self._job.epoch_steps and (by_epoch or self._validation[0] == self._validation[2]):
             self._access.tell(
-                "the train loader has no length, so the whole job is one epoch, even if the data runs out and begins "
+                "The train loader has no length, so the whole job is one epoch, even if the data runs out and begins "
                 "again. Validations and schedulers that go by epochs come only at its end. To have them sooner, give "
                 "the batches of an epoch as limit_train_batches."
             )

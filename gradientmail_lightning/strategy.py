@@ -621,13 +621,13 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         if self.remote_checkpoint_every is not None:
             self._remote_checkpoint.omit("the position in the data", reason)
         if self.is_global_zero and self._follows_share:
-            self._logger.warning("GradientMail: the train loaders keep their batch size: %s.", reason)
+            self._logger.warning("GradientMail: The train loaders keep their batch size: %s.", reason)
 
     def _warn_about_found_rate(self) -> None:
         searched, self._searches_rate = self._searches_rate, False
         if searched and self.is_global_zero and self.optimizers:
             self._logger.warning(
-                "GradientMail: the learning rate finder chose %.3g for this node. Each node searches by itself, so "
+                "GradientMail: The learning rate finder chose %.3g for this node. Each node searches by itself, so "
                 "others may train with another learning rate. To use one for all, set it in your script.",
                 self.optimizers[0].param_groups[0]["lr"],
             )

@@ -44,7 +44,7 @@ class TrainData:
             self.read_epoch = read_first if len(loaders) > 1 else read_up_to
         elif (trainer.max_epochs or -1) > 0:
             tell(
-                "the train loader has no length, so it is read once to count an epoch's batches. To skip that, or if "
+                "The train loader has no length, so it is read once to count an epoch's batches. To skip that, or if "
                 "it never ends, give their number as limit_train_batches."
             )
             most = whole + 1 if whole >= 0 else None  # then the job ends within its first epoch

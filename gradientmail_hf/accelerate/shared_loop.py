@@ -110,7 +110,7 @@ class SharedLoop:
                     yield self.position, epoch
                 except GeneratorExit:  # the session closes at the exit, where it can tell a break from an exception
                     if self._training.node is not None:
-                        job.tell(f"the loop was left at step {self.position:,} of {self.steps:,}, before the result.")
+                        job.tell(f"The loop was left at step {self.position:,} of {self.steps:,}, before the result.")
                     raise
                 if self.position < self._epoch_end:
                     raise ConfigurationError(

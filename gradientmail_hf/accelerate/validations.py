@@ -26,7 +26,7 @@ class Validations:
         self._validated = self._state.restore(job.position)
         if kept and not self._scores and job.driver.position > job.position:
             job.tell(
-                f"the loop continues with the job's `{kept[0]}`, but a model that it has chosen by that is only on the "
+                f"The loop continues with the job's `{kept[0]}`, but a model that it has chosen by that is only on the "
                 "machines of that time. To get it on every machine, compare with a variable for the best score."
             )
         while (best := self._state.missed) is not None and best.step <= job.position:  # its checkpoint is newer
@@ -34,7 +34,7 @@ class Validations:
             self.finish()
         if self._state.missed is not None and job.script.averages:
             job.tell(
-                "the run has the best step's weights, but not their moving average. If the loop saves that as its best "
+                "The run has the best step's weights, but not their moving average. If the loop saves that as its best "
                 "model, take it from a machine that has trained from the start."
             )
 

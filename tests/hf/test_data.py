@@ -68,7 +68,7 @@ def test_dataset_that_decides_the_order_is_a_warning(tmp_path, warnings):
     trainer = fit(tmp_path, RecordingCallback(), data=Stream())
     assert trainer.read[0] == [0, 1, 2, 3]
     [message] = warnings()
-    assert "each node may read the same data in the same order, because the dataset decides the order" in message
+    assert "Each node may read the same data in the same order, because the dataset decides the order" in message
 
 
 def test_reason_why_a_loader_cannot_be_seeded():
@@ -143,7 +143,7 @@ def test_grouped_batches_keep_their_size(tmp_path, warnings):
     trainer = fit(tmp_path, RecordingCallback(shares={0: 2}), **options)
     assert sizes(trainer) == [4] * 8
     reason = "its LengthGroupedSampler decides which samples go together"
-    assert warnings() == [f"GradientMail: the training batches keep their size, because {reason}."]
+    assert warnings() == [f"GradientMail: The training batches keep their size, because {reason}."]
 
 
 @pytest.mark.parametrize(

@@ -264,7 +264,7 @@ def run_best_stock(folder, text):
 )
 def test_late_machine_gets_the_best_model_in_a_file_and_a_variable(text, stop, ranks, tmp_path):
     stock = run_best_stock(tmp_path, text)
-    assert "the loop was left" in run_best(tmp_path, stop, ranks=ranks).communicate(280)[1]
+    assert "The loop was left" in run_best(tmp_path, stop, ranks=ranks).communicate(280)[1]
     for never in (-1, -2):  # the second one finds the job finished
         (tmp_path / "best.pt").unlink()
         (late,) = read(run_best(tmp_path, never, ranks=ranks))

@@ -193,7 +193,7 @@ def test_learning_rate_finder_says_that_each_node_searches(pl, tmp_path, caplog,
     with caplog.at_level(logging.WARNING, logger=pl.name):
         pl.fit(module, strategy, callbacks=[finder])
     [message] = [record.message for record in caplog.records if record.name.endswith("gradientmail")]
-    assert f"the learning rate finder chose {module.lr:.3g} for this node" in message
+    assert f"The learning rate finder chose {module.lr:.3g} for this node" in message
     assert strategy.recorded.names == ["join", "step", "close"]
 
 

@@ -45,7 +45,7 @@ def run(folder, nodes=2, args="args", ending=BREAK, ranks=None, after=""):
 def test_one_machine_keeps_the_folder_and_the_upload(ending, ranks, tmp_path):
     printed = run(tmp_path, ending=ending, ranks=ranks, after=OUTLIVE.format(count=2 * (ranks or 1)))
     assert printed.count("UPLOAD") == (ranks or 1) and "give split() args" not in printed
-    assert printed.count("another machine uploads the result") == 1
+    assert printed.count("Another machine uploads the result") == 1
     assert [len([*one.glob("*.pt")]) for one in tmp_path.glob("out*")] == [ranks or 1] * 2
 
 

@@ -167,7 +167,7 @@ class ScaledOptimizers:
         if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             self._has_warned = True
             logger.warning(
-                "GradientMail: a step was made without the optimizer's hooks, as in a CUDA graph. So its learning rate "
+                "GradientMail: A step was made without the optimizer's hooks, as in a CUDA graph. So its learning rate "
                 "doesn't follow the number of machines, and the model may end worse. Call optimizer.step() outside "
                 "the graph."
             )

@@ -313,7 +313,7 @@ class GossipLearner:
                 self._model.write(layout, self._means[layout.fragment].parameters)
         elif self.state.local_step:
             logger.warning(
-                "GradientMail: the last averages didn't arrive, so the model keeps this machine's own parameters. "
+                "GradientMail: The last averages didn't arrive, so the model keeps this machine's own parameters. "
                 "Save it here, because the run may hold a much older one. On a slow connection, raise sync_every."
             )
 

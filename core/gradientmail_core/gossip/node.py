@@ -242,7 +242,7 @@ class GossipNode(NodeBase[GossipLearner]):
         if self._unmixed_rounds == UNMIXED_ROUNDS and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "GradientMail: most averages came too late for %d gossip rounds in a row, so the machines' models "
+                "GradientMail: Most averages came too late for %d gossip rounds in a row, so the machines' models "
                 "drift apart. Start a run with a larger sync_every, or use DiLoCo, which adapts to the connection.",
                 UNMIXED_ROUNDS,
             )

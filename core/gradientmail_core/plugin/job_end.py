@@ -49,7 +49,7 @@ class JobEnd:
         if not isinstance(found, Rejected):
             return found
         self.tell(
-            "the script changes the weights at the end of the training, and this machine keeps its own change "
+            "The script changes the weights at the end of the training, and this machine keeps its own change "
             f"({found.reason}). If that is a moving average, take the model from a machine that trained from the start."
         )
         return None

@@ -107,7 +107,7 @@ class JobRoute(Route):
             raise
         except Exception as error:  # safetensors has an error of its own for a full disk
             self._trainer.tell(
-                f"the best model from before the checkpoint can't be uploaded ({error}). If it stays the best, take "
+                f"The best model from before the checkpoint can't be uploaded ({error}). If it stays the best, take "
                 "the result from this machine."
             )
 
@@ -121,7 +121,7 @@ class JobRoute(Route):
             is_whole = self._ask_leader(lambda: self.finder.download(first.stage, number, path))
             if not is_whole:
                 self._trainer.tell(
-                    f"the best model is from before step {first.step:,}, and the machine with the checkpoint hasn't "
+                    f"The best model is from before step {first.step:,}, and the machine with the checkpoint hasn't "
                     "uploaded it. So this machine ends with another model. Take the result from that machine."
                 )
             return is_whole

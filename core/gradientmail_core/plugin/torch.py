@@ -165,12 +165,12 @@ class TorchAccess(TrainerAccess):
     def check_model(self, *, has_hooks: bool) -> None:
         if names := self._find_untrained():
             self.tell(
-                f"the job trains {names[0]}, which no optimizer on this machine has, so its steps leave that out. "
+                f"The job trains {names[0]}, which no optimizer on this machine has, so its steps leave that out. "
                 "Give all parameters to the optimizer from the start, also the frozen ones."
             )
         if not has_hooks and self.averages.has_moved():
             self.tell(
-                "the training step updates a moving average, and runs only for this machine's steps. So the average "
+                "The training step updates a moving average, and runs only for this machine's steps. So the average "
                 "reaches further back than on one machine. Update it in on_train_batch_end or on_step_end instead."
             )
 

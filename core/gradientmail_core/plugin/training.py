@@ -216,7 +216,7 @@ class Training:
         self._joined_at = job.driver.position
         if job.driver.position > resumed_at and (unknown := job.find_unknown()):
             trainer.tell(
-                f"this machine joins after step {job.driver.position:,}, as if it resumed there. Earlier steps and "
+                f"This machine joins after step {job.driver.position:,}, as if it resumed there. Earlier steps and "
                 f"evaluations don't run again, so a count, an average or a best model in {join_names(unknown)} may "
                 "lack them. A trainer's built-in best model and early stopping aren't affected."
             )
@@ -242,7 +242,7 @@ class Training:
         self.job.close()
         self.job, self._options.split_work, self._options.min_nodes = None, False, 1
         self._change_stage([])
-        self._trainer.tell(f"a {_SHORT_EPOCH} This machine continues without it. Others, and a restart, can't join.")
+        self._trainer.tell(f"A {_SHORT_EPOCH} This machine continues without it. Others, and a restart, can't join.")
 
     def _change_stage(self, unfrozen: list[str]) -> bool:
         """Continue in the next stage. Return False if the job has stopped in this one."""
@@ -408,7 +408,7 @@ class Training:
         job.driver.share_evaluations(evaluator, trainer.tell)
         if mode == "local" and evaluator.decided_step is None:
             trainer.tell(
-                "this script decides by its evaluations, and all machines must decide alike. So they evaluate the "
+                "This script decides by its evaluations, and all machines must decide alike. So they evaluate the "
                 "merged model, in spite of evaluate='local'."
             )
 
@@ -448,9 +448,9 @@ def _check_same_stage(driver: Driver, unfrozen: list[str]) -> None:
 def _describe_skip(trained: int, step: int, last: int | None) -> str:
     if last is not None and step >= last:
         return (
-            f"the run is at step {step}, and this trainer ends at step {last}: nothing is left to train. "
+            f"The run is at step {step}, and this trainer ends at step {last}: nothing is left to train. "
             "To continue the run, increase max_steps. To count this node's own steps, set follow_run=False."
         )
     return (
-        f"continuing at step {step}{f' of {last}' if last else ''}, where the run is ({step - trained} steps skipped)."
+        f"Continuing at step {step}{f' of {last}' if last else ''}, where the run is ({step - trained} steps skipped)."
     )

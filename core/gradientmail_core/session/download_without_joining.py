@@ -35,6 +35,7 @@ from gradientmail_core.session.borrowed_mailbox import BorrowedMailbox
 from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.session.stages.stage import StoredStage
 from gradientmail_core.session.stages.stored_trainings import StoredTrainings
+from gradientmail_core.sinks.console_messages import make_sentence
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import OUTSIDE_MODEL, Schema, schema_difference
@@ -137,7 +138,7 @@ def download_remote_checkpoint(
 def _log_for_reader(event: Event) -> None:
     """A reader shows no progress, so a wait would look like a hang."""
     if isinstance(event, NodeWaiting):
-        logger.warning("%s", event)
+        logger.warning("%s", make_sentence(str(event)))
     else:
         log_event(event)
 

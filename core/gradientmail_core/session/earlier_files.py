@@ -73,7 +73,7 @@ class EarlierFiles:
             else:
                 self._own.add(path)
                 logger.warning(
-                    "GradientMail: the loop saves %s again, but doesn't know the scores from before step %d. The "
+                    "GradientMail: The loop saves %s again, but doesn't know the scores from before step %d. The "
                     "earlier file is now %s. If the loop keeps its best model, loop over loader.epochs(), and name the "
                     'best score: split(best="...").',
                     path,

@@ -93,7 +93,7 @@ class KeptState:
         if name not in self._left_out:
             self._left_out.add(name)
             logger.warning(
-                "GradientMail: the run can't keep %s, because %s. A machine that joins later starts without it.",
+                "GradientMail: The run can't keep %s, because %s. A machine that joins later starts without it.",
                 name,
                 reason,
             )

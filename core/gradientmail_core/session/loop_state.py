@@ -219,7 +219,7 @@ class LoopState:
         if not is_alike and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "GradientMail: after step %d, another machine has chosen another best model. If the validation is "
+                "GradientMail: After step %d, another machine has chosen another best model. If the validation is "
                 "random, write `score = loader.agree(score)`. If it runs every N steps, give split() every=N.",
                 step,
             )

@@ -106,7 +106,7 @@ class LoopSteps:
             self.finish()
         if self._names.every and self.state.missed is not None:
             logger.warning(
-                "GradientMail: no batch was left for this machine, so it hasn't saved the best model, that of step %d. "
+                "GradientMail: No batch was left for this machine, so it hasn't saved the best model, that of step %d. "
                 "Get it with `gradientmail export --best`.",
                 self.state.missed.step,
             )
@@ -220,6 +220,6 @@ class LoopSteps:
         if not self.is_last_batch and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "GradientMail: the optimizer has stepped before the last batch of a step. An epoch's short step may "
+                "GradientMail: The optimizer has stepped before the last batch of a step. An epoch's short step may "
                 "come anywhere, so don't count batches. Step under `if loader.ends_step`."
             )

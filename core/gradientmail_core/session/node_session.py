@@ -48,7 +48,7 @@ class StepPlan:
 
 def describe_overtaken(trained: int, last: int) -> str:
     """Tell the user why a training ends before its last step."""
-    return f"faster nodes have taken the run to step {last:,}, so this one ends at its step {trained:,}."
+    return f"Faster nodes have taken the run to step {last:,}, so this one ends at its step {trained:,}."
 
 
 class NodeProcesses(Protocol):

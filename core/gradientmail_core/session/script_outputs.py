@@ -28,12 +28,12 @@ class ScriptOutputs:
         if given and (own := PROCESS_FOLDERS.choose(str(Path(given).resolve()), LOOP_FOLDERS, self._node)):
             Path(own).mkdir(exist_ok=True)
             changes["output_dir"] = own
-            self._tell(f"another node saves in {given}, so this one saves {task} in {own}.")
+            self._tell(f"Another node saves in {given}, so this one saves {task} in {own}.")
         for name in self._given.keys() & UPLOADS:
             place = getattr(self._args, "hub_model_id", None) or self._given[name]
             if not elect_uploader(name_upload(task, stage, place), ask, gives_way=not getattr(self._args, name)):
                 changes[name] = None
-                self._tell(f"another machine uploads {task}.")
+                self._tell(f"Another machine uploads {task}.")
         return changes
 
     def apply(self, changes: Mapping[str, str | None]) -> None:

@@ -129,7 +129,7 @@ class SharedEvaluations:
         elif not self._evaluator.has_told_cost and not self.is_alone:
             self._evaluator.has_told_cost = True
             self._tell(
-                f"every machine makes each evaluation, because of {join_names(unknown)}. This one took "
+                f"Every machine makes each evaluation, because of {join_names(unknown)}. This one took "
                 f"{time.monotonic() - self._paused_at:.1f} s with its merge, which more machines don't shorten. If "
                 "your code needs only the metrics, and may get them a few steps late, set evaluate='once' "
                 "(gradientmail run --evaluate once)."

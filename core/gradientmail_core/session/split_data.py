@@ -457,7 +457,7 @@ class SplitData(Generic[T]):
         followers = LoopFollowers(driver, self._adapter, self._job.accumulate, self._start, keeps_rates=is_kept)
         if followers.has_plateaus and self._evaluator is None and not is_kept:
             logger.warning(
-                "GradientMail: each machine steps ReduceLROnPlateau with its own evaluations, so their learning rates "
+                "GradientMail: Each machine steps ReduceLROnPlateau with its own evaluations, so their learning rates "
                 "may differ. Loop over loader.epochs(), or step it in on_result of loader.evaluate(...)."
             )
         state = LoopState(driver, names, self._variables, followers.schedules, self._files)
@@ -482,7 +482,7 @@ class SplitData(Generic[T]):
             if self._driver.data.find_progress().has_company:
                 self._abort(error.cause)
                 raise error
-            logger.warning("GradientMail: no other machine can join. %s", error)
+            logger.warning("GradientMail: No other machine can join. %s", error)
         warnings = [*script.warnings]
         if self._outputs is None and (frame := find_consumer(sys._getframe(1))) is not None:
             self._on_leader(lambda _: warnings.extend(find_output_warnings(frame)))

@@ -224,5 +224,5 @@ async def test_nodes_say_once_that_their_link_is_too_slow_and_keep_their_trainin
         for seed in range(2)
     ]
     await asyncio.gather(*(node.run() for node in nodes))
-    assert caplog.text.count("most averages came too late") == warnings
+    assert caplog.text.count("Most averages came too late") == warnings
     assert distance_to_optimum(nodes) < 0.25

@@ -79,7 +79,7 @@ def check_samples(
     if len(changed) <= is_rounding * (ROUNDING_SHARE * len(pairs) + (len(pairs) >= MIN_PROBES)):
         if ranks.rank == 0 and own != first and not (any(mine) and any(theirs)):
             logger.warning(
-                "GradientMail: this node's samples can't be compared with the run's, because they are random or "
+                "GradientMail: This node's samples can't be compared with the run's, because they are random or "
                 "can't be read by number. Make sure that each machine has the same samples in the same order."
             )
         return
@@ -88,7 +88,7 @@ def check_samples(
     if names.issubset(computed):
         if ranks.rank == 0:
             logger.warning(
-                "GradientMail: this node has the run's samples, but other floating-point values in the fields %s. "
+                "GradientMail: This node has the run's samples, but other floating-point values in the fields %s. "
                 "That is harmless if another kind of GPU has computed them. Otherwise, check their preprocessing.",
                 sorted(names),
             )
@@ -107,7 +107,7 @@ def check_samples(
         )
     if ranks.rank == 0:
         logger.warning(
-            "GradientMail: this node's dataset differs from the first node's in all samples that were compared. That "
+            "GradientMail: This node's dataset differs from the first node's in all samples that were compared. That "
             "is harmless if a chat template has written another date into them. With other files or preprocessing, "
             "each trains a part of its own data. If that is intended, hide this with %s.",
             OWN_DATA,

@@ -145,7 +145,7 @@ class ShardedSource(StreamSource):
         if self._pipeline is not None:
             return
         if self._obstacle and self._is_common and job.find_progress().has_company and self._ranks.rank == 0:
-            logger.warning("GradientMail: each machine reads the whole stream, because %s.", self._obstacle)
+            logger.warning("GradientMail: Each machine reads the whole stream, because %s.", self._obstacle)
         super().catch_up(job)
 
     def read(self, step: int, job: JobSteps) -> StepBatches:

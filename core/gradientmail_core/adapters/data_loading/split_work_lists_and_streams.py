@@ -191,7 +191,7 @@ class StreamSource(BatchSource):
         self._is_common = False
         if self._ranks.rank == 0 and job.compares_data:
             logger.warning(
-                "GradientMail: this node's stream differs from that of the first one. They still share the steps, "
+                "GradientMail: This node's stream differs from that of the first one. They still share the steps, "
                 "but some samples may be trained twice, and others never. To avoid that, give the stream the same "
                 "files, seed and workers on every machine. If each has its own data, pass %s.",
                 OWN_DATA,

@@ -352,7 +352,7 @@ class LoaderSource(BatchSource):
         if len(order) >= batches + (1 if own == first else first.processes) and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "GradientMail: the job's epochs have %d batches, but the sampler has more in epoch %d. Its last ones "
+                "GradientMail: The job's epochs have %d batches, but the sampler has more in epoch %d. Its last ones "
                 "are left out.",
                 batches,
                 epoch,

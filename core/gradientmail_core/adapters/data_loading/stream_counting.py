@@ -55,7 +55,7 @@ def count_batches(loader: Iterable[object], most: int | None) -> int:
                 _REMEDY,
             )
         logger.warning(
-            "GradientMail: the train loader begins with another batch after it was counted. That is harmless if it is "
+            "GradientMail: The train loader begins with another batch after it was counted. That is harmless if it is "
             "random. If it continues where it was, the counted batches aren't trained. %s",
             _REMEDY,
         )

@@ -49,7 +49,7 @@ def read_up_to(stream: Iterable[object], length: int, epoch: int) -> Iterator[ob
         yield batch
     if 0 < count < length:
         logger.warning(
-            "GradientMail: the job's epochs have %d batches, but pass %d over the data has only %d. The next pass "
+            "GradientMail: The job's epochs have %d batches, but pass %d over the data has only %d. The next pass "
             "fills the epoch, so that is longer than on one machine. Lower limit_train_batches, or leave it out.",
             length,
             epoch + 1,

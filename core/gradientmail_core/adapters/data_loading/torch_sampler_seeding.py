@@ -102,6 +102,6 @@ def seed_generator(sampler: object, seed: int) -> None:
 def describe_fixed_order(reason: str) -> str:
     """Return a warning that the nodes may train on the same data, because of ``reason``."""
     return (
-        f"each node may read the same data in the same order, because {reason}. Give each node a different part of it. "
+        f"Each node may read the same data in the same order, because {reason}. Give each node a different part of it. "
         "To hide this warning, set own_order=False (--no-own-order)."
     )

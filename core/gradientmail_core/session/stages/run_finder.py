@@ -167,11 +167,11 @@ class RunFinder:
         other = stored.identity
         comparison = Comparison(own, other)
         if differences := comparison.find_differences():
-            self._tell(f"this machine continues the stored training, but differs in: {join_names(differences)}.")
+            self._tell(f"This machine continues the stored training, but differs in: {join_names(differences)}.")
             report(warning=f"Its training differs from the run's in: {join_names(differences)}.")
         elif edits := comparison.find_edits():
             self._tell(
-                f"this command continues the stored training in spite of a change in: {join_names(edits)}. No other "
+                f"This command continues the stored training in spite of a change in: {join_names(edits)}. No other "
                 "model, data or settings were found. To train from the start, use another mailbox."
             )
         elif other.evidence is not None and own.settings.keys() <= other.settings.keys() and not _is_insisting():
@@ -249,7 +249,7 @@ class RunFinder:
             pulse = dict(itertools.chain.from_iterable(one.pulse for one in chain))
             names = join_names(choice.find_differences(rival))
             if first is None:
-                self._tell(f"a training that differs in {names} may still have machines. Waiting for a sign of them.")
+                self._tell(f"A training that differs in {names} may still have machines. Waiting for a sign of them.")
             first = pulse | (first or {})
             waited = clock.now() - started_at
             is_late = waited > log.host.timeouts.lease
@@ -287,7 +287,7 @@ class RunFinder:
                 "Start the same command on every machine. For another training, use another mailbox.",
             )
         if log.find_progress(found.training).is_active:
-            self._tell(f"this machine joins the training that is under way, but differs in: {join_names(names)}.")
+            self._tell(f"This machine joins the training that is under way, but differs in: {join_names(names)}.")
             if log.find_stages(record.beginning):
                 return record
         return record if log.append(record) else None  # a restart finds it by these settings, too
@@ -332,11 +332,11 @@ class RunFinder:
             elif stages or (first.step, first.is_resumed) == (own.step, own.is_resumed):
                 break
             elif waited >= log.host.timeouts.lease:
-                self._tell(f"the machine that began this training is gone, so it starts at step {own.step:,}.")
+                self._tell(f"The machine that began this training is gone, so it starts at step {own.step:,}.")
                 log.append(replace(record, beginning=replace(own, stage=first.stage, tag=first.tag)))
             else:
                 if first.is_resumed and not has_told:
-                    self._tell("waiting for the machine that has the checkpoint.")
+                    self._tell("Waiting for the machine that has the checkpoint.")
                 has_told = True
                 log.run(clock.sleep(LISTING.pause(waited, log.host.timeouts.heartbeat_interval)))
         replaced = {one.beginning for one in log.records if one.training == record.training and not stages}
@@ -347,7 +347,7 @@ class RunFinder:
         stage = next((Stage(one.number, request.stage.first_step, first.tag) for one in later), None)
         is_passed = any(one.beginning.stage > first.stage for one in log.records)
         if request.identity.step < first.step:
-            self._tell(f"the job continues after step {first.step:,}, from another machine's checkpoint.")
+            self._tell(f"The job continues after step {first.step:,}, from another machine's checkpoint.")
         may_pass, is_left_behind = self._is_launched or is_passed, request.identity.is_resumed and len(stages) > 1
         return Destination(stage or Stage(first.stage, tag=first.tag), first, may_pass, is_left_behind)
 
@@ -361,7 +361,7 @@ class RunFinder:
         if progress.is_over or any(one.run == request.saved_run or one.node == FORK_NODE for one in runs):
             return False
         if not (is_ahead := own.step > progress.reached or not progress.reached):
-            self._tell("the job has begun without this machine's checkpoint, so the weights come from the run.")
+            self._tell("The job has begun without this machine's checkpoint, so the weights come from the run.")
         founder = next(one.identity for one in log.records if one.training == training)
         if is_ahead and own.step and founder.processes != own.processes:
             raise RunMismatch(

@@ -43,7 +43,7 @@ def _check() -> None:
     has_failed = hasattr(sys, "last_value") or TERMINATION.is_requested
     if not has_failed and any(process == os.getpid() for process, _ in _unfinished):
         logger.warning(
-            "GradientMail: the loop was left before the job's end, so the exit code is %d. After a time limit, run the "
+            "GradientMail: The loop was left before the job's end, so the exit code is %d. After a time limit, run the "
             "same command again. For early stopping, loop over loader.epochs(), name its variables in "
             'split(best="best_loss", keep="waited"), and call loader.stop() before the break.',
             EXIT_CODE,
