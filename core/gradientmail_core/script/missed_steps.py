@@ -76,6 +76,7 @@ class MissedSteps:
     def _warn(self, condition: StepCondition) -> None:
         self._tell(
             f"{condition.text} can miss steps on this machine, because the counter jumps over those of the others. "
-            "If more than a log depends on it, test global_step in a callback, where no step is missed. To "
-            "alternate between kinds of steps, count this machine's own."
+            "That is harmless if only a log depends on it, or if only validation reaches it. Otherwise test "
+            "global_step in a callback, where no step is missed. To alternate between kinds of steps, count this "
+            "machine's own."
         )

@@ -67,8 +67,14 @@ def read_loop(
     if not loops:
         return ScriptLoop()
     file, counters = Path(code.co_filename).name, set(find_counters(loops[-1])) - {counter, *kept}
-    decisive = {one.id: one.lineno for one in _find_deciding_names(loops[0]) if one.id in counters}
-    warnings = [_describe_counter(name, f"{file}:{line}") for name, line in decisive.items()]
+    restarted = counters.intersection(_find_restarted(loops))
+    warnings = []
+    for names, loop, describe in (
+        (counters - restarted, loops[0], _describe_counter),
+        (restarted, loops[-1], _describe_batch_count),
+    ):
+        decisive = {one.id: one.lineno for one in _find_deciding_names(loop) if one.id in names}
+        warnings += [describe(name, f"{file}:{line}") for name, line in decisive.items()]
     for node in ast.walk(tree):
         match node:
             case ast.BinOp(op=ast.Div(), right=ast.Call(func=ast.Name(id="len"), args=[ast.Name(id=name)])):
@@ -112,6 +118,15 @@ def find_counters(loop: ast.AST) -> Iterator[str]:
                     yield name
 
 
+def _find_restarted(loops: Sequence[ast.For | ast.While]) -> Iterator[str]:
+    """Yield the variables that start again in each pass of the loop around the innermost one."""
+    for outer in loops[-2:-1]:
+        targets = [target for line in outer.body if isinstance(line, ast.Assign) for target in line.targets]
+        if isinstance(loops[-1], ast.For):
+            targets.append(loops[-1].target)
+        yield from (one.id for target in targets for one in ast.walk(target) if isinstance(one, ast.Name))
+
+
 def _find_deciding_names(loop: ast.AST) -> Iterator[ast.Name]:
     """Yield the variables on which something depends, apart from printing and from accumulating gradients."""
     for node in ast.walk(loop):
@@ -129,5 +144,12 @@ def _describe_counter(name: str, place: str) -> str:
     return (
         f"The loop's own counter `{name}` ({place}) counts only this machine's steps. With several machines, an end, "
         f'a checkpoint or a rate that depends on it comes too late. Give split() counter="{name}", and the end of the '
-        f"job as steps=. For the index of a batch, set `{name} = loader.batch_index`."
+        "job as steps=. If it starts again in each epoch, leave it as it is, and test loader.batch_index instead."
+    )
+
+
+def _describe_batch_count(name: str, place: str) -> str:
+    return (
+        f"`{name}` ({place}) counts only this machine's batches of an epoch. That is right for a mean or a log. "
+        "For an end, a checkpoint or a rate, use loader.batch_index or loader.position."
     )

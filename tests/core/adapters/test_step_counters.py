@@ -230,6 +230,23 @@ def test_loop_with_its_own_counter_is_warned_of():
     assert [text.split("`")[1] for text in loop.warnings] == ["global_step", "loss / len(loader)"]
 
 
+def test_count_of_an_epochs_batches_is_not_taken_for_the_step():
+    loader, step = [1.0], 0
+    for _ in range(1):
+        batches, divisor = 0, 0
+        for index, _ in enumerate(loader):
+            loop = read_loop(sys._getframe(), loader)
+            batches += 1  # noqa: SIM113  # as scripts have it
+            divisor += 1
+            step += 1
+            if batches > 9 or index > 9 or step > 9:
+                break
+        if not divisor:
+            break
+    advice = {text.split("`")[1]: "counter=" in text for text in loop.warnings}
+    assert advice == {"step": True, "batches": False, "index": False}
+
+
 def test_loop_may_count_to_accumulate_and_to_print():
     loader, optimizer = SimpleNamespace(position=1), None
     for number, _ in enumerate([1.0], 1):
