@@ -26,6 +26,7 @@ def test_status_counts_the_steps_of_the_job(trained, start, tmp_path, capsys, ca
     run_command(["status", str(tmp_path)])
     output = capsys.readouterr().out
     assert start in output and f"{trained} of the job's 12 steps are merged" in output
+    assert output.removeprefix("Finished: ").startswith(f"{trained} of the job's 12 steps are merged. ")
     assert ("NOT FINISHED" in caplog.text) == (trained < 12)
 
 

@@ -126,9 +126,10 @@ class RunReport:
         if self.job is None:
             return f"{nodes}. Last merge: step {last.step:,}{when}." if last else f"{nodes}. Nothing was merged yet."
         progress, (merged, steps) = self.outcome.describe_progress(*self.job), self.job
+        merge = f" Last merge: {age}." if age else ""
         if self.outcome.is_finished(*self.job):
-            return f"Finished: {progress}{when}."
-        return f"{progress} ({100 * merged // steps} %). {nodes}." + (f" Last merge: {age}." if age else "")
+            return f"Finished: {progress}.{merge}"
+        return f"{progress} ({100 * merged // steps} %). {nodes}.{merge}"
 
     @property
     def egress_dollars(self) -> float:

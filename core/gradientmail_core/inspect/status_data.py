@@ -28,6 +28,7 @@ from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import (
     LEARNING_STATES,
     MAX_HEARTBEAT_BYTES,
+    PAUSED_STATES,
     TRAINING_STATES,
     Timeouts,
     parse_data_unit,
@@ -132,20 +133,16 @@ class RunStatus:
         """The status in one line."""
         newest = max((fragment.version for fragment in self.fragments), default=0)
         ages = [each.age for each in self.fragments if each.version == newest and each.age is not None]
-        when = f", {format_age(min(ages))}" if newest and ages else ""
-        progress = f"{self.unit} {newest}{when}" if newest else "nothing merged yet"
-        if self.job is not None:
-            progress = self.outcome.describe_progress(*self.job) + when
-            if self.outcome.is_finished(*self.job):
-                return f"Finished: {progress}"
-        alive = [node for node in self.nodes if node.is_alive]
-        if training := [node for node in alive if node.state in TRAINING_STATES]:
-            return f"Training: {_format_node_count(training)}; {progress}"
-        if starting := [node for node in alive if node.state in LEARNING_STATES | {"j"}]:
-            return f"Starting or waiting: {_format_node_count(starting)}; {progress}"
-        if paused := [node for node in alive if node.state in ("e", "p")]:
-            return f"Paused, such as for validation: {_format_node_count(paused)}; {progress}"
-        return f"No node is training; {progress}"
+        last = [f"{self.unit} {newest}"] if self.job is None else []
+        if ages:
+            last.append(format_age(min(ages)))
+        merge = f" Last merge: {', '.join(last)}." if newest and last else ""
+        if self.job is None:
+            return _describe_activity(self.nodes) + (merge or " Nothing was merged yet.")
+        progress = self.outcome.describe_progress(*self.job)
+        if self.outcome.is_finished(*self.job):
+            return f"Finished: {progress}.{merge}"
+        return f"{progress}. {_describe_activity(self.nodes)}{merge}"
 
     def as_json(self) -> dict[str, object]:
         """All fields as plain types."""
@@ -260,8 +257,17 @@ def format_age(seconds: float | None) -> str:
     return f"{seconds:.0f} s ago"
 
 
-def _format_node_count(nodes: Sequence[NodeStatus]) -> str:
-    return "1 node" if len(nodes) == 1 else f"{len(nodes)} nodes"
+def _describe_activity(nodes: Sequence[NodeStatus]) -> str:
+    activities = {
+        "training": TRAINING_STATES,
+        "evaluating or resting": PAUSED_STATES,
+        "starting or waiting": (LEARNING_STATES - TRAINING_STATES) | {"j"},
+    }
+    parts = []
+    for activity, states in activities.items():
+        if count := sum(node.is_alive and node.state in states for node in nodes):
+            parts.append(f"1 node is {activity}" if count == 1 else f"{count} nodes are {activity}")
+    return f"{', '.join(parts) or 'No node is training'}."
 
 
 def _node_statuses(run: RunContents, lease_timeout: float) -> Iterator[NodeStatus]:

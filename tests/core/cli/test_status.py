@@ -31,14 +31,14 @@ def test_status_during_and_after_training(tmp_path: Path, capsys: pytest.Capture
             session.step(8)
         assert run_command(["status", str(place), "--json", str(report)]) == 0
     output = capsys.readouterr().out
-    assert output.startswith("Training: 1 node; version 3, ")
+    assert output.startswith("1 node is training. Last merge: version 3, ")
     assert "a: training, step 15" in output and "step 12, fragment 0: a (5 steps)" in output
     result = json.loads(report.read_text())
-    assert result["summary"].startswith("Training: 1 node") and result["parameters"] == 128
+    assert result["summary"].startswith("1 node is training") and result["parameters"] == 128
     assert result["requests"] <= 20
     before = read_times(place)
     assert run_command(["status", str(place)]) == 0
-    assert "No node is training; version " in capsys.readouterr().out
+    assert "No node is training. Last merge: version " in capsys.readouterr().out
     assert read_times(place) == before
 
 
@@ -46,7 +46,7 @@ def test_gossip_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     train(str(tmp_path), 30, algorithm=GOSSIP)
     assert run_command(["status", str(tmp_path)]) == 0
     output = capsys.readouterr().out
-    assert "factored_gossip" in output and "No node is training; round" in output
+    assert "factored_gossip" in output and "No node is training. Last merge: round" in output
 
 
 def test_framework_is_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -62,7 +62,7 @@ def test_run_in_memory(capsys: pytest.CaptureFixture[str]) -> None:
     assert isinstance(open_mailbox("memory://status-of"), MemoryMailbox)
     train("memory://status-of")
     assert run_command(["status", "memory://status-of"]) == 0
-    assert "No node is training; version 4" in capsys.readouterr().out
+    assert "No node is training. Last merge: version 4" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("backend", ["obstore", "s3fs"])
@@ -75,7 +75,7 @@ def test_run_in_a_bucket(
     train(url)
     assert run_command(["status", url]) == 0
     output = capsys.readouterr().out
-    assert "No node is training; version 4" in output and "s ago" in output and "unknown" not in output
+    assert "No node is training. Last merge: version 4" in output and "s ago" in output and "unknown" not in output
     assert SECRET_KEY not in output and ACCESS_KEY not in output
     with pytest.raises(MailboxDenied, match="NoSuchBucket"):
         run_command(["status", S3Server(moto_server.endpoint_url, "nosuchbucket").url("run", "obstore")])
