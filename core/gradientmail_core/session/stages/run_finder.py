@@ -33,7 +33,7 @@ from gradientmail_core.session.joining import describe_joining
 from gradientmail_core.session.launcher_report import report
 from gradientmail_core.session.stages.command_history import Visit, read_visits, rewind, write_visits
 from gradientmail_core.session.stages.earlier_trainings import Succession, allow_new_model, name_mailbox
-from gradientmail_core.session.stages.same_training import COMMAND, DATA, Comparison
+from gradientmail_core.session.stages.same_training import COMMAND, DATA, SIZE, Comparison
 from gradientmail_core.session.stages.stage import Stage, StoredStage
 from gradientmail_core.session.stages.training_choice import TrainingChoice
 from gradientmail_core.session.stages.training_log import TrainingLog, open_log
@@ -91,7 +91,7 @@ class RunFinder:
         self._open = partial(open_log, mailbox, secret, encrypt, lease)
         self._key, self._tell, self._is_launched = f"{name_mailbox(mailbox)} {node}", tell, LAUNCHED in os.environ
         self._visits: list[Visit] = []
-        self._differences: list[str] = []
+        self._differences = ""
         self._is_unrecorded = False
         self._is_returning = False
         self._found: TrainingRecord | None = None
@@ -166,9 +166,9 @@ class RunFinder:
         own = self._visits[-1].record.identity
         other = stored.identity
         comparison = Comparison(own, other)
-        if differences := comparison.find_differences():
-            self._tell(f"This machine continues the stored training, but differs in: {join_names(differences)}.")
-            report(warning=f"Its training differs from the run's in: {join_names(differences)}.")
+        if differences := comparison.describe(comparison.find_differences()):
+            self._tell(f"This machine continues the stored training, but differs in: {differences}.")
+            report(warning=f"Its training differs from the run's in: {differences}.")
         elif edits := comparison.find_edits():
             self._tell(
                 f"This command continues the stored training in spite of a change in: {join_names(edits)}. No other "
@@ -195,7 +195,7 @@ class RunFinder:
         """Tell the user that there is nothing to train."""
         text = "This training has finished before, so this machine gets its model, and trains no step."
         if self._differences:
-            text += f" It differs in: {join_names(self._differences)}."
+            text += f" It differs in: {self._differences}."
         return f"{text} To train it again, use another mailbox."
 
     def _visit(self, record: TrainingRecord) -> None:
@@ -247,7 +247,7 @@ class RunFinder:
                 return None
             chain = choice.follow(rival)
             pulse = dict(itertools.chain.from_iterable(one.pulse for one in chain))
-            names = join_names(choice.find_differences(rival))
+            names = choice.describe_differences(rival)
             if first is None:
                 self._tell(f"A training that differs in {names} may still have machines. Waiting for a sign of them.")
             first = pulse | (first or {})
@@ -276,11 +276,12 @@ class RunFinder:
         record = replace(found, identity=request.identity, beginning=log.find_beginning(found.training))
         comparison = Comparison(request.identity, found.identity)
         names = comparison.compare_settings()
-        self._differences = names + comparison.compare_rest()
+        rest = comparison.compare_rest()
+        self._differences = comparison.describe(names + rest)
         if self._is_launched or not names:
             return record
         is_followed = any(one.after == found.training for one in log.records)
-        if is_followed and COMMAND in self._differences and not _is_insisting():
+        if is_followed and COMMAND in rest and not _is_insisting():
             raise RunMismatch(
                 f"The machines at {log.host.mailbox.url} share a training that differs from this one in: "
                 f"{join_names(names)}.",
@@ -302,14 +303,15 @@ class RunFinder:
         choice = self._make_choice(log, request)
         text = "This is another training, so it gets a run of its own in the same mailbox."
         if (rival := choice.find_rival()) is not None:
-            text += f" It differs from the previous one in: {join_names(choice.find_differences(rival))}."
+            text += f" It differs from the previous one in: {choice.describe_differences(rival)}."
             if self._is_launched and not log.find_progress(rival.training).is_empty:
                 record = replace(record, instead_of=rival.training)
-                text += (
-                    " That one is kept: undo the change to return to it. To continue it with the change, add "
-                    "--continue-previous after `gradientmail run`. That needs the same layers, and as many samples "
-                    "in the data and in a step."
-                )
+                text += " That one is kept: undo the change to return to it."
+                if SIZE not in choice.find_differences(rival):
+                    text += (
+                        " To continue it with the change, add --continue-previous after `gradientmail run`. That "
+                        "needs the same layers, and as many samples in the data and in a step."
+                    )
         record = replace(record, beginning=log.make_beginning(_begin_with(request)))
         if not log.append(record):
             return None

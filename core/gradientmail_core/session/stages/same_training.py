@@ -11,6 +11,7 @@ from typing import Final
 from gradientmail_core.adapters.description.data_probes import find_changed_fields, may_be_same
 from gradientmail_core.adapters.description.initial_weights import ROUNDING, compare_weights
 from gradientmail_core.engine.same_model import Difference
+from gradientmail_core.events import join_names
 from gradientmail_core.protocol.training_records import Evidence, Identity
 from gradientmail_core.session.stages.command_line import DATA_WORDS, IN_FILE, MODEL_WORDS, POSITIONAL
 from gradientmail_core.session.stages.machine_options import ANY, HASHED, encode_value, split_name
@@ -24,6 +25,8 @@ _SCHEDULE: Final = ("length", "learning_rate", "schedule", "scheduler", "warm-up
 """Scripts compute these from their number of processes, and change them to continue a finished job."""
 _FIXED: Final = ("trainer", "length", "held-out data's samples", SIZE)
 """These define the job. All other values are read from objects that a training may change, and a checkpoint restore."""
+_PART_OF: Final = {"learning rates": "learning_rate", SIZE: DATA, "held-out data's samples": "held-out data"}
+"""A message needn't name these beside the whole."""
 SIZE_TOLERANCE: Final = 0.1
 """Packing makes a few rows more or fewer from the same samples in another order."""
 UNRELATED: Final = 0.5
@@ -50,6 +53,14 @@ def _read_number(identity: Identity, name: str) -> float:
         return math.nan
 
 
+def _read_value(identity: Identity, name: str) -> str | None:
+    """Return a value in the form of an option. Settings look like ``[0.002]`` and ``30 steps``."""
+    if name in identity.settings:
+        return encode_value(identity.settings[name].strip("[]").partition(" ")[0])
+    options = identity.evidence.command.options if identity.evidence else {}
+    return options.get(name, identity.details.get(name))
+
+
 @dataclass(frozen=True, slots=True)
 class Comparison:
     """This machine's ``own`` training beside an ``other`` one.
@@ -67,6 +78,23 @@ class Comparison:
         if self._has_other_weights(is_strict):
             names.append(WEIGHTS)
         return [name for name in dict.fromkeys(names) if f"--{name}" not in names]
+
+    def describe(self, names: list[str]) -> str:
+        """Return the differences ``names`` for a message. An option stands for the settings that have its values."""
+        shown: list[str] = []
+        for name in dict.fromkeys(names):
+            if _PART_OF.get(name) not in names and not any(self._follows(name, one) for one in shown):
+                shown.append(name)
+        return join_names(shown)
+
+    def _follows(self, name: str, cause: str) -> bool:
+        """Return whether ``name`` has the values of ``cause``. Values pass from options over settings to details."""
+        settings = self.own.settings
+        details = self.own.details.keys() - settings.keys()
+        if cause in details or not (name in details or (name in settings and cause not in settings)):
+            return False
+        given = [one for one in (self.own, self.other) if _read_value(one, cause) is not None]
+        return bool(given) and all(_read_value(one, name) == _read_value(one, cause) for one in given)
 
     def find_edits(self) -> list[str]:
         """Return what differs in the commands."""

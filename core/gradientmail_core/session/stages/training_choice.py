@@ -93,6 +93,10 @@ class TrainingChoice:
             return [MODEL]
         return list(dict.fromkeys(names))
 
+    def describe_differences(self, record: TrainingRecord) -> str:
+        """Return why ``record`` is another training, with each change named once."""
+        return Comparison(self.own, record.identity).describe(self.find_differences(record))
+
     def is_left_to_run(self, record: TrainingRecord) -> bool:
         """Return whether the checks of an active run deal with all that differs. They name the cause more exactly."""
         checked = {MODEL, BATCH, SIZE}

@@ -203,3 +203,22 @@ def test_record_is_read_back_or_rejected():
     assert parse_training(canonical_json(FIRST)) == FIRST
     for bad in (replace(FIRST, beginning=Beginning(1, "../x")), replace(FIRST, identity=make(rate=1)), []):
         assert isinstance(parse_training(canonical_json(bad)), Rejected)
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        ({"command": "--lr 2e-1", "rate": "[0.2]"}, "--lr"),
+        ({"rate": "0.2"}, "learning_rate"),
+        ({"command": "--passes 3", "length": "3 epochs", "rate": "0.2"}, "--passes and learning_rate"),
+        ({"command": "--a 3 --b 3 --kind dpo", "loss": "dpo"}, "--a, --b and --kind"),
+        ({"data": "b", "rows": "200", "script": "second"}, "data"),
+    ],
+)
+def test_each_change_is_named_once(change, expected):
+    own, other = (
+        replace(one, details={**one.details, "learning rates": one.settings["learning_rate"]})
+        for one in (make(**change), make())
+    )
+    stored = replace(FIRST, identity=other)
+    assert TrainingChoice([stored], lambda _: LEFT, own, None, set()).describe_differences(stored) == expected
