@@ -218,7 +218,7 @@ class SessionSummary:
 
     def describe_after_job(self) -> str:
         """Return what this adds to a :class:`JobSummary`. A lone node's traffic matters only if it has a price."""
-        if self.other_nodes or self.store or self.provider_dollars:
+        if (self.other_nodes and (self.steps or self.merges)) or self.store or self.provider_dollars:
             return self._describe_merges()
         return self._explain_training_alone() if self.trained_alone else ""
 
@@ -731,6 +731,7 @@ class JobSummary:
     faster than those. ``lost_nodes`` stopped responding meanwhile. If there is a ``verdict``, that text and
     ``is_worth_it`` are the same on all nodes, and compare the job with its fastest machine. For a finished job,
     ``check`` says whether all evaluations were made, and whether the nodes that have ended have the same weights.
+    If the job ``has_next_stage``, as after unfreezing layers, the node continues it in another run.
     """
 
     steps: int
@@ -744,6 +745,7 @@ class JobSummary:
     lost_nodes: tuple[str, ...] = ()
     verdict: str = ""
     check: str = ""
+    has_next_stage: bool = False
 
     def __str__(self) -> str:
         share = min(self.own_steps / max(self.finished_steps, 1), 1.0)
@@ -770,7 +772,9 @@ class JobSummary:
                     f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone, so the "
                     f"other machines saved little or no time. {advice}"
                 )
-        if self.missing_steps:
+        if self.has_next_stage:
+            text += ". The job continues in its next stage"
+        elif self.missing_steps:
             text += f". The job isn't finished: {self.missing_steps:,} of its {self.steps:,} steps aren't merged yet"
         return ". ".join(filter(None, (text, self.check, self.verdict)))
 

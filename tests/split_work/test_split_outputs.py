@@ -60,7 +60,7 @@ def test_survivor_uploads_and_a_latecomer_does_not(ending, tmp_path):
 def test_loop_without_args_is_warned_and_left_alone(tmp_path):
     printed = run(tmp_path, args=None)
     assert printed.count("UPLOAD") == printed.count("args.push_to_hub is set") == 2
-    assert printed.count("another node has the output_dir out") == 1
+    assert printed.count("Another node has the output_dir out") == 1
     assert [one.suffix for one in (tmp_path / "out").iterdir()] == [".pt"] * 2
 
 

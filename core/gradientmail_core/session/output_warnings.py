@@ -20,7 +20,7 @@ def find_output_warnings(frame: FrameType) -> Iterator[str]:
             continue
         folder, remedy = getattr(args, "output_dir", None), f"To prevent that, give split() args={name}."
         if folder and isinstance(folder, str | os.PathLike) and _is_used(os.path.realpath(folder)):
-            yield f"another node has the output_dir {folder}, so both may overwrite or delete the same files. {remedy}"
+            yield f"Another node has the output_dir {folder}, so both may overwrite or delete the same files. {remedy}"
         for switch in UPLOADS:
             if getattr(args, switch, None):
                 yield f"{name}.{switch} is set, so each machine with these arguments may upload. {remedy}"

@@ -95,6 +95,8 @@ class SessionJob:
         self._overflows = FirstOverflows(getattr(parts.model, "mirrored", parts.model))
         self.pauses = JobPauses(parts, engine, learner, joined.waiting)
         self._statistics = parts.statistics
+        self._nodes = engine.run_view.nodes
+        self._first_heartbeats = self._nodes.known.heartbeats
         self.step_rates = StepRates(getattr(parts.model, "mirrored", parts.model))
         self._rates, self._claims = learner.rates, worker.pace.claims
         self.data = NodeData(engine, self.share, worker.pace.claims, joined.waiting, self.wait_for, wait_for_news)
@@ -148,6 +150,12 @@ class SessionJob:
     def list_others(self) -> list[str]:
         """Return the other nodes that work on the job now."""
         return sorted(self.call(self._claims.others.find_working_nodes))
+
+    def forget_predecessors(self) -> None:
+        """Leave the nodes that had crashed before this one came out of its summaries."""
+        for node in self._nodes.crashed_nodes():
+            if self._nodes.known.heartbeats.get(node) == self._first_heartbeats.get(node):
+                self._statistics.other_nodes.pop(node, None)
 
     def find_elders(self) -> dict[str, str]:
         """Before this node's first step, return the incarnation of each node that has trained before it."""

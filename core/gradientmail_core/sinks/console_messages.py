@@ -5,6 +5,7 @@ import os
 import re
 import sys
 import time
+from dataclasses import replace
 from typing import Final
 
 from gradientmail_core.events import (
@@ -50,6 +51,8 @@ REPORT = "_GRADIENTMAIL_REPORT"
 """Set if ``gradientmail run`` watches over this node. It names a file; see ``session/launcher_report.py``."""
 ANOTHER_TRAINING: Final = "this loop is another training"
 """Why a plain loop takes back its join, once it has shown its data. People needn't know of that visit."""
+JOB_MOVED: Final = "the job moves to a checkpoint"
+"""Why a node leaves a run whose steps are dropped, and so need no summary."""
 REPEAT_SECONDS = 600.0
 MAX_NODES_ANNOUNCED = 5
 LEAST_REPORTED_BYTES = 10**9
@@ -88,10 +91,13 @@ class Reporter(Sink):
         self._is_taken_back = False
         self._is_interrupted = False
         self._has_summed_up_job = False
+        self._has_next_stage = False
 
     def write(self, event: Event) -> None:
         """Print the event, unless it is of no interest or was printed a short while ago."""
         self._note(event)
+        if isinstance(event, SessionSummary) and self._has_next_stage:
+            event = replace(event, steps=0, still_training=())  # too early to say that it trained alone, or ended first
         text = None if self._is_taken_back else self._describe(event)
         if text is not None and _is_launched():  # the launcher starts the others, or says how
             text = re.sub(r" Start the same script .*?(\.(?= )|$)", "", text)
@@ -111,6 +117,7 @@ class Reporter(Sink):
         match event:
             case RunJoined():
                 self._has_joined = True
+                self._is_taken_back = False
                 self._partners.update(event.live_nodes)
             case NodeAppeared():
                 self._partners.add(event.node)
@@ -120,7 +127,8 @@ class Reporter(Sink):
                 self._is_interrupted = True
             case JobSummary():
                 self._has_summed_up_job = True
-            case SessionEnded() if event.reason == ANOTHER_TRAINING:
+                self._has_next_stage = event.has_next_stage
+            case SessionEnded() if event.reason in (ANOTHER_TRAINING, JOB_MOVED):
                 self._is_taken_back = True
                 self._postponed.clear()
 
@@ -198,13 +206,14 @@ class Reporter(Sink):
         others = [name for name in dict.fromkeys((*event.live_nodes, *self._joining)) if name != event.node]
         self._announced.update(others)
         text = f"joined the run{f' at {event.url}' if event.url else ''} as node {event.node}"
+        # A node that has just crashed looks like the others until its next heartbeats are due.
+        company = f"Recently active: {join_names(others)}" if others else "No other node is training now"
         if event.job_step:  # the job may have begun at a checkpoint, and may be finished
-            company = f", together with {join_names(others)}" if others else ". No other node is training now"
-            return f"{text}{company}. Steps merged in this run so far: {event.job_step:,}"
+            return f"{text}. {company}. Steps merged in this run so far: {event.job_step:,}"
         if others:
             position = f". The run is at step {event.step:,}" if event.step else ""
-            return f"{text}, together with {join_names(others)}{position}"
-        alone = "No other node is training now" if event.step else "Nobody else has joined yet"
+            return f"{text}. {company}{position}"
+        alone = company if event.step else "Nobody else has joined yet"
         return f"{text}. {alone}. Start the same script on another machine with the same mailbox"
 
     def _describe_node(self, event: NodeAppeared | NodeGone) -> str | None:

@@ -36,7 +36,7 @@ def test_reader_says_that_it_waits_for_the_initial_model(tmp_path, caplog, monke
     aside = part.rename(tmp_path / "part")
 
     def upload_late(record):
-        if "waiting for the run's initial parameters" in record.getMessage():
+        if "Waiting for the run's initial parameters" in record.getMessage():
             aside.rename(part)
         return True
 

@@ -70,7 +70,7 @@ def test_joining_says_with_whom(lines: Callable[..., list[str]]) -> None:
 def test_joining_others_names_them(lines: Callable[..., list[str]]) -> None:
     event = RunJoined("5a", "a", 1200, 3, ("b", "c"), "s3://bucket/run")
     assert lines(event) == [
-        "GradientMail: Joined the run at s3://bucket/run as node a, together with b and c. The run is at step 1,200."
+        "GradientMail: Joined the run at s3://bucket/run as node a. Recently active: b and c. The run is at step 1,200."
     ]
 
 
@@ -81,7 +81,7 @@ def test_continuing_alone_does_not_deny_the_earlier_nodes(lines: Callable[..., l
 
 def test_node_that_joins_at_the_same_time_is_named(lines: Callable[..., list[str]]) -> None:
     [line] = lines(NodeAppeared("b"), NodeAppeared("c"), NodeGone("c", left=True), JOINED)
-    assert line == "GradientMail: Joined the run at s3://bucket/run as node a, together with b."
+    assert line == "GradientMail: Joined the run at s3://bucket/run as node a. Recently active: b."
 
 
 def test_hundred_nodes_and_merges_are_few_lines(lines: Callable[..., list[str]]) -> None:
@@ -223,3 +223,19 @@ def test_only_lost_partners_are_reported_as_lost(lines):
     lines(replace(JOINED, live_nodes=("b", "c", "d")), NodeGone("d", left=True))
     assert not lines(JobStepsFreed("earlier", 3), NodeSilent("earlier"), JobStepsFreed("d", 3))
     assert len(lines(NodeSilent("b"), NodeSilent("c"), NodeSilent("b"), JobStepsFreed("b", 3))) == 3
+
+
+def test_end_of_a_stage_names_its_price_and_warns_of_nothing(lines):
+    stage = replace(FINISHED, missing_steps=50, has_next_stage=True)
+    first, second = lines(stage, replace(IDLE, steps=9, store="S3", other_nodes=("b",), still_training=("b",)))
+    assert first.endswith("The job continues in its next stage.")
+    assert second.startswith("GradientMail: ") and second.endswith("at the list prices of S3.")
+
+
+def test_run_that_a_checkpoint_replaces_has_no_summary(lines):
+    moved = SessionEnded("a", 0, console_messages.JOB_MOVED)
+    assert lines(JOINED, moved, replace(FINISHED, missing_steps=50), replace(IDLE, steps=9))[1:] == []
+
+
+def test_node_that_only_gets_the_model_counts_no_merges(lines):
+    assert lines(FINISHED, replace(IDLE, other_nodes=("b",)))[1:] == []

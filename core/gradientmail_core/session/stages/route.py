@@ -9,6 +9,7 @@ from gradientmail_core.protocol.training_records import Beginning
 from gradientmail_core.session.stages.arrival import Arrival
 from gradientmail_core.session.stages.run_finder import Destination, Request, RunFinder
 from gradientmail_core.session.stages.stage import Stage
+from gradientmail_core.sinks.console_messages import JOB_MOVED
 
 T = TypeVar("T")
 
@@ -62,7 +63,7 @@ class Route(ABC):
             assert self.request is not None, "join comes first"
             return self.finder.follow(self.request)
 
-        self._leave("the job moves to a checkpoint")
+        self._leave(JOB_MOVED)
         self._go(follow)
 
     def begin_stage(self) -> Arrival:

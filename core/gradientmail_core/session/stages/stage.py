@@ -27,11 +27,11 @@ _PREFIX: Final = "stage-"
 _MANIFEST_KEY: Final = re.compile(rf"({_PREFIX}(\d{{1,6}})-[0-9a-f]{{8}})/{re.escape(MANIFEST)}(?:\.[0-9a-f]+)?")
 
 STARTING_OVER: Final = (
-    "this training starts with another model or an earlier checkpoint, so it is a new run in the same mailbox. Only "
+    "This training starts with another model or an earlier checkpoint, so it is a new run in the same mailbox. Only "
     "nodes that do the same take part in it."
 )
 EXTENDING: Final = (
-    "this training differs from the last one only in its higher max_steps, so it continues that run, with the trained "
+    "This training differs from the last one only in its higher max_steps, so it continues that run, with the trained "
     "weights. To start from the weights of the new model, use another mailbox."
 )
 

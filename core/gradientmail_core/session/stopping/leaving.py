@@ -49,7 +49,8 @@ def check_job(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
     if not share.is_open or job.has_next_stage:
         return ""
     if not job.timer.is_over:
-        others = {*waiting.loop.call(parts.engine.run_view.nodes.live_trainers)} - {host.node}
+        nodes = parts.engine.run_view.nodes
+        others = {*waiting.loop.call(nodes.live_trainers)} - nodes.silent - {host.node}
         if not others:
             logger.warning(
                 f"{BAR}\nGradientMail: THE JOB IS NOT FINISHED, and no other machine trains. The model that your "
@@ -61,8 +62,13 @@ def check_job(parts: Parts, job: SessionJob, waiting: Waiting) -> str:
     left_out = {*evaluations.plan.between(share.evaluated_before, step)} - evaluations.decisions.results.keys()
     weights, precision = digest_weights(job.model.read_final())
     own = Ending(host.node, step, weights, precision, len(evaluations.decisions.curve), len(left_out))
+    has_taken_part = share.trained > 0 or job.timer.summarize().finished_steps > 0
 
     async def exchange() -> list[Ending]:
+        if not has_taken_part:  # a rerun is no further machine
+            stored = await read_endings(host.mailbox, step)
+            if any(replace(one, node=own.node) == own for one in stored):
+                return stored
         await host.mailbox.put(own.key, canonical_json(own))
         await job.numbers.store()
         return await read_endings(host.mailbox, step)
@@ -268,6 +274,7 @@ class Exit:
                 finish(self._parts, self._state.joined, self._close_timeout, self._session.pause)
                 self._new_model.finish()
                 if self._state.job is not None:
+                    self._state.job.forget_predecessors()
                     self._state.joined.waiting.loop.run(self._state.job.timer.agree_on_verdict())
                     check = check_job(self._parts, self._state.job, self._state.joined.waiting)
             if (job := self._state.job) is not None and job.on_leave is not None:
@@ -324,7 +331,9 @@ class Exit:
             job = self._state.job if self._state.job is not None and self._state.job.share.is_open else None
             if job is not None:
                 job.step_rates.end_step(is_last=True)  # a step may have begun
-                self._parts.host.emit(replace(job.timer.summarize(), check=check))
+                job.forget_predecessors()
+                continues = job.has_next_stage and self._leaving is FINISHED
+                self._parts.host.emit(replace(job.timer.summarize(), check=check, has_next_stage=continues))
             is_complete = job is not None and job.timer.is_over
             joined, leaving = self._state.joined, self._leaving or ABORTED
             seconds = math.inf if leaving is ABORTED else leaving.seconds_left(self._clock.now())
