@@ -235,7 +235,7 @@ class NodeBase(ABC, Generic[L]):
     @property
     def live_trainers(self) -> int:
         """Nodes that train now or pause, this one included."""
-        return max(len(self.run_view.nodes.live_trainers()), 1)
+        return max(len({*self.run_view.nodes.live_trainers()} - self.run_view.nodes.silent), 1)
 
     # -- leaving -------------------------------------------------------------------------------------------
 

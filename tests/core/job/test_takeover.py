@@ -66,6 +66,17 @@ async def test_aggregator_in_trouble_holds_up_neither_the_job_nor_its_merges(loo
     assert np.diff([at for at, _ in find_events(nodes, RoundCommitted)]).max() < 20
 
 
+async def test_crashed_node_is_not_counted_as_live(loop):
+    cluster = Cluster(loop, 96, FAST)
+    victim, survivor = start(cluster, "ab")
+    await train_until(cluster, 12)
+    await victim.kill()
+    await train_until(cluster, 48)
+
+    assert survivor.engine.live_trainers == 1
+    await wait_until_done([survivor])
+
+
 async def test_each_survivor_reports_a_crash_once_and_soon(loop):
     cluster = Cluster(loop, 96, FAST)
     victim, *others = start(cluster, "abc")
