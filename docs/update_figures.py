@@ -2,7 +2,7 @@
 
 A document marks the place with ``<!-- figures: NAME -->`` and ``<!-- end -->``. The text between them comes from
 ``docs/results/NAME.json``, which a benchmark or ``make demo JSON=...`` wrote, or from the ``rows.jsonl`` of
-``benchmarks/finetune`` or ``benchmarks/quality``. A test fails if a document is out of date.
+a package in ``benchmarks``. A test fails if a document is out of date.
 
     python -m docs.update_figures            rewrite the documents
     python -m docs.update_figures --check    exit 1 if one is out of date
@@ -17,6 +17,7 @@ from typing import TypeAlias
 
 from benchmarks.finetune.rows import read_rows
 from benchmarks.finetune.tables import TABLES as FINETUNE_TABLES
+from benchmarks.peers.pretraining import rows as peer_rows
 from benchmarks.quality import rows as gossip_rows
 from gradientmail_core.number_formatting import format_bytes, format_count
 
@@ -138,6 +139,8 @@ def render(name: str) -> str:
     """The text for the place called ``name``."""
     if name in FINETUNE_TABLES:
         return FINETUNE_TABLES[name](read_rows())
+    if name == "peer":
+        return peer_rows.format_table(peer_rows.read_rows())
     if name == "gossip":
         return gossip_rows.format_table(gossip_rows.read_rows()) + "\n"
     log = RESULTS / f"{name}.json"

@@ -40,7 +40,7 @@ from gradientmail_core.protocol.upload_compression import PayloadUploader
 from gradientmail_core.sim.computing import ComputingClock
 from gradientmail_core.sim.gossip_node import SimulatedGossipNode
 from gradientmail_core.sim.node import SimulatedNode, ToyModel, TrainedStep, wait_until_done
-from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
+from gradientmail_core.sim.store import NetworkConditions, SimulatedStore, Traffic
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, run_virtually
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import FragmentLayout
@@ -64,6 +64,7 @@ class TrainedModel(ToyModel):
         self._scaled = ScaledOptimizers(ModelOptimizers(job.model, lambda: [self.loop.optimizer]))
         self.schema, self.frozen_fingerprint = self._adapter.schema, None
         self.signals = signals
+        self.traffic = Traffic()
         self._views: dict[int, list[torch.Tensor]] = {}
 
     def read(self, layout: FragmentLayout, out: FlatArray) -> None:
@@ -104,12 +105,17 @@ class TrainedModel(ToyModel):
         self.steps += 1
 
 
-def train_virtually(trial: Trial, folder: Path | None) -> Result:
-    """Return the result of the trial's nodes, each behind a link of its own to a store like Cloudflare R2."""
+def train_virtually(trial: Trial, folder: Path | None, traffic: list[Traffic] | None = None) -> Result:
+    """Return the result of the trial's nodes, each behind a link of its own to a store like Cloudflare R2.
+
+    What each node has transferred is appended to ``traffic``. Gossip isn't counted.
+    """
     task, signals = TASKS[trial.task], Signals(trial.steps)
     models = [TrainedModel(trial, load_job(task, trial.seed, folder), one, signals) for one in range(trial.nodes)]
     simulate = _simulate_gossip if trial.method == "gossip" else _simulate
     seconds = run_virtually(lambda loop: simulate(loop, trial, models))
+    if traffic is not None:
+        traffic.extend(model.traffic for model in models)
     stayed = models[2:] if trial.method == "changing" else models
     is_one_model = len({compute_digest(model.job) for model in stayed}) == 1
     stayed[0].loop.finish()
@@ -172,8 +178,10 @@ async def _simulate(loop: VirtualLoop, trial: Trial, models: Sequence[TrainedMod
 
     def launch(number: int, speed: int = 1) -> SimulatedNode:
         clock, seed = ComputingClock(loop, parameters / settings.fragments), 100 * trial.seed + 10 * number
+        connection = SimulatedStore(store, clock, seed, link, count_bytes)
+        models[number].traffic = connection.traffic
         return SimulatedNode(
-            f"node-{number}", SimulatedStore(store, clock, seed, link, count_bytes), settings, clock, seed,
+            f"node-{number}", connection, settings, clock, seed,
             trial.steps // trial.nodes, step_seconds / speed * random.Random(seed).uniform(1, 1 + SPEED_SPREAD),
             task.batch, prices=store_prices, scale=scale, min_nodes=first, model=models[number], job=job,
             on_job_step=models[number].follow_job, policy=RetryPolicy(deadline=math.inf), records_events=False,

@@ -1,0 +1,89 @@
+"""The measured trainings, and their table."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from itertools import product
+from pathlib import Path
+from statistics import fmean
+from typing import Final
+
+ROWS: Final = Path(__file__).with_name("rows.jsonl")
+LIBRARIES: Final = ("none", "peer", "ours")
+HEAD: Final = (
+    "| recipe | machines | library | held-out loss, by seed | times as fast | merges | up (most) | down (most) |\n"
+    "|---|--:|---|--:|--:|--:|--:|--:|\n"
+)
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Case:
+    """One training."""
+
+    recipe: str
+    nodes: int
+    library: str
+    seed: int
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """What a training reached and needed.
+
+    Attributes:
+        samples: Those that all nodes trained together.
+        merges: The commits of a fragment, on average.
+        up: The bytes that each node sent, for each parameter.
+        down: Those that it received.
+        initial_loss: The held-out loss before the first step, which shows whether weights and data were the same.
+        version: The peer's release, or this repository's commit.
+    """
+
+    loss: float
+    seconds: float
+    samples: int
+    merges: float = 0.0
+    up: Sequence[float] = ()
+    down: Sequence[float] = ()
+    initial_loss: float = 0.0
+    version: str = ""
+
+
+def read_rows(path: Path = ROWS) -> dict[Case, Outcome]:
+    lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
+    return {Case(**row["case"]): Outcome(**row["outcome"]) for row in map(json.loads, lines)}
+
+
+def store_row(case: Case, outcome: Outcome, path: Path = ROWS) -> None:
+    """Replace the row of this case, and keep all others."""
+    rows = read_rows(path) | {case: outcome}
+    lines = (json.dumps({"case": asdict(one), "outcome": asdict(rows[one])}) + "\n" for one in sorted(rows))
+    path.write_text("".join(lines), encoding="utf-8")
+
+
+def format_table(rows: Mapping[Case, Outcome]) -> str:
+    """Return a Markdown table. Apart from the loss, it shows means over the seeds."""
+
+    def select(*wanted: object) -> list[Outcome]:
+        return [rows[case] for case in sorted(rows) if (case.recipe, case.nodes, case.library) == wanted]
+
+    table = HEAD
+    for (recipe, nodes), library in product(sorted({(case.recipe, case.nodes) for case in rows}), LIBRARIES):
+        if outcomes := select(recipe, nodes, library):
+            cells = _format_cells(outcomes, select(recipe, 1, "none")[0].seconds)
+            table += f"| {recipe} | {nodes} | {library} | {' | '.join(cells)} |\n"
+    return table
+
+
+def _format_cells(outcomes: Sequence[Outcome], alone_seconds: float) -> list[str]:
+    return [
+        ", ".join(f"{one.loss:.3f}" for one in outcomes),
+        f"{alone_seconds / fmean(one.seconds for one in outcomes):.2f}",
+        f"{fmean(one.merges for one in outcomes):.0f}",
+        _format_traffic([one.up for one in outcomes]),
+        _format_traffic([one.down for one in outcomes]),
+    ]
+
+
+def _format_traffic(seeds: Sequence[Sequence[float]]) -> str:
+    return f"{fmean(map(fmean, seeds)):.0f} ({fmean(map(max, seeds)):.0f})" if all(seeds) else "0"
