@@ -135,6 +135,7 @@ nav:
       - time-to-finish.md
       - compatibility.md
       - performance/overhead.md
+      - performance/peer.md
   - Project:
       - architecture.md
       - job-rules.md
