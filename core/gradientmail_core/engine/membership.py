@@ -50,6 +50,8 @@ class Membership:
         """The nodes of a shared job whose pulse has stopped, and those whose training stands still."""
         self.silenced_at = -math.inf
         """When this node last noticed that the pulse of one that trained has stopped."""
+        self.holders = frozenset[str]()
+        """The nodes that hold steps of a shared job. Only their heartbeats can show a new node that they are gone."""
         self._announced: set[str] = set()
         self._live_learners: LiveLearners | None = None
         self._leaving: tuple[Mapping[str, HeartbeatKey], set[str]] | None = None
@@ -213,7 +215,8 @@ class Membership:
         """Return heartbeats that may be deleted, because their nodes left or have been silent for long."""
         now, lease = self._host.clock.now(), self._host.timeouts.lease
         silent = {node: now - seen for node, seen in self.known.seen_at.items() if now - seen > lease}
-        silent.pop(self._host.node, None)
+        for node in (self._host.node, *self.holders):
+            silent.pop(node, None)
         return [
             key
             for key in (self.listed_heartbeats if silent else ())

@@ -14,6 +14,7 @@ is still needed follows from the commit log, never from a listing alone. These o
   to them.
 * The payloads of a job's kept models. While a node is alive, also those of the versions that it may still keep.
 * All payloads while a node is joining.
+* The last heartbeats of a node that holds unmerged steps of a job. They show the next node that it is gone.
 * Each node's newest complete checkpoint for ``checkpoint_age`` seconds after it was written, and all its checkpoints
   while it is alive. The same holds for handovers that no other node has taken.
 * In a gossip run, the objects that running nodes keep: the last rounds and the newest means of each fragment.
@@ -43,6 +44,7 @@ from gradientmail_core.mailbox.conditional_write_probe import PROBE_PREFIX
 from gradientmail_core.mailbox.doctor_checks import DOCTOR_PREFIX
 from gradientmail_core.protocol.gossip_records import GOSSIP, GossipKey, MeanKey, parse_gossip_key
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import MAX_JOINING_LEASES
+from gradientmail_core.protocol.job_records import find_newer_assignment
 from gradientmail_core.protocol.kept_records import KeptList, find_newer_list, make_empty_list
 from gradientmail_core.protocol.keys import (
     BLOBS,
@@ -59,6 +61,7 @@ from gradientmail_core.protocol.keys import (
 )
 from gradientmail_core.protocol.pattern_records import parse_unit_key
 from gradientmail_core.protocol.records import Manifest
+from gradientmail_core.protocol.step_sets import NO_STEPS
 
 GarbageKind: TypeAlias = Literal[
     "payloads", "snapshots", "shares", "claims", "heartbeats", "hints", "unit claims", "test objects", "checkpoints"
@@ -122,6 +125,7 @@ class MailboxContents:
         kept: The kept models, if the run is a job that keeps some.
         kept_count: How many lists of them were written.
         needed: The only payloads that the commits need, if the job was compacted since this was read.
+        holders: The nodes that hold unmerged steps of the job.
     """
 
     run: RunContents | None
@@ -131,6 +135,7 @@ class MailboxContents:
     kept: KeptList | None = None
     kept_count: int = 0
     needed: frozenset[str] | None = None
+    holders: frozenset[str] = frozenset()
 
     @property
     def nodes(self) -> Mapping[str, NodeActivity]:
@@ -156,7 +161,16 @@ async def read_mailbox(host: Host, now: float) -> MailboxContents:
     )
     payloads = tuple(None if keys is None else frozenset(keys) for keys in referenced)
     kept_count, kept = await _read_kept_models(host, run.definition.manifest)
-    return MailboxContents(run, tuple(by_key.values()), run.now, payloads, kept, kept_count)
+    holders = await _read_holders(host, run) if run.definition.manifest.splits_work else frozenset()
+    return MailboxContents(run, tuple(by_key.values()), run.now, payloads, kept, kept_count, holders=holders)
+
+
+async def _read_holders(host: Host, run: RunContents) -> frozenset[str]:
+    _, assignment = await find_newer_assignment(host.mailbox, run.definition.manifest.run, 0)
+    if assignment is None:
+        return frozenset()
+    merged = [(chain.records[0].job_steps or NO_STEPS) if chain.records else NO_STEPS for chain in run.chains]
+    return frozenset(one.node for one in assignment.holders if any(one.steps - steps for steps in merged))
 
 
 async def _read_kept_models(host: Host, manifest: Manifest) -> tuple[int, KeptList | None]:
@@ -357,7 +371,7 @@ def _find_old_hints(contents: MailboxContents, run: RunContents) -> Iterator[Gar
 
 
 def _find_old_heartbeats(contents: MailboxContents, lease_timeout: float) -> Iterator[GarbageItem]:
-    """All heartbeats of nodes that left or were silent for ten lease timeouts, and all but the newest two of others."""
+    """The heartbeats of nodes that left or were silent for ten lease timeouts, and all but the newest two of others."""
     heartbeats: defaultdict[str, list[tuple[HeartbeatKey, Entry]]] = defaultdict(list)
     for entry in contents.objects:
         if isinstance(key := parse_live_key(entry.key), HeartbeatKey):
@@ -365,7 +379,8 @@ def _find_old_heartbeats(contents: MailboxContents, lease_timeout: float) -> Ite
     for node, items in heartbeats.items():
         items.sort(key=lambda item: item[0].number)
         is_gone = node not in contents.nodes or not contents.nodes[node].is_alive(MAX_JOINING_LEASES * lease_timeout)
-        yield from (("heartbeats", entry) for _, entry in (items if is_gone else items[:-HEARTBEATS_KEPT]))
+        old = items if is_gone and node not in contents.holders else items[:-HEARTBEATS_KEPT]
+        yield from (("heartbeats", entry) for _, entry in old)
 
 
 def _find_checkpoints(contents: MailboxContents, lease_timeout: float) -> Iterator[GarbageItem]:

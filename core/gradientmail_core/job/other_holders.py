@@ -89,6 +89,7 @@ class OtherHolders:
         }
         self._assignment = assignment
         self._first_seen = {one.process: seen.get(one.process, now) for one in assignment.holders}
+        run_view.nodes.holders = frozenset(one.node for one in assignment.holders)
         run_view.resting_nodes = {
             one.node: one.steps for one in assignment.holders if one.is_resting and assignment.free
         }

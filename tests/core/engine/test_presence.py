@@ -181,6 +181,15 @@ async def test_leases_of_departed_nodes_are_deleted_later(place: Place, heartbea
     assert [key.split("/")[2] for key in place.listed(HEARTBEATS)] == ["a", "c"]
 
 
+async def test_lease_stays_while_its_node_holds_steps(place: Place, run_view: RunView, heartbeats: Heartbeats) -> None:
+    await put_heartbeat(place, "b", state="x")
+    await heartbeats.list_nodes()
+    run_view.nodes.holders = frozenset("b")
+    await asyncio.sleep(TIMEOUTS.lease + 1)
+    await heartbeats.delete_expired_leases()
+    assert len(place.listed(HEARTBEATS)) == 1
+
+
 async def test_unknown_objects_are_reported(place: Place, heartbeats: Heartbeats) -> None:
     await place.mailbox.put(f"{HEARTBEATS}a/photo.jpg", b"")
     await heartbeats.list_nodes()

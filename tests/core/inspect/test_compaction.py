@@ -171,6 +171,25 @@ def test_late_machine_gets_the_model_and_job_can_be_made_longer(finished):
     finished(test)
 
 
+@pytest.mark.parametrize("end", ["leaves", "crashes"])
+async def test_unfinished_job_continues_without_waiting_for_a_lease(loop, end):
+    job = StoredJob(loop)
+    first = job.start("a", 40)
+    await asyncio.sleep(15)
+    if end == "leaves":
+        first.notice_preemption(25)
+        await wait_until_done([first])
+    else:
+        await first.kill()
+    await asyncio.sleep(3600)
+    await job.collect()
+    steps = []
+    second = job.start("b", 40, on_job_step=steps.append)
+    await asyncio.sleep(LEASE / 4)
+    await second.kill()
+    assert steps
+
+
 def test_outdated_reading_frees_nothing(finished):
     async def test(job, steps):
         contents = await job.read()
