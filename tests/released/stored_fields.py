@@ -289,7 +289,7 @@ def write_format_11():
     yield f"key {state_key('topic', 1)}"
     evidence = training_records.Evidence(data=training_records.Data())
     yield from list_fields("training.identity.evidence", json.loads(canonical_json(evidence)))
-    yield "training.instead_of"
+    yield from ("training.instead_of", "verdict.untimed_steps")
     yield from (f"key {copy_record_key(3)}", f"key {keys.WantedCopyKey(1).path}")
     yield from list_fields("full", json.loads(encode_copy_record(RUN, ROUND.sections[0])))
     files = ModelFiles({name: {} for name in FILE_NAMES})

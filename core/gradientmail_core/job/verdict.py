@@ -1,7 +1,8 @@
 """Whether several machines were worth it for a job.
 
 Each node measures other times, and sees another part of the job. So the first one that ends stores its verdict, and
-all report that one. It is created once, for each length that the job has had::
+all report that one, unless they have timed the whole job and it hasn't. It is created once, for each length that the
+job has had::
 
     job/verdicts/{steps:010d}
 """
@@ -23,11 +24,13 @@ TIMEOUT_SECONDS: Final = 5.0
 """The model is finished, so a store that is down mustn't keep the script from saving it."""
 HEAD_START_SECONDS: Final = 1.0
 """A node that saw little of the job lets the others go first. Nodes end about a request apart."""
+UNTIMED_SHARE: Final = 0.1
+"""A node that has missed no more of the job speaks for all of it. Machines rarely start at the same moment."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The job ran ``speed_up`` times as fast as on its fastest machine, from the first step on.
+    """The job ran ``speed_up`` times as fast as on its fastest machine, after its first ``untimed_steps``.
 
     One machine would probably have reached its loss in ``equivalent_steps`` of the job's ``steps``.
     """
@@ -35,6 +38,7 @@ class Verdict:
     steps: int
     equivalent_steps: int
     speed_up: float
+    untimed_steps: int = 0
 
     @property
     def key(self) -> str:
@@ -46,6 +50,8 @@ class Verdict:
 
     def __str__(self) -> str:
         text = f"Together, the machines trained about {self.speed_up:.1f} times as fast as the fastest one"
+        if self.untimed_steps:
+            text += f" in the last {count_of(self.steps - self.untimed_steps, 'step')}"
         if self.is_worth_it:
             return text
         if self.speed_up >= LEAST_SPEED_UP:
@@ -55,7 +61,7 @@ class Verdict:
 
 async def agree_on_verdict(mailbox: Mailbox, clock: Clock, own: Verdict, seen_steps: int) -> Verdict | None:
     """Return the job's verdict, or None if the store doesn't give it. The ``own`` one rests on ``seen_steps``."""
-    if 2 * seen_steps < own.steps:
+    if own.untimed_steps or 2 * seen_steps < own.steps:
         await clock.sleep(HEAD_START_SECONDS)
     try:
         outcome = await clock.within(TIMEOUT_SECONDS, create_once(mailbox, clock, own.key, canonical_json(own)))
@@ -63,12 +69,17 @@ async def agree_on_verdict(mailbox: Mailbox, clock: Clock, own: Verdict, seen_st
         return None
     body = canonical_json(own) if isinstance(outcome, Created) else outcome.body
     verdict = parse_or_reject(lambda: _parse(body, own.steps))
-    return verdict if isinstance(verdict, Verdict) else None
+    if not isinstance(verdict, Verdict):
+        return None
+    return own if verdict.untimed_steps and not own.untimed_steps else verdict
 
 
 def _parse(body: bytes, steps: int) -> Verdict:
     fields = parse_object(body, MAX_RECORD_BYTES)
-    verdict = Verdict(fields.count("steps"), fields.count("equivalent_steps", steps), fields.number("speed_up"))
+    untimed = fields.count("untimed_steps", steps - 1) if "untimed_steps" in fields else 0
+    verdict = Verdict(
+        fields.count("steps"), fields.count("equivalent_steps", steps), fields.number("speed_up"), untimed
+    )
     if verdict.steps != steps or not 0 <= verdict.speed_up <= MAX_PARTICIPANTS:
         raise InvalidField("it doesn't describe this job")
     return verdict

@@ -17,7 +17,7 @@ from gradientmail_core.clock import SystemClock
 from gradientmail_core.events import JobSummary
 from gradientmail_core.job.pace import JobPace
 from gradientmail_core.job.share import JobShare
-from gradientmail_core.job.verdict import Verdict, agree_on_verdict
+from gradientmail_core.job.verdict import UNTIMED_SHARE, Verdict, agree_on_verdict
 from gradientmail_core.session.stages.notebook_reruns import find_module
 from gradientmail_core.session.wiring import Parts
 
@@ -114,6 +114,7 @@ class JobTimer:
         self.times = StepTimes(on_processor=is_on_processor(parts.model), devices=find_devices(parts.model))
         self._stepped_at = self._opened_at = 0.0
         self._done_before = 0
+        self._trained_before = 0
         self._step_seconds: dict[str, float] = {}
         self._final: JobSummary | None = None
 
@@ -122,6 +123,7 @@ class JobTimer:
         self.measure_step()
         self.times.start(background)
         self._done_before, self._opened_at = len(self._share.done), time.monotonic()
+        self._trained_before = max(self._share.position, self._done_before)
 
     def read_busy_clock(self) -> float:
         """Return a time that stands still while training waits for the run."""
@@ -164,9 +166,13 @@ class JobTimer:
         own, steps = self.summarize(), share.stop_step or share.job.steps
         step_seconds = self._step_seconds.get(host.node)
         fastest = min(self._step_seconds.values()) / step_seconds if step_seconds else 1.0
-        speed_up = min(fastest * own.alone_seconds / max(time.monotonic() - self._opened_at, 1e-6), nodes)
+        # Steps that others had trained before this node came, and merged later, took none of the time measured here.
+        timed = min(max(len(share.done) - self._trained_before, share.trained), own.finished_steps)
+        alone_seconds = self.times.estimate_alone(timed) + share.evaluations.seconds
+        untimed = min(self._trained_before, steps - 1) if self._trained_before > UNTIMED_SHARE * steps else 0
+        speed_up = min(fastest * alone_seconds / max(time.monotonic() - self._opened_at, 1e-6), nodes)
         worth = min(own.equivalent_steps / own.finished_steps, 1.0) if own.finished_steps else 1.0
-        proposal = Verdict(steps, round(worth * steps), speed_up)
+        proposal = Verdict(steps, round(worth * steps), speed_up, untimed)
         seen_steps = min(own.finished_steps, own.own_steps * nodes)
         if verdict := await agree_on_verdict(host.mailbox, host.clock, proposal, seen_steps):
             self._final = replace(own, is_worth_it=verdict.is_worth_it, verdict=str(verdict))

@@ -24,6 +24,21 @@ async def test_late_node_takes_the_verdict_of_one_that_saw_the_job(loop):
     assert await agree_on_verdict(*store, extended, 100) == extended
 
 
+async def test_verdict_of_a_replacement_does_not_stand_for_the_whole_job(loop):
+    store = MemoryMailbox(), VirtualClock(loop)
+    last_part = Verdict(100, 100, 1.9, untimed_steps=70)
+    assert await agree_on_verdict(*store, last_part, 30) == last_part
+    assert await agree_on_verdict(*store, Verdict(100, 100, 1.7, untimed_steps=80), 20) == last_part
+    assert await agree_on_verdict(*store, POOR, 100) == POOR
+    assert str(last_part).endswith("as the fastest one in the last 30 steps")
+
+
+async def test_verdict_of_an_older_version_is_for_the_whole_job(loop):
+    mailbox = MemoryMailbox()
+    await mailbox.put(GOOD.key, b'{"steps":100,"equivalent_steps":100,"speed_up":1.9}')
+    assert await agree_on_verdict(mailbox, VirtualClock(loop), POOR, 100) == GOOD
+
+
 @pytest.mark.parametrize(
     "body",
     [
@@ -31,6 +46,7 @@ async def test_late_node_takes_the_verdict_of_one_that_saw_the_job(loop):
         b'{"steps":7,"equivalent_steps":7,"speed_up":2}',
         b'{"steps":100,"equivalent_steps":101,"speed_up":2}',
         b'{"steps":100,"equivalent_steps":100,"speed_up":-1}',
+        b'{"steps":100,"equivalent_steps":100,"speed_up":2,"untimed_steps":100}',
     ],
 )
 async def test_invalid_verdict_is_ignored(loop, body):

@@ -1,12 +1,17 @@
+import asyncio
 from types import SimpleNamespace
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import torch
 
 from gradientmail_core.adapters import adapt_model
+from gradientmail_core.mailbox import MemoryMailbox
+from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.session import job_timer
 from gradientmail_core.session.job_timer import StepTimes, is_on_processor
 from gradientmail_core.sim.node import ToyModel
+from gradientmail_core.sim.virtual_time import VirtualClock
 
 
 @pytest.mark.parametrize(
@@ -36,3 +41,20 @@ def test_only_models_without_another_device_are_on_the_processor():
     assert is_on_processor(adapt_model(torch.nn.Linear(2, 2))) and is_on_processor(ToyModel())
     assert not is_on_processor(SimpleNamespace(root=torch.nn.Linear(2, 2, device="meta")))
     assert not is_on_processor(SimpleNamespace(module=SimpleNamespace(parameters=lambda: {"weight": 0})))
+
+
+async def test_replacement_gets_no_credit_for_steps_that_were_trained_before_it_came(loop, monkeypatch):
+    """When it comes, 20 of 36 steps are merged, and 26 are trained. It then makes half of the rest, and waits."""
+    monkeypatch.setattr(job_timer, "time", SimpleNamespace(monotonic=loop.time, thread_time=lambda: 0.0))
+    parts = MagicMock(model=ToyModel(), host=Mock(node="c", mailbox=MemoryMailbox(), clock=VirtualClock(loop)))
+    parts.engine.layouts = [None]
+    parts.statistics = Mock(stall_seconds=0.0, other_nodes={"a": 1}, shared_merges=1, lost_nodes=())
+    share = Mock(job=Job(36), done=range(20), position=26, stop_step=None, evaluations=Mock(seconds=0.0))
+    timer = job_timer.JobTimer(parts, share, None, loop.time())
+    timer.start(0.0)
+    for _ in range(5):
+        timer.times.add(75.0, 0.0)
+    await asyncio.sleep(500)
+    share.configure_mock(done=range(36), trained=5)
+    await timer.agree_on_verdict()
+    assert timer.summarize().verdict.endswith("1.5 times as fast as the fastest one in the last 10 steps")
