@@ -1,10 +1,18 @@
 """When a node uploads its delta before it is due (``follow``): so as not to miss a round, or to end a deadlock."""
 
 import math
+from typing import Final
 
+from gradientmail_core.algorithms.job_rhythm import choose_interval, find_wanted_interval
+from gradientmail_core.algorithms.merge_interval import count_busy_seconds
 from gradientmail_core.diloco.fragment_state import FragmentState
+from gradientmail_core.diloco.job_ledger import read_merged_steps
+from gradientmail_core.diloco.merge_cost import Pace
 from gradientmail_core.diloco.messages import LearnerLink, PublishRequest, RoundOverdue
 from gradientmail_core.diloco.takeover_timeout import overdue_after
+
+LONE_STRETCH: Final = 2
+"""An interval is cut short if it is over so many times the needed one. Fragments that take turns stretch it by less."""
 
 
 class PublishPrompter:
@@ -44,7 +52,34 @@ class PublishPrompter:
             return math.inf
         if settings.overlap_steps == 0:  # this node would pause at once, and the others would wait for it
             return math.inf
-        return latest.next_expected_at - self._state.upload_seconds
+        return min(latest.next_expected_at - self._state.upload_seconds, self._end_lone_interval_at())
+
+    def _end_lone_interval_at(self) -> float:
+        """Return when to publish if a job's node has got company, after it chose a long interval for itself."""
+        state = self._state
+        latest = state.latest
+        if not latest.has_job_rhythm or latest.record is None or latest.record.participant_count != 1:
+            return math.inf
+        nodes = len(state.find_expected_nodes())
+        if nodes < 2 or latest.estimates.step_seconds <= 0:
+            return math.inf
+        interval = self._choose_shared_interval(nodes)
+        if latest.steps_until_due <= LONE_STRETCH * interval:
+            return math.inf
+        return latest.committed_at + (interval - 1) * latest.estimates.step_seconds  # the step under way ends first
+
+    def _choose_shared_interval(self, nodes: int) -> int:
+        """Return about how many steps lie between the merges of so many nodes."""
+        state = self._state
+        host = state.host
+        pace = Pace(host, state.run, nodes)
+        codec = pace.choose_delta_codec(0.0)
+        link_seconds = pace.find_transfer_seconds(codec) if host.uploader.measured_speed else 0.0
+        busy_seconds = count_busy_seconds(link_seconds, state.merges.work_seconds, spares_processor=host.trains_on_cpu)
+        total = len(state.run_view.job_steps or ())
+        wanted = find_wanted_interval(len(read_merged_steps(state.latest)), nodes, total=total)
+        step_seconds = state.latest.estimates.step_seconds
+        return choose_interval(wanted, step_seconds, busy_seconds, pace.find_affordable_interval(codec))
 
     def _nodes_to_follow(self) -> set[str]:
         """Return the other nodes that have published and continue to train."""
