@@ -22,7 +22,7 @@ from typing import Final
 import numpy as np
 
 from gradientmail_core.algorithms.alignment import Carry
-from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.job_rate import UNSCALED
 from gradientmail_core.algorithms.merge import WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER, SGD
@@ -129,6 +129,8 @@ def draw_scenario(seed: int) -> Scenario:
         settings = replace(
             settings, in_flight=default.in_flight, overlap_steps=default.overlap_steps, grace_seconds=None
         )
+    if seed % 7 == 5:  # commits are changes, as for a large model, so nodes that join ask for copies
+        settings = replace(settings, delta_codec="INT8", commit_codec=AUTOMATIC)
     faults = sorted((*drawn.faults, *_draw_stragglers(drawn)), key=lambda fault: fault.at)
     return replace(drawn, settings=settings, roles=(), faults=tuple(faults))
 

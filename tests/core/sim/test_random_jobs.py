@@ -1,7 +1,9 @@
+from unittest.mock import AsyncMock
+
 import pytest
 
 from gradientmail_core import DiLoCo
-from gradientmail_core.diloco import job_ledger
+from gradientmail_core.diloco import full_copy_upload, job_ledger
 from gradientmail_core.diloco.job_worker import JobWorker
 from gradientmail_core.job.claims import JobClaims
 from gradientmail_core.sim.random_jobs import draw_scenario
@@ -47,6 +49,13 @@ def test_commit_that_lands_a_whole_lease_after_its_node_crashed_repeats_no_step(
 def test_job_with_the_default_outer_step_and_scaling_survives_faults():
     assert draw_scenario(44).settings.outer == DiLoCo().outer
     assert find_violation([44]) is None
+
+
+def test_job_in_which_a_node_asks_for_copies_survives_faults(monkeypatch):
+    record_copy = AsyncMock(wraps=full_copy_upload.record_copy)
+    monkeypatch.setattr(full_copy_upload, "record_copy", record_copy)
+    assert find_violation([173]) is None
+    assert record_copy.called
 
 
 @pytest.mark.soak
