@@ -34,6 +34,8 @@ class MergeCost:
     parameters: int
     nodes: int
     delta_codec: str
+    copy_share: float = 1.0
+    """What compression leaves of a full copy."""
 
     @property
     def _delta_bytes(self) -> int:
@@ -46,11 +48,16 @@ class MergeCost:
         return count_bytes(codec or self.settings.master_dtype, self.parameters)
 
     @property
+    def copy_bytes(self) -> float:
+        """The size of a full copy with the outer optimizer's state."""
+        state_codec = "F32" if self.settings.momentum_dtype == AUTOMATIC else self.settings.momentum_dtype
+        state = len(self.settings.outer.state_names()) * count_bytes(state_codec, 2**16) / 2**16
+        return (4 * self.copy_share + state) * self.parameters
+
+    @property
     def bytes_up(self) -> float:
         """What a node uploads on average: its deltas, and as an aggregator the results and full copies instead."""
-        copies = max(4 * self.parameters / COPY_EVERY, self._commit_bytes / MAX_CHANGES)
-        state_codec = "F32" if self.settings.momentum_dtype == AUTOMATIC else self.settings.momentum_dtype
-        copies *= 1 + len(self.settings.outer.state_names()) * count_bytes(state_codec, 2**16) / (4 * 2**16)
+        copies = self.copy_bytes * max(1 / COPY_EVERY, self._commit_bytes / max(4 * self.parameters, 1) / MAX_CHANGES)
         return self._delta_bytes + (self._commit_bytes + copies - self._delta_bytes) / max(self.nodes, 1)
 
     @property

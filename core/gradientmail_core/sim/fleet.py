@@ -51,7 +51,7 @@ class Fleet:
     ``tokens`` is the number per training step. Step times vary by ``jitter``, as a fraction of ``step_seconds``.
     Payloads count as many bytes as those of a model with so many ``parameters``; 0 is the tiny model itself.
     ``stride`` steps are simulated at once. A budget is spent at these ``prices``. Where merging takes time, that is
-    multiplied by ``slowdown``.
+    multiplied by ``slowdown``, and compression leaves the ``copy_share`` of a full copy.
 
     With ``cycles``, the steady state is measured: the initial parameters take no time to load, and after a warm-up the
     whole model is merged so many times. ``seconds`` is then only a limit.
@@ -73,6 +73,7 @@ class Fleet:
     seed: int = 0
     trains_on_cpu: bool = False
     slowdown: float = 1.0
+    copy_share: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)

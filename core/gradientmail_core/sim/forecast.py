@@ -173,7 +173,12 @@ def make_job_fleet(request: PlanRequest, settings: DiLoCo, speed: float = 1.0) -
         tokens=request.tokens,
     )
     return replace(
-        fleet, prices=request.prices, jitter=0.02, trains_on_cpu=request.trains_on_cpu, slowdown=request.slowdown
+        fleet,
+        prices=request.prices,
+        jitter=0.02,
+        trains_on_cpu=request.trains_on_cpu,
+        slowdown=request.slowdown,
+        copy_share=request.copy_share,
     )
 
 
@@ -211,8 +216,10 @@ def forecast_job(request: PlanRequest) -> Forecast:
     merge_dollars = max(training_dollars - idle_dollars * training_seconds, 0.0) / max(timing.merges, 1.0)
     busy_requests = timing.training_traffic.requests / nodes - later.idle_requests * training_seconds
     merge_requests = max(busy_requests, 0.0) / max(timing.merges, 1.0)
-    later_up += replacements * replacement.bytes_up
-    later_down += replacements * replacement.bytes_down
+    # A machine whose partners are all down has no one to merge with. Its own commits are part of their replacement.
+    missed_merges = (timing.merges + later_merges) * (1 - delayed.up_share) ** max(request.nodes - 1, 1)
+    later_up += replacements * replacement.bytes_up - missed_merges * later.cost.bytes_up
+    later_down += replacements * replacement.bytes_down - missed_merges * later.cost.bytes_down
     return Forecast(
         request=request,
         seconds=seconds,
@@ -221,7 +228,7 @@ def forecast_job(request: PlanRequest) -> Forecast:
         most_steps=min(timing.most_steps + later_steps, request.steps),
         # The first merges come before the run knows its pace. Nothing is gained from them if no others follow.
         merges=min(
-            timing.merges + later_merges,
+            timing.merges + later_merges - missed_merges,
             1 + 2 * own_steps / _count_affordable_steps(simulated, settings, FORMATS[0]),
         ),
         bytes_up=traffic.bytes_up * speed / nodes + later_up + added * later.cost.bytes_up,
@@ -239,7 +246,8 @@ def forecast_job(request: PlanRequest) -> Forecast:
 
 
 def _describe_traffic(request: PlanRequest, settings: DiLoCo, shortest: float) -> JobTraffic:
-    cost, every = MergeCost(settings, request.parameters, request.nodes, FORMATS[0]), request.eval_every
+    cost = MergeCost(settings, request.parameters, request.nodes, FORMATS[0], request.copy_share)
+    every = request.eval_every
     plan = EvaluationPlan(lambda step: step - step % every if every else 0)
     return JobTraffic(
         cost, request.prices, Timeouts(), request.step_seconds, request.bandwidth, shortest, plan.between, request.steps

@@ -3,12 +3,14 @@
 Unlike in other simulations, the initial parameters take their time to travel, and merging takes time on the CPU.
 """
 
+import asyncio
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import Final
 
+from gradientmail_core.algorithms.default_codec import count_bytes
 from gradientmail_core.diloco.node import Node
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.protocol.base_parts import SMALL_SHARE
@@ -55,7 +57,7 @@ class JobTiming:
 def time_job(fleet: Fleet, strides: int, initial_bits: float = 32.0) -> JobTiming:
     """Simulate a job of so many ``strides`` of the fleet, whose nodes all start at once.
 
-    Each parameter of the initial model takes ``initial_bits`` in the store.
+    Each parameter of the initial model takes ``initial_bits`` in the store. The fleet's faults must end before the job.
     """
     return run_virtually(lambda loop: _JobRun(loop, fleet, strides, initial_bits).time())
 
@@ -100,7 +102,10 @@ class _JobRun(FleetRun):
 
     def _simulated_bytes(self, key: str, body: Body) -> int:
         size = super()._simulated_bytes(key, body)
-        return round(size * self._initial_bits / 32) if key.startswith(BASE) else size
+        if key.startswith(BASE):
+            return round(size * self._initial_bits / 32)
+        is_copy = size == count_bytes("F32", self._fleet.parameters) // self._fragments
+        return round(size * self._fleet.copy_share) if is_copy else size
 
     def _make_clock(self, number: int) -> VirtualClock:
         return ComputingClock(self.loop, self._fleet.slowdown * self._fleet.parameters / self._fragments)
@@ -109,7 +114,8 @@ class _JobRun(FleetRun):
         transfer_seconds = self._fleet.parameters / self._fleet.network.bandwidth
         node.rest_seconds = max(node.rest_seconds, REST_SHARE * max(node.stride * node.step_seconds, transfer_seconds))
         values = {name: getattr(node, name) for name in SimulatedNode.__slots__}
-        timed = _TimedNode(**values | {"job": Job(self._strides), "min_nodes": self._fleet.nodes})
+        min_nodes = self._fleet.nodes if self.process_count <= self._fleet.nodes else 1
+        timed = _TimedNode(**values | {"job": Job(self._strides), "min_nodes": min_nodes, "expects_preemption": False})
         timed.step_ends = []
         timed.request_seconds *= self._fleet.slowdown
         return timed.launch()
@@ -117,12 +123,13 @@ class _JobRun(FleetRun):
     async def time(self) -> JobTiming:
         for number in range(self._fleet.nodes):
             self.launch(number)
-        await wait_until_done(self._launched)
+        await asyncio.gather(*map(self.inject_fault, self._fleet.faults))
+        await wait_until_done(self.live_nodes() if self._fleet.faults else self._launched)
         seconds, nodes = self.loop.time(), [node for node in self._launched if isinstance(node, _TimedNode)]
         merges = [record for record in await self._read_merges() if record.participant_count > 1]
         return JobTiming(
             seconds=seconds,
-            joining_seconds=max(node.started_at or 0.0 for node in nodes),
+            joining_seconds=max(node.started_at or 0.0 for node in nodes[: self._fleet.nodes]),
             leaving_seconds=seconds - max(node.last_step_at for node in nodes),
             most_steps=max(node.learner.state.local_step for node in nodes if node.learner is not None),
             merges=len(merges) / self._fragments,

@@ -7,6 +7,7 @@ from typing import Final
 
 from gradientmail_core.algorithms.default_codec import FORMATS, choose_lone_codec, count_bytes
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.full_copy_interval import MAX_CHANGES
 from gradientmail_core.algorithms.job_rhythm import find_usual_interval
 from gradientmail_core.algorithms.merge_interval import count_busy_seconds, lone_interval
 from gradientmail_core.diloco.full_copy_upload import JOINING_CHANGES
@@ -14,8 +15,6 @@ from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.sim.computing import estimate_work_seconds
 from gradientmail_core.sim.settings_search import PlanRequest
 
-COPY_BYTES: Final = 4.0
-"""For each parameter: a compressed copy, and the outer optimizer's state."""
 MOMENTS: Final = 20
 """A machine is as likely to be lost at each of so many moments of the job."""
 
@@ -32,14 +31,19 @@ class Replacement:
 def estimate_replacement(request: PlanRequest, settings: DiLoCo, merges: float) -> Replacement:
     """Return the mean for a job of so many ``merges``. Early on, the changes to the initial model are enough."""
     change = count_bytes(FORMATS[0], request.parameters)
-    copy = COPY_BYTES * request.parameters
-    most = (1 + JOINING_CHANGES) * count_bytes("F32", request.parameters)
-    lone = MergeCost(settings, request.parameters, 1, choose_lone_codec(request.parameters))
+    model = count_bytes("F32", request.parameters)
+    most = (1 + JOINING_CHANGES) * model
+    lone = MergeCost(settings, request.parameters, 1, choose_lone_codec(request.parameters), request.copy_share)
+    copy = lone.copy_bytes
     lone_seconds = _find_lone_seconds(request, lone) if request.nodes == 2 else math.inf
     missed = lone.link_bytes * request.down / lone_seconds
     changes = [missed + change * merges * (moment + 0.5) / MOMENTS for moment in range(MOMENTS)]
     bytes_down = fmean(copy + change if size > most else size for size in changes)
-    bytes_up = fmean(copy if size > most else 0.0 for size in changes)
+    # A copy on request postpones the regular one, by the changes since the last copy of either kind.
+    losses = request.steps * request.step_seconds / (request.mtbf or math.inf)
+    between_losses = change * merges / max(losses, 1.0)
+    postponed = min((missed + between_losses) / (MAX_CHANGES * model), 1 / 2)
+    bytes_up = fmean(copy * (1 - postponed) if size > most else 0.0 for size in changes)
     seconds = bytes_down / request.bandwidth
     return Replacement(bytes_down, bytes_up + lone.bytes_up * (request.down + seconds) / lone_seconds, seconds)
 

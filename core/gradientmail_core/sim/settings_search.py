@@ -8,15 +8,17 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Literal
 
-from gradientmail_core.algorithms.default_codec import FORMATS
+from gradientmail_core.algorithms.default_codec import FORMATS, MAX_EXACT_PARAMETERS
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.merge_interval import choose_interval
 from gradientmail_core.algorithms.settings_json import change_setting
 from gradientmail_core.diloco.merge_cost import MergeCost
 from gradientmail_core.mailbox.prices import AZURE, B2, GCS, HUGGING_FACE, OWN_STORE, R2, S3, UNKNOWN_STORE, Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
+from gradientmail_core.protocol.upload_compression import SPEEDS_BY_WIDTH
 from gradientmail_core.sim.fleet import Fleet, FleetResult, Schedule, draw_crashes, run_fleet
 from gradientmail_core.sim.store import NetworkConditions
+from gradientmail_core.tensors.zstd_compression import is_worth_compressing
 from gradientmail_core.units import SECONDS_PER_DAY
 
 PRESETS = ("default", "standard", "streaming", "decoupled", "eager", "sparse", "local_sgd")
@@ -29,6 +31,9 @@ BYTES_MERGED = 0.5
 """About how many bytes for each parameter a slow connection carries while the model is merged once."""
 INITIAL_BITS = {"F32": 26.6, "BF16": 10.7}
 """For each parameter of a model that was saved in this format, as nodes upload it: without loss, and compressed."""
+COPY_SHARES = {"F32": 0.835, "BF16": 0.68}
+"""What compression leaves of a later copy in fp32. Measured on normal weights after 100 changes of a thousandth of
+their size, with two bits. Weights that began in bf16 still end in zeros then."""
 MAX_SIMULATED_NODES, MAX_SIMULATED_FRAGMENTS = 32, 8
 LEAST_USEFUL_SHARE = 0.95
 LEASE_SECONDS = Timeouts().lease
@@ -99,6 +104,13 @@ class PlanRequest:
     def initial_bits(self) -> float:
         """What each parameter of the initial model takes in the store. Half of a new adapter consists of zeros."""
         return INITIAL_BITS[self.dtype] / (2 if self.is_lora else 1)
+
+    @property
+    def copy_share(self) -> float:
+        """The part of a full copy's bytes that travels. Small models need no copies, and fast links no compression."""
+        if self.parameters <= MAX_EXACT_PARAMETERS or not is_worth_compressing(self.bandwidth, SPEEDS_BY_WIDTH[4]):
+            return 1.0
+        return COPY_SHARES["F32" if self.is_lora else self.dtype]
 
 
 @dataclass(frozen=True, slots=True)

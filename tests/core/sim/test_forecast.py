@@ -3,11 +3,15 @@
 from dataclasses import replace
 from functools import cache
 
+import numpy as np
 import pytest
 
 from benchmarks.merge_rate import make_job, simulate_in_full
 from gradientmail_core.sim.forecast import forecast_job
 from gradientmail_core.sim.settings_search import INITIAL_BITS, PlanRequest
+from gradientmail_core.tensors.codecs import get_codec
+from gradientmail_core.tensors.encoded_fragment import encode_fragment
+from gradientmail_core.tensors.zstd_compression import compress
 
 ADAPTERS = PlanRequest(parameters=40_000_000, nodes=2, bandwidth=100e6 / 8, step_seconds=2.0, steps=3000)
 
@@ -68,7 +72,26 @@ def test_replacements_download_the_model():
     spot = predict(replace(ADAPTERS, mtbf=300.0))
     added = (spot.bytes_down - predict(ADAPTERS).bytes_down) / spot.replacements
     assert 2 < added / ADAPTERS.parameters < 6
-    assert spot.seconds / spot.replacements == pytest.approx(300 + ADAPTERS.down + added / ADAPTERS.bandwidth)
+    loading_seconds = spot.replacement.bytes_down / ADAPTERS.bandwidth
+    assert spot.seconds / spot.replacements == pytest.approx(300 + ADAPTERS.down + loading_seconds)
+
+
+def test_machine_does_not_merge_while_its_partner_is_down():
+    job = PlanRequest(5_000_000, 2, bandwidth=5e6, step_seconds=10.0, steps=30, mtbf=300.0, down=150.0)
+    assert predict(job).merges == pytest.approx(2 / 3 * predict(replace(job, mtbf=None)).merges, rel=0.05)
+
+
+@pytest.mark.parametrize(("dtype", "mask"), [("F32", 0xFFFFFFFF), ("BF16", 0xFFFF0000)])
+def test_copies_count_with_their_compressed_size(dtype, mask):
+    rng = np.random.default_rng(0)
+    weights = (rng.standard_normal(2**16, np.float32).view(np.uint32) & np.uint32(mask)).view(np.float32)
+    for _ in range(30):
+        change = 1e-3 * rng.standard_normal(weights.size, np.float32)
+        encode_fragment(get_codec("INT2"), change).read(0, change.size, change)
+        weights += change
+    share = compress(weights.tobytes(), 4).nbytes / weights.nbytes
+    assert replace(ADAPTERS, dtype=dtype).copy_share == pytest.approx(share, rel=0.05)
+    assert replace(ADAPTERS, dtype=dtype, bandwidth=1e9).copy_share == 1
 
 
 def test_initial_model_takes_the_time_of_its_stored_bytes(monkeypatch):
