@@ -52,7 +52,7 @@ class Verdict:
         text = f"Together, the machines trained about {self.speed_up:.1f} times as fast as the fastest one"
         if self.untimed_steps:
             text += f" in the last {count_of(self.steps - self.untimed_steps, 'step')}"
-        if self.is_worth_it:
+        if self.is_worth_it or 2 * self.untimed_steps > self.steps:  # the end of a job says little about all of it
             return text
         if self.speed_up >= LEAST_SPEED_UP:
             text += f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone"

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from gradientmail_core.algorithms.speed_up_estimate import (
     LEAST_SPEED_UP,
@@ -14,10 +14,12 @@ from gradientmail_core.algorithms.speed_up_estimate import (
     estimate_equivalent_part,
 )
 from gradientmail_core.clock import SystemClock
+from gradientmail_core.diloco.node import Node
 from gradientmail_core.events import JobSummary
 from gradientmail_core.job.pace import JobPace
 from gradientmail_core.job.share import JobShare
 from gradientmail_core.job.verdict import UNTIMED_SHARE, Verdict, agree_on_verdict
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import TRAINING_STATES
 from gradientmail_core.session.stages.notebook_reruns import find_module
 from gradientmail_core.session.wiring import Parts
 
@@ -110,6 +112,7 @@ class JobTimer:
     def __init__(self, parts: Parts, share: JobShare, pace: JobPace, started_at: float) -> None:
         self._share, self._pace, self._started_at = share, pace, started_at
         self._host, self._statistics, self._fragments = parts.host, parts.statistics, len(parts.engine.layouts)
+        self._engine = cast(Node, parts.engine)  # only DiLoCo shares jobs
         self._nodes = parts.engine.run_view.nodes
         self.times = StepTimes(on_processor=is_on_processor(parts.model), devices=find_devices(parts.model))
         self._stepped_at = self._opened_at = 0.0
@@ -123,7 +126,14 @@ class JobTimer:
         self.measure_step()
         self.times.start(background)
         self._done_before, self._opened_at = len(self._share.done), time.monotonic()
-        self._trained_before = max(self._share.position, self._done_before)
+        self._trained_before = self._done_before + self._count_unmerged_steps()
+
+    def _count_unmerged_steps(self) -> int:
+        """Return how far the others' heartbeats are ahead of the commits. It misses those that joined late."""
+        merged_step = min(fragment.state.latest.newest_step for fragment in self._engine.fragments)
+        heartbeats = self._nodes.known.heartbeats
+        training = (one for one in heartbeats.values() if one.state in TRAINING_STATES and one.node != self._host.node)
+        return sum(max(one.step - merged_step, 0) for one in training if one.node not in self._nodes.silent)
 
     def read_busy_clock(self) -> float:
         """Return a time that stands still while training waits for the run."""

@@ -8,6 +8,7 @@ import torch
 from gradientmail_core.adapters import adapt_model
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.job_records import Job
+from gradientmail_core.protocol.keys import HeartbeatKey
 from gradientmail_core.session import job_timer
 from gradientmail_core.session.job_timer import StepTimes, is_on_processor
 from gradientmail_core.sim.node import ToyModel
@@ -48,8 +49,11 @@ async def test_replacement_gets_no_credit_for_steps_that_were_trained_before_it_
     monkeypatch.setattr(job_timer, "time", SimpleNamespace(monotonic=loop.time, thread_time=lambda: 0.0))
     parts = MagicMock(model=ToyModel(), host=Mock(node="c", mailbox=MemoryMailbox(), clock=VirtualClock(loop)))
     parts.engine.layouts = [None]
+    parts.engine.fragments = [Mock(**{"state.latest.newest_step": 10})]
+    heartbeats = {node: HeartbeatKey(node, 1, "t", step, "0") for node, step in (("a", 16), ("crashed", 12))}
+    parts.engine.run_view.nodes.configure_mock(**{"known.heartbeats": heartbeats}, silent={"crashed"})
     parts.statistics = Mock(stall_seconds=0.0, other_nodes={"a": 1}, shared_merges=1, lost_nodes=())
-    share = Mock(job=Job(36), done=range(20), position=26, stop_step=None, evaluations=Mock(seconds=0.0))
+    share = Mock(job=Job(36), done=range(20), stop_step=None, evaluations=Mock(seconds=0.0))
     timer = job_timer.JobTimer(parts, share, None, loop.time())
     timer.start(0.0)
     for _ in range(5):
