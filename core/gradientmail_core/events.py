@@ -710,14 +710,11 @@ class QualityUnknown:
     safe_nodes: int
 
     def __str__(self) -> str:
-        if self.safe_nodes == 1:
-            known = "with an optimizer like SGD, even two machines gave a worse model than one in our measurements"
-        else:
-            known = (
-                f"more than {self.safe_nodes} machines train. In our measurements, fine-tunes with Adam were as good "
-                f"on {self.safe_nodes} as on one. On more, some were worse, as were trainings from scratch"
-            )
-        return f"{known}. The run can't measure this for your model, so check it on held-out data"
+        return (
+            f"more than {self.safe_nodes} machines train. In our measurements, models were as good on "
+            f"{self.safe_nodes} as on one, but some were worse on more. The run can't measure this for your model, so "
+            "check it on held-out data"
+        )
 
 
 @dataclass(frozen=True, slots=True)

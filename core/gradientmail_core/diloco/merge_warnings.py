@@ -5,6 +5,7 @@ from statistics import median_low
 
 from gradientmail_core.algorithms.default_codec import FORMATS
 from gradientmail_core.algorithms.job_rhythm import find_usual_interval
+from gradientmail_core.algorithms.job_rules import SAFE_NODES
 from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL, RESERVE
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL, count_busy_seconds
 from gradientmail_core.diloco.job_ledger import read_merged_steps
@@ -16,9 +17,15 @@ from gradientmail_core.diloco.rejected_updates import WARMUP_VERSIONS
 from gradientmail_core.diloco.suspects import list_alarms
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_view import RunView
-from gradientmail_core.events import BudgetLimitsMerges, BudgetTooSmall, IdenticalData, MixedUnits, RareMerges
+from gradientmail_core.events import (
+    BudgetLimitsMerges,
+    BudgetTooSmall,
+    IdenticalData,
+    MixedUnits,
+    QualityUnknown,
+    RareMerges,
+)
 from gradientmail_core.job.claims import JobClaims
-from gradientmail_core.job.measured_range import find_unknown_quality
 from gradientmail_core.mailbox.prices import Prices
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.records import RoundRecord
@@ -64,10 +71,9 @@ class MergeWarnings:
         """Say if a job's commit has more nodes than are known to be safe for its model."""
         if self._has_reported_quality or latest.record is None:
             return
-        rates = (size.rate for size in latest.checks.recent)
-        if (notice := find_unknown_quality(latest.record.participant_count, rates)) is not None:
+        if latest.record.participant_count > SAFE_NODES:
             self._has_reported_quality = True
-            host.emit(notice)
+            host.emit(QualityUnknown(SAFE_NODES))
 
     def check_machines(self, host: Host, latest: LatestCommit) -> None:
         """Name the machines that a commit shows to be faulty."""

@@ -12,7 +12,7 @@ SGD = Rate(9.0, is_adaptive=False)
 
 @pytest.mark.parametrize(
     ("names", "rate", "safe_nodes"),
-    [("a", SGD, []), ("ab", SGD, [1]), ("ab", ADAM, []), ("ab", None, []), ("abc", ADAM, [2])],
+    [("a", SGD, []), ("ab", SGD, []), ("abc", SGD, [2]), ("ab", ADAM, []), ("ab", None, []), ("abc", ADAM, [2])],
 )
 async def test_job_outside_the_measured_range_says_so_once_and_early(loop, names, rate, safe_nodes):
     cluster = Cluster(loop, 30, DiLoCo(compression=None, prefer="speed"))
