@@ -31,6 +31,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import Nesterov, OuterOptimizer
 from gradientmail_core.diloco.pullback import Pullback, subtract_pullback
 from gradientmail_core.mapped_files import count_faults
+from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.batchnorm_buffers import limit_buffer, make_buffer_layout
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codec_float import round_to_bf16
@@ -413,6 +414,8 @@ def subtract_like_model(a: FlatArray, b: ModelArray, spans: tuple[RoundedSpan, .
     def block(start: int, stop: int) -> None:
         if not spans and out.dtype == b.dtype == np.float32:
             np.subtract(a[start:stop], b[start:stop], out=out[start:stop])
+            return
+        if spans and compiled_loops.approach_in_bf16(a[start:stop], b[start:stop], 1.0, out[start:stop]):
             return
         difference = scratch("left", stop - start, np.float32)
         subtract_part(a, b, spans, start, difference)

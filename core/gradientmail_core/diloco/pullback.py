@@ -13,6 +13,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from gradientmail_core import large_arrays
+from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codec_float import round_to_bf16
 from gradientmail_core.tensors.kernels import for_blocks, scratch
@@ -45,6 +46,8 @@ def compute_pullback(
     values: ModelArray = large_arrays.empty_bytes(trained.nbytes).view(trained.dtype)
 
     def block(start: int, stop: int) -> None:
+        if compiled_loops.approach_in_bf16(base[start:stop], trained[start:stop], share, values[start:stop]):
+            return
         own = widen(trained, start, stop, scratch("right", stop - start, np.float32))
         change = scratch("left", stop - start, np.float32)
         with np.errstate(all="ignore"):  # a delta that isn't finite is refused elsewhere
@@ -64,6 +67,8 @@ def compute_pullback(
 
 def subtract_pullback(pullback: Pullback, values: ModelArray, start: int) -> None:
     """Subtract from at most one block of ``values``, which begins at element ``start`` of the fragment."""
+    if compiled_loops.subtract_in_bf16(values, pullback.values[start : start + values.size]):
+        return
     left = widen(values, 0, values.size, scratch("left", values.size, np.float32))
     with np.errstate(all="ignore"):
         left -= widen(pullback.values, start, start + values.size, scratch("right", values.size, np.float32))

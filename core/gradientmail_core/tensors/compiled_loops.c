@@ -702,3 +702,32 @@ void step_bands(const arrays *all, const tiling *bands, count left, const float 
         else step_tiles(*all, *of, *bands, roots);
     FINISH_STREAMS();
 }
+
+/* -- models in bf16: these loops are simple enough for the compiler to vectorize ------------------------------- */
+
+INLINE float widen_pattern(uint16_t pattern) {
+    uint32_t bits = (uint32_t)pattern << 16;
+    float value;
+    memcpy(&value, &bits, 4);
+    return value;
+}
+
+/* Rounds to the nearest number, and ties to the even one. NaN stays NaN. */
+INLINE uint16_t round_to_pattern(float value) {
+    uint32_t bits;
+    memcpy(&bits, &value, 4);
+    return ((bits & ~SIGN) > INFINITE ? bits | 0x400000u : bits + 0x7FFFu + (bits >> 16 & 1)) >> 16;
+}
+
+void approach_in_bf16(const float *target, const uint16_t *own, float share, uint16_t *out, count size) {
+    for (count at = 0; at < size; at++) {
+        float from = widen_pattern(own[at]);
+        float to = share == 1 ? target[at] : from + share * (target[at] - from);
+        out[at] = round_to_pattern(widen_pattern(round_to_pattern(to)) - from);
+    }
+}
+
+void subtract_in_bf16(uint16_t *values, const uint16_t *others, count size) {
+    for (count at = 0; at < size; at++)
+        values[at] = round_to_pattern(widen_pattern(values[at]) - widen_pattern(others[at]));
+}

@@ -26,6 +26,8 @@ _TYPES: Final = {"*": ctypes.c_void_p, "n": ctypes.c_ssize_t, "i": ctypes.c_int,
 _ARGUMENTS: Final = {
     "add_bf16": "**nf",
     "subtract_to_bf16": "***n",
+    "approach_in_bf16": "**f*n",
+    "subtract_in_bf16": "**n",
     "encode_int2": "*n**fff",
     "decode_int2": "**n*",
     "encode_difference": "***fn****fff",
@@ -71,6 +73,26 @@ def subtract_to_bf16(a: Floats, b: Floats, patterns: NDArray[np.uint16]) -> bool
     if not _is_out(patterns, 2 * size):
         return False
     LIBRARY.subtract_to_bf16(_find(a), _find(b), _find(patterns), size)
+    return True
+
+
+def approach_in_bf16(target: Floats, own: NDArray[Any], share: float, out: NDArray[Any]) -> bool:
+    """Write what moves the bfloat16 numbers ``own`` to the nearest ones at a ``share`` of the way to ``target``."""
+    size = own.size
+    if not (LIBRARY and _is_in(target, 4 * size) and _is_in(own, 2 * size) and _is_out(out, 2 * size)):
+        return False
+    if not _are_aligned(target, own, out):
+        return False
+    LIBRARY.approach_in_bf16(_find(target), _find(own), share, _find(out), size)
+    return True
+
+
+def subtract_in_bf16(values: NDArray[Any], others: NDArray[Any]) -> bool:
+    """Subtract bfloat16 numbers in place."""
+    size = values.size
+    if not (LIBRARY and _is_out(values, 2 * size) and _is_in(others, 2 * size) and _are_aligned(values, others)):
+        return False
+    LIBRARY.subtract_in_bf16(_find(values), _find(others), size)
     return True
 
 

@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 
 from gradientmail_core.algorithms.outer_optimizers import CommittedState, Isotropic, MeasuredMerge
+from gradientmail_core.diloco.aligner import subtract_like_model
+from gradientmail_core.diloco.pullback import Pullback, compute_pullback, subtract_pullback
 from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.changes import encode_change
 from gradientmail_core.tensors.codec_buffers import ExactBuffers
@@ -15,7 +17,9 @@ from gradientmail_core.tensors.codec_integer import INT2
 from gradientmail_core.tensors.encoded_fragment import encode_fragment
 from gradientmail_core.tensors.error_feedback import FeedbackEncoder, Residual, allocate_residual
 from gradientmail_core.tensors.kernels import SPAN
+from gradientmail_core.tensors.model_formats import RoundedSpan, copy_as_fp32
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
+from tests.core.engine.parts import make_run
 
 GUARD = 64
 
@@ -281,3 +285,20 @@ def test_bands_that_end_behind_an_array_are_left_to_numpy(both, short):
         ]
 
     assert both(call) == [[short is None] * 2, [False] * 2]
+
+
+def test_changes_of_a_model_in_bf16_are_the_same(both):
+    layout = make_run().layouts[0]
+    spans = (RoundedSpan(0, layout.size, "BF16"),)
+    base = normal(layout.size)
+    trained = ((base + 0.02 * normal(layout.size, 1)).view(np.uint32) >> 16).astype(np.uint16)
+    trained[:4] = 0x7FFF, 0x7F80, 0, 1  # NaN, infinity, zero and the smallest number
+
+    def compute():
+        pullback = Pullback(0, 0, compute_pullback(layout, base, trained, spans, 0.5))
+        change = trained.copy()
+        subtract_like_model(base, change, spans, out=change)
+        subtract_pullback(pullback, change, 0)
+        return copy_as_fp32(np.concatenate([pullback.values, change]))
+
+    np.testing.assert_array_equal(*both(compute))
