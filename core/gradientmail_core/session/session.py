@@ -434,8 +434,8 @@ class Session:
         ``samples`` is how much data the step used, in samples or tokens: any unit that is the same on every node. Nodes
         with more data get more weight in a merge.
 
-        Returns True if merged parameters were written into the model. With a small model, the call may wait a moment
-        for them. It waits longer only if you set ``overlap_steps`` (DiLoCo) or ``mix2`` (gossip).
+        Returns True if merging has changed the model's parameters. With a small model, the call may wait a moment for
+        a merge. It waits longer only if you set ``overlap_steps`` (DiLoCo) or ``mix2`` (gossip).
 
         Raises :class:`SessionFailed` if this node can't take part any longer, and :class:`RankLost`, once, if its
         :attr:`rank` went back to the node that held it before.

@@ -57,3 +57,12 @@ def test_constant_gradient_gives_equal_steps_whatever_the_momentum(monkeypatch):
     scalings = [UNSCALED, Scaling(8, 4), UNSCALED, Scaling(2, 4)]
     weights = train(optimizers.Adam(1.0, bias_correction=True), scalings)
     assert weights[0].item() == pytest.approx(-(1 + 2 + 1 + 2), abs=1e-3)
+
+
+@pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
+@pytest.mark.parametrize("settings", [{}, {"weight_decay": 0.5}, {"dampening": 0.5}], ids=str)
+def test_momentum_of_sgd_fades_without_shortening_its_steps(dtype, settings):
+    optimizer = optimizers.SGD(0.125, 0.5, **settings)
+    expected = train(optimizers.SGD(0.375, 0.25, **settings), [UNSCALED] * 3)
+    assert mx.allclose(train(optimizer, [Scaling(2, 4)] * 3, dtype), expected, rtol=1e-2)
+    assert (optimizer.momentum, optimizer.state["w"]["v"].dtype) == (0.5, dtype)

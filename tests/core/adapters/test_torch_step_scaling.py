@@ -191,3 +191,22 @@ def test_lone_node_keeps_the_bias_of_a_script_that_cycles_its_momentum():
     stock = cycle()
     scaled.begin_step(Scaling())
     assert cycle() == stock
+
+
+@pytest.mark.parametrize("kind", [{}, {"nesterov": True}, {"dampening": 0.5}], ids=str)
+@pytest.mark.parametrize("kernel", [{}, {"fused": True}, {"foreach": True}], ids=str)
+def test_momentum_of_sgd_fades_faster_and_its_steps_do_not_jump_when_nodes_join(kind, kernel):
+    weight = torch.nn.Parameter(torch.zeros(1))
+    optimizer = torch.optim.SGD([weight], lr=1.0, momentum=0.5, **kind, **kernel)
+
+    def step(nodes, gradient=1.0):
+        weight.data.zero_()
+        weight.grad = torch.full((1,), gradient)
+        scaled.begin_step(Scaling(nodes, nodes))
+        optimizer.step()
+        return weight.item()
+
+    *_, alone = (step(1) for _ in range(30))
+    assert [step(nodes) / alone for nodes in (4, 4, 16, 1)] == pytest.approx([2, 2, 4, 1])
+    assert step(4, 0.0) / step(4, 0.0) == pytest.approx(2**4)
+    assert optimizer.param_groups[0]["momentum"] == 0.5

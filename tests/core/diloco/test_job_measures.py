@@ -2,11 +2,15 @@
 
 from dataclasses import replace
 from statistics import fmean
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from gradientmail_core import DiLoCo
+from gradientmail_core.algorithms.job_rules import RULES
+from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER
+from gradientmail_core.diloco.job_measures import plan_step
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.tensors.codec_float import round_like_bf16
@@ -71,3 +75,10 @@ async def test_noise_has_no_trend_if_the_weights_round_most_steps_away(loop):
     )
     trends = [one.latest.measures.trend for one in commits[len(commits) // 2 :]]
     assert fmean(trend for trend in trends if trend is not None) == pytest.approx(0, abs=0.04)
+
+
+@pytest.mark.parametrize(("lag", "progress", "share"), [(1, 0.0, 1), (2, 0.15, 0), (9, 0.225, 0.5), (2, 0.3, 1)])
+def test_slow_merges_are_continued_only_after_the_warm_up(lag, progress, share):
+    accepted = [SimpleNamespace(record=SimpleNamespace(steps=9, lag_steps=lag))] * 2
+    step = plan_step(DEFAULT_OUTER, SimpleNamespace(pieces=()), accepted, [0.5, 0.5], [], 1.0, progress, RULES)
+    assert step.rules.continued_gain == pytest.approx(share * RULES.continued_gain)

@@ -25,3 +25,11 @@ def test_trials_of_a_short_job_are_far_apart():
         return sum(view.needs_trial(0) for view in views)
 
     assert [count_trials(free) for free in (300, 290, 180, 170)] == [0, 1, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("free", "trend", "overlap", "trains"),
+    [(790, 0.3, 0.1, False), (600, 0.3, 0.2, False), (600, -0.1, 0.1, True)],
+)
+def test_with_slow_merges_only_the_overlap_counts_and_most_at_first(free, trend, overlap, trains):
+    assert Capacity(800, free, JobMeasures(3.0, 2.5, trend, overlap), HOLDERS[3], HOLDERS[:3]).has_place == trains

@@ -40,7 +40,9 @@ async def test_result_is_pending_from_its_own_step_on(loop):
 
 
 async def test_every_node_evaluates_a_script_with_hooks_near_each_step(loop):
-    cluster, script = Cluster(loop, 200), Script(25, 3.0, 80, follows=True, has_hooks=True)
+    # A node that rests from the start evaluates only after its first step, like one that joins then.
+    cluster = Cluster(loop, 200, DiLoCo(overlap_steps=None, prefer="speed"))
+    script = Script(25, 3.0, 80, follows=True, has_hooks=True)
     nodes = [cluster.start(name, seconds, script=script) for name, seconds in zip("abc", (0.5, 0.5, 1.0), strict=True)]
     await finish(nodes)
 
