@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeAlias
 
-from benchmarks.finetune.rows import read_rows
+from benchmarks.finetune.rows import ABLATION_ROWS, ROWS, read_rows
 from benchmarks.finetune.tables import TABLES as FINETUNE_TABLES
 from benchmarks.peers.pretraining import rows as peer_rows
 from benchmarks.quality import rows as gossip_rows
@@ -138,7 +138,7 @@ RENDERERS: dict[str, Callable[[Figures], str]] = {
 def render(name: str) -> str:
     """The text for the place called ``name``."""
     if name in FINETUNE_TABLES:
-        return FINETUNE_TABLES[name](read_rows())
+        return FINETUNE_TABLES[name](read_rows(ABLATION_ROWS if name == "finetune_ablation" else ROWS))
     if name == "peer":
         return peer_rows.format_table(peer_rows.read_rows())
     if name == "gossip":

@@ -23,7 +23,7 @@ from benchmarks.finetune.grid import (
     estimate_cpu_seconds,
     list_trials,
 )
-from benchmarks.finetune.rows import ROWS, Method, Rows, Timing, Trial, append_row, read_rows
+from benchmarks.finetune.rows import ABLATION_ROWS, ROWS, Method, Rows, Timing, Trial, append_row, read_rows
 from benchmarks.finetune.tables import format_ablation, format_grid, format_methods, format_whole
 from benchmarks.finetune.tasks import TASKS
 from gradientmail_core.algorithms.job_rules import WITHOUT
@@ -43,7 +43,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--seed", type=int, nargs="+", help="of new weights and data order (default: 0; whole: all)")
     lengths = sorted({series.steps for series in (*GRID, *WHOLE_GRID)})
     parser.add_argument("--steps", type=int, choices=lengths, help="run only the jobs of this length")
-    parser.add_argument("--rows", type=Path, default=ROWS, help="file of finished trials; name a new one to start over")
+    parser.add_argument("--rows", type=Path, help="file of finished trials; name a new one to start over")
     parser.add_argument("--logs", type=Path, default=Path("build/finetune"), help="folder for the trainers' output")
     parser.add_argument("--list", action="store_true", help="only list the missing trials, with their time")
     for name, choices in FILTERS.items():
@@ -105,6 +105,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser.parse_args(arguments)
     if options.data is not None and not options.data.exists():
         parser.error(f"{options.data} doesn't exist")
+    options.rows = options.rows or (ROWS if options.ablate is None else ABLATION_ROWS)
     is_cut = not options.whole and options.ablate is None
     options.seed = options.seed or (SEEDS[:1] if is_cut else ())
     if options.list:

@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
 ROWS: Final = Path(__file__).with_name("rows.jsonl")
+ABLATION_ROWS: Final = ROWS.with_name("ablations.jsonl")
+"""It has its own rows with all rules, so that a rule's effect never includes a later change of the library."""
 
 Method: TypeAlias = Literal["alone", "split_work", "changing", "unequal", "speed", "synchronous", "diloco", "gossip"]
 Timing: TypeAlias = Literal["virtual", "clock"]
