@@ -178,7 +178,7 @@ class JobTimer:
         fastest = min(self._step_seconds.values()) / step_seconds if step_seconds else 1.0
         # Steps that others had trained before this node came, and merged later, took none of the time measured here.
         timed = min(max(len(share.done) - self._trained_before, share.trained), own.finished_steps)
-        alone_seconds = self.times.estimate_alone(timed) + share.evaluations.seconds
+        alone_seconds = own.alone_seconds * timed / max(own.finished_steps, 1)
         untimed = min(self._trained_before, steps - 1) if self._trained_before > UNTIMED_SHARE * steps else 0
         speed_up = min(fastest * alone_seconds / max(time.monotonic() - self._opened_at, 1e-6), nodes)
         worth = min(own.equivalent_steps / own.finished_steps, 1.0) if own.finished_steps else 1.0
