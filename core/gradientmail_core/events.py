@@ -726,7 +726,7 @@ class JobSummary:
     ``alone_seconds`` for the finished steps, as estimated from its own, without the time that merging took from them.
     It would probably have reached the same loss in ``equivalent_steps``. The run ``is_worth_it`` if it was clearly
     faster than those. ``lost_nodes`` stopped responding meanwhile. If there is a ``verdict``, that text and
-    ``is_worth_it`` are the same on all nodes, and compare the job with its fastest machine. For a finished job,
+    ``is_worth_it`` compare the job with its fastest machine, usually alike on all nodes. For a finished job,
     ``check`` says whether all evaluations were made, and whether the nodes that have ended have the same weights.
     If the job ``has_next_stage``, as after unfreezing layers, the node continues it in another run.
     """
