@@ -6,7 +6,7 @@ redundant. Longer steps win a part of it back, but only while the merges lead on
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gradientmail_core.algorithms.job_rules import JobRules
 
@@ -30,3 +30,8 @@ class Agreement:
         """Return how many nodes can train without harm, if each lacks ``delay`` steps of each other one."""
         further = rules.trend_steps / max(delay, 1.0) * min(max(self.trend / rules.full_trend, 0.0), 1.0)
         return self.count_within(rules.max_overlap) + further
+
+    def count_slow_nodes(self, delay: float, progress: float, rules: JobRules) -> float:
+        """Return the same for slow merges. Their overlap, and not their trend, decides whether longer steps help."""
+        most = replace(self, trend=rules.full_trend).count_nodes(delay, rules)
+        return min(most, self.count_within(rules.find_ramp(progress) * rules.slow_overlap))

@@ -70,8 +70,8 @@ class JobRules:
 
     It isn't a number of nodes, because stale weights cause a trend too: with a delay of 14 steps, LoRA ended worse."""
     slow_overlap: float = 0.4
-    """With slow merges, this replaces both terms, and grows with the ramp. Their trend is highest at first, when more
-    nodes harm most. Good fine-tunes reached this overlap, and models from scratch were far worse with 0.6."""
+    """With slow merges, the trend is highest at first, when more nodes harm most. So longer steps count up to this
+    overlap instead, which grows with the ramp. Good fine-tunes reached it; from scratch, 0.6 was far worse."""
     assumed_delay: float = 4.0
     """Until merges were measured: that of a whole model on a good link."""
     tolerance: float = 1.15
