@@ -15,9 +15,9 @@ OUTCOME = Outcome(2.0, 50.0, 16, 10.0, [1.0, 3.0], [4.0, 8.0])
 
 def test_stored_trainings_had_equal_starts_and_samples():
     rows = read_rows()
-    assert {case.library for case in rows} == {"none", "peer", "ours"}
+    assert {case.package for case in rows} == {"none", "peer", "ours"}
     for case, outcome in rows.items():
-        alone = rows[replace(case, nodes=1, library="none")]
+        alone = rows[replace(case, nodes=1, package="none")]
         assert outcome.initial_loss == pytest.approx(alone.initial_loss, abs=2e-4), case
         assert outcome.samples == alone.samples, case
 
@@ -25,9 +25,9 @@ def test_stored_trainings_had_equal_starts_and_samples():
 def test_renewing_our_row_keeps_that_of_the_peer(tmp_path):
     path = tmp_path / "rows.jsonl"
     store_row(OURS, OUTCOME, path)
-    store_row(replace(OURS, library="peer"), OUTCOME, path)
+    store_row(replace(OURS, package="peer"), OUTCOME, path)
     store_row(OURS, replace(OUTCOME, loss=1.0), path)
-    assert {case.library: one.loss for case, one in read_rows(path).items()} == {"ours": 1.0, "peer": 2.0}
+    assert {case.package: one.loss for case, one in read_rows(path).items()} == {"ours": 1.0, "peer": 2.0}
 
 
 def test_table_shows_each_seed_and_the_busiest_machine():

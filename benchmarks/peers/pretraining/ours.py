@@ -15,7 +15,7 @@ from gradientmail_core.sim.store import Traffic
 def train(case: Case, folder: Path | None) -> Outcome:
     traffic: list[Traffic] = []
     with patch.dict(TASKS, RECIPES):  # a trial finds its task by name
-        if case.library == "none":
+        if case.package == "none":
             result = train_synchronously(make_trial(case, "alone"), folder)
         else:
             result = train_virtually(make_trial(case, "split_work"), folder, traffic)

@@ -22,7 +22,7 @@ class Case:
 
     recipe: str
     nodes: int
-    library: str
+    package: str
     seed: int
 
 
@@ -65,7 +65,7 @@ def format_table(rows: Mapping[Case, Outcome]) -> str:
     """Return a Markdown table. Apart from the loss, it shows means over the seeds."""
 
     def select(*wanted: object) -> list[Outcome]:
-        return [rows[case] for case in sorted(rows) if (case.recipe, case.nodes, case.library) == wanted]
+        return [rows[case] for case in sorted(rows) if (case.recipe, case.nodes, case.package) == wanted]
 
     table = HEAD
     for (recipe, nodes), library in product(sorted({(case.recipe, case.nodes) for case in rows}), LIBRARIES):
