@@ -108,7 +108,7 @@ class TrainedModel(ToyModel):
 def train_virtually(trial: Trial, folder: Path | None, traffic: list[Traffic] | None = None) -> Result:
     """Return the result of the trial's nodes, each behind a link of its own to a store like Cloudflare R2.
 
-    What each node has transferred is appended to ``traffic``. Gossip isn't counted.
+    The list ``traffic`` gets each node's uploads and downloads. With gossip, they are zero.
     """
     task, signals = TASKS[trial.task], Signals(trial.steps)
     models = [TrainedModel(trial, load_job(task, trial.seed, folder), one, signals) for one in range(trial.nodes)]
