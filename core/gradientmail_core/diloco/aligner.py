@@ -251,8 +251,13 @@ class Aligner:
         is_prepared = change is not None and change.origin is origin and not (rebase and self._has_left_snapshot)
         if change is not None and not (is_prepared and large_arrays.is_readable(change.values)):
             change = None
-        drop_work = not self._end_pullback(change) or drop_work
+        pullback = self.pullback
+        self.pullback = None
+        drop_work = drop_work or not _can_end_pullback(pullback, change)
         if change is not None and not drop_work:
+            if pullback is not None and change.pullback is None:  # the change was prepared before it
+                with large_arrays.requiring_disk():
+                    edit_model(self._model, self._layout, lambda start, own: subtract_pullback(pullback, own, start))
             with large_arrays.requiring_disk() if rebase else nullcontext():  # only that change is in a file
                 self._add_change(change)
             kept = KeptWork.EVERYTHING if rebase else KeptWork.SINCE_SNAPSHOT
@@ -261,25 +266,11 @@ class Aligner:
                 if drop_work or (origin is None and not isinstance(alignment, Blend)):
                     self._model.write(self._layout, parameters)
                 else:
-                    kept = self._align_model(parameters, merged, rebase)
+                    kept = self._align_model(parameters, merged, rebase, pullback)
         self.base = parameters
         self._rebases = self._rebases + 1 if kept is KeptWork.EVERYTHING else 0
         self._remember_round(outcome if merged else None)
         return kept
-
-    def _end_pullback(self, change: PreparedChange | None) -> bool:
-        """Take the pullback out of the model, unless ``change`` will. Return False if that is no longer possible."""
-        pullback = self.pullback
-        self.pullback = None
-        if change is not None and change.pullback is not None:
-            return change.pullback is pullback  # otherwise the model was reset meanwhile
-        if pullback is None:
-            return True
-        if not large_arrays.is_readable(pullback.values):
-            return False
-        with large_arrays.requiring_disk():
-            edit_model(self._model, self._layout, lambda start, local: subtract_pullback(pullback, local, start))
-        return True
 
     def _add_change(self, change: PreparedChange) -> None:
         """Add a change to the model, and keep its buffers between their own values and the committed ones."""
@@ -307,14 +298,16 @@ class Aligner:
         """Whether the model was set to something else after the last snapshot."""
         return self._anchor is not self._snapshot
 
-    def _align_model(self, commit: FlatArray, merged: bool, rebase: bool) -> KeptWork:
-        """Combine the model's parameters with a new commit, in one pass over them."""
+    def _align_model(self, commit: FlatArray, merged: bool, rebase: bool, pullback: Pullback | None) -> KeptWork:
+        """End the pullback and combine the model's parameters with a new commit, in one pass over them."""
         alignment, mode, anchor = self._policy.alignment, self._mode, self._anchor
         kept = KeptWork.NOTHING
 
         def change(start: int, local: FlatArray) -> None:
             nonlocal kept
             stop = start + local.size
+            if pullback is not None:
+                subtract_pullback(pullback, local, start)
             if rebase:
                 self._return_to_snapshot(start, local)
             base = commit[start:stop]  # only a rebase needs the old one
@@ -395,6 +388,12 @@ class Aligner:
         values = large_arrays.empty(self._layout.size)
         self._model.read(self._layout, values)
         return values
+
+
+def _can_end_pullback(pullback: Pullback | None, change: PreparedChange | None) -> bool:
+    if change is not None and change.pullback is not None:
+        return change.pullback is pullback  # otherwise the model was reset meanwhile
+    return pullback is None or large_arrays.is_readable(pullback.values)
 
 
 def compute_delta(base: FlatArray, trained: ModelArray, rounded_spans: tuple[RoundedSpan, ...]) -> FlatArray:

@@ -2,6 +2,7 @@
 
 import math
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -64,6 +65,14 @@ def test_commit_ends_the_pullback(dtype, prepared, merged, expected):
         change = bench.aligner.prepare_change(commit, merged=merged)
     bench.aligner.apply_commit(commit, merged=merged, cosine=None, change=change)
     assert bench.weight == expected
+
+
+def test_commit_and_end_of_the_pullback_share_one_write():
+    bench = Bench()
+    bench.aligner.pull_back(bench.pullback)
+    with patch.object(TorchModel, "write", autospec=True, side_effect=TorchModel.write) as write:
+        bench.aligner.apply_commit(bench.fill(2.0), merged=True, cosine=None)
+    assert (write.call_count, bench.weight) == (1, 2.0)
 
 
 @pytest.mark.parametrize("units", [1, 3, 5, 7])
