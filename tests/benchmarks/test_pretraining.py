@@ -30,13 +30,13 @@ def test_renewing_our_row_keeps_that_of_the_peer(tmp_path):
     assert {case.package: one.loss for case, one in read_rows(path).items()} == {"ours": 1.0, "peer": 2.0}
 
 
-def test_table_shows_each_seed_and_the_busiest_machine():
+def test_table_shows_the_worst_seed_and_the_busiest_machine():
     rows = {
         Case("study", 1, "none", 0): Outcome(1.0, 100.0, 16),
         OURS: OUTCOME,
         replace(OURS, seed=1): replace(OUTCOME, loss=3.0, up=[7.0, 1.0]),
     }
-    assert "| study | 2 | ours | 2.000, 3.000 | 2.00 | 10 | 3 (5) | 6 (8) |" in format_table(rows)
+    assert "| study | 2 | ours | 2.500 | 3.000 | 2.00 | 10 | 3 | 5 | 6 | 8 |" in format_table(rows)
 
 
 def test_only_tensors_grow_with_the_model():

@@ -11,8 +11,8 @@ from typing import Final
 ROWS: Final = Path(__file__).with_name("rows.jsonl")
 LIBRARIES: Final = ("none", "peer", "ours")
 HEAD: Final = (
-    "| recipe | machines | library | held-out loss, by seed | times as fast | merges | up (most) | down (most) |\n"
-    "|---|--:|---|--:|--:|--:|--:|--:|\n"
+    "| recipe | machines | library | loss | worst loss | times as fast | merges | up | most up | down | most down |\n"
+    "|---|--:|---|--:|--:|--:|--:|--:|--:|--:|--:|\n"
 )
 
 
@@ -62,7 +62,7 @@ def store_row(case: Case, outcome: Outcome, path: Path = ROWS) -> None:
 
 
 def format_table(rows: Mapping[Case, Outcome]) -> str:
-    """Return a Markdown table. Apart from the loss, it shows means over the seeds."""
+    """Return a Markdown table. Apart from the worst loss, it shows means over the seeds."""
 
     def select(*wanted: object) -> list[Outcome]:
         return [rows[case] for case in sorted(rows) if (case.recipe, case.nodes, case.package) == wanted]
@@ -77,7 +77,8 @@ def format_table(rows: Mapping[Case, Outcome]) -> str:
 
 def _format_cells(outcomes: Sequence[Outcome], alone_seconds: float) -> list[str]:
     return [
-        ", ".join(f"{one.loss:.3f}" for one in outcomes),
+        f"{fmean(one.loss for one in outcomes):.3f}",
+        f"{max(one.loss for one in outcomes):.3f}",
         f"{alone_seconds / fmean(one.seconds for one in outcomes):.2f}",
         f"{fmean(one.merges for one in outcomes):.0f}",
         _format_traffic([one.up for one in outcomes]),
@@ -86,4 +87,4 @@ def _format_cells(outcomes: Sequence[Outcome], alone_seconds: float) -> list[str
 
 
 def _format_traffic(seeds: Sequence[Sequence[float]]) -> str:
-    return f"{fmean(map(fmean, seeds)):.0f} ({fmean(map(max, seeds)):.0f})" if all(seeds) else "0"
+    return f"{fmean(map(fmean, seeds)):.0f} | {fmean(map(max, seeds)):.0f}" if all(seeds) else "0 | 0"
