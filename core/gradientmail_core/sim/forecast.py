@@ -55,6 +55,8 @@ MAX_CYCLE_SECONDS: Final = 30.0
 """Longer transfers, and the steps with them, are simulated faster: nodes poll while they wait, which takes long."""
 HOST_BYTES: Final = 22
 """What a node adds for each trained parameter, in memory or in temporary files. See ``benchmarks/memory.py``."""
+FIXED_BYTES: Final = 250_000_000
+"""What a node added beyond that, for 23 and for 362 million parameters alike. See ``benchmarks/whole_job.py``."""
 EVALUATING_BYTES: Final = 8
 """A node that evaluates also holds the merged model and its own weights, in fp32."""
 RARER: Final = (4, 16)
@@ -121,7 +123,8 @@ class Forecast:
     @property
     def host_bytes(self) -> int:
         """The most that sharing adds to a machine's memory or temporary files."""
-        return self.request.parameters * (HOST_BYTES + (EVALUATING_BYTES if self.request.evaluations else 0))
+        each = HOST_BYTES + (EVALUATING_BYTES if self.request.evaluations else 0)
+        return FIXED_BYTES + self.request.parameters * each
 
     @property
     def disk_bytes(self) -> int:

@@ -31,7 +31,7 @@ def test_plan_answers_what_machines_are_worth_and_cost(tmp_path: Path, capsys: p
     plan = json.loads(file.read_text())
     assert plan["recommended"]["useful_share"] > 0.95 and plan["recommended"]["egress_dollars_per_node_day"] > 0
     assert len(plan["compared"]) > 2
-    assert "220 MB of host memory" in output and plan["host_memory_bytes_per_node"] == 22 * 10**7
+    assert "470 MB of host memory" in output and plan["host_memory_bytes_per_node"] == 22 * 10**7 + 250 * 10**6
     assert plan["alone_seconds"] == 2000 and 1000 < plan["seconds"] < 1050 and plan["is_worth_it"]
 
 
