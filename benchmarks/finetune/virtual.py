@@ -62,7 +62,8 @@ class TrainedModel(ToyModel):
         self.loop = PlainLoop(Script(job.task, trial.steps, trial.rate, trial.seed), job)
         self._adapter, self._step = TorchModel(job.model), TrainedStep(0, 0, 0)
         self._scaled = ScaledOptimizers(ModelOptimizers(job.model, lambda: [self.loop.optimizer]))
-        self.schema, self.frozen_fingerprint = self._adapter.schema, None
+        self.schema = self._adapter.schema
+        self.frozen_fingerprint = self._adapter.frozen_fingerprint
         self.signals = signals
         self.traffic = Traffic()
         self._views: dict[int, list[torch.Tensor]] = {}

@@ -35,7 +35,7 @@ from gradientmail_core.diloco.collected_snapshots import AcceptedSnapshot, Colle
 from gradientmail_core.diloco.commit_reader import apply_change, digest_result
 from gradientmail_core.diloco.estimates import measure_speeds
 from gradientmail_core.diloco.job_ledger import read_merged_steps
-from gradientmail_core.diloco.job_measures import measure_agreement, plan_step, update_measures
+from gradientmail_core.diloco.job_measures import limit_continuation, measure_agreement, plan_step, update_measures
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.merge_weights import compute_merge_weights
 from gradientmail_core.diloco.rejected_updates import find_usual_norm
@@ -155,7 +155,8 @@ def merge_snapshots(
             boost = 0.0 if is_average else choose_boost(latest.newest_step, last_step, run.rules.cooldown_share)
             progress = latest.newest_step / last_step if last_step else 1.0
             squares = _find_squares(layout, merged)
-            step = plan_step(settings.outer, layout, accepted, weights, squares, boost, progress, run.rules)
+            rules = limit_continuation(run.rules, accepted, progress, has_frozen_base=run.has_frozen_base)
+            step = plan_step(settings.outer, layout, accepted, weights, squares, boost, rules)
             cosines = step.apply(StepArrays(merged.delta, outer_state.arrays[0], exact, state[0], stepped))
             agreement = measure_agreement(step, cosines, accepted, run.layouts)
         else:

@@ -16,6 +16,19 @@ from gradientmail_core.protocol.records import JobMeasures, SnapshotRecord
 from gradientmail_core.tensors.schema import FragmentLayout, Piece
 
 
+def limit_continuation(
+    rules: JobRules, accepted: Sequence[AcceptedSnapshot], progress: float, *, has_frozen_base: bool
+) -> JobRules:
+    """Return the rules for one merge. Early ones are continued only on a frozen base, and only if they are fast.
+
+    At first, merges repeat each other even if the steps are long enough. A new model doesn't recover from longer ones,
+    and neither do stale weights bear them. But an adapter begins at zero, and has far to go in one direction.
+    """
+    if has_frozen_base and median_high(one.record.lag_steps for one in accepted) < rules.slow_lag:
+        return rules
+    return replace(rules, continued_gain=(1 - rules.find_early_doubt(progress)) * rules.continued_gain)
+
+
 def plan_step(
     outer: Isotropic,
     layout: FragmentLayout,
@@ -23,14 +36,10 @@ def plan_step(
     weights: Sequence[float],
     merged_squares: Sequence[float],
     boost: float,
-    progress: float,
     rules: JobRules,
 ) -> JobStep:
     """Return the outer step for snapshots whose mean has these squared lengths in its pieces."""
     nodes = count_nodes([one.record.steps for one in accepted])
-    is_slow = median_high(one.record.lag_steps for one in accepted) >= rules.slow_lag
-    if is_slow:  # at first, stale weights make merges repeat each other, although one was enough
-        rules = replace(rules, continued_gain=(1 - rules.find_early_doubt(progress)) * rules.continued_gain)
     gains = {}
     for index, (piece, after) in enumerate(zip(layout.pieces, merged_squares, strict=True)):
         before = math.fsum(weight * one.squares[index] for one, weight in zip(accepted, weights, strict=True))

@@ -49,7 +49,7 @@ from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host, Run
 from gradientmail_core.engine.run_creation import create_run
 from gradientmail_core.engine.run_lookup import FoundRun
-from gradientmail_core.engine.run_opening import accept_model, open_run, report_adopted
+from gradientmail_core.engine.run_opening import accept_model, has_frozen_base, open_run, report_adopted
 from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create_on
@@ -148,7 +148,8 @@ class Node(NodeBase[Learner]):
             if not found.is_own:
                 frozen = await accept_model(self._host, found, schema, frozen, model)
             run = open_run(found, settings, schema, frozen, self._host.mailbox.url)
-            self._run = run = replace(run, rules=self._host.rules)
+            run = replace(run, rules=self._host.rules, has_frozen_base=has_frozen_base(schema, frozen, model))
+            self._run = run
             report_adopted(self._host, found, settings, run.settings, schema)
             await run_together(self._apply_store_capabilities(run), self._heartbeats.list_nodes())
             check_split_work(self._host, run, self._role)

@@ -53,6 +53,13 @@ async def accept_model(
     return found.manifest.frozen_fingerprint
 
 
+def has_frozen_base(schema: Schema, frozen: str | None, model: JoiningModel | None) -> bool:
+    """Return whether most of the model is frozen. A node that has only the fingerprint counts any frozen part."""
+    if model is None or not model.description.frozen:
+        return frozen is not None
+    return model.description.has_frozen_base(schema.elements)
+
+
 def _adopt_settings(found: FoundRun, settings: S, url: str) -> S:
     stored = found.manifest.algorithm
     if conflicts := settings.find_conflicts(stored):

@@ -4,6 +4,7 @@ It is written once, just before the manifest. Runs of earlier versions have none
 """
 
 import json
+import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Final, Literal, TypeAlias
@@ -41,6 +42,10 @@ class Description:
     node: str = ""
     tokenizer: object = field(default=None, compare=False)
     """The trainer's tokenizer or processor. It is stored with the model's files, not here."""
+
+    def has_frozen_base(self, trained: int) -> bool:
+        """Return whether the ``trained`` values are the smaller part of the model, as an adapter or a new head is."""
+        return sum(math.prod(one.shape) for one in self.frozen.values() if one.kind == "base") > trained
 
     def encode(self) -> bytes:
         """Return the stored form."""

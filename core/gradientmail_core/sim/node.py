@@ -312,7 +312,7 @@ class SimulatedNode(SimulatedProcess):
         layouts = self.settings.partition.layouts(self.model.schema, self.settings.fragments)
         layouts = layouts if run is None else run.choose_layouts_to_read(self.model.schema)
         parameters = [self._read_fragment(layout) for layout in layouts]
-        commits = await engine.join(run, self.model.schema, None, layouts, parameters)
+        commits = await engine.join(run, self.model.schema, self.model.frozen_fingerprint, layouts, parameters)
         await engine.wait_for_nodes()
         self.handover = await take_handover(engine.host, engine.run_id)
         self.learner = StridingLearner(

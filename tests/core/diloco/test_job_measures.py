@@ -1,16 +1,19 @@
 """Simulated nodes whose steps have a known common part, and what their merges measure of it."""
 
+import copy
 from dataclasses import replace
 from statistics import fmean
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
+import torch
 
-from gradientmail_core import DiLoCo
+from gradientmail_core import DiLoCo, Session
 from gradientmail_core.algorithms.job_rules import RULES
-from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER
-from gradientmail_core.diloco.job_measures import plan_step
+from gradientmail_core.diloco import node
+from gradientmail_core.diloco.job_measures import limit_continuation
 from gradientmail_core.protocol.update_checks import Rate
 from gradientmail_core.sim.node import ToyModel, wait_until_done
 from gradientmail_core.tensors.codec_float import round_like_bf16
@@ -80,5 +83,22 @@ async def test_noise_has_no_trend_if_the_weights_round_most_steps_away(loop):
 @pytest.mark.parametrize(("lag", "progress", "share"), [(1, 0.0, 1), (2, 0.15, 0), (9, 0.225, 0.5), (2, 0.3, 1)])
 def test_slow_merges_are_continued_only_after_the_warm_up(lag, progress, share):
     accepted = [SimpleNamespace(record=SimpleNamespace(steps=9, lag_steps=lag))] * 2
-    step = plan_step(DEFAULT_OUTER, SimpleNamespace(pieces=()), accepted, [0.5, 0.5], [], 1.0, progress, RULES)
-    assert step.rules.continued_gain == pytest.approx(share * RULES.continued_gain)
+    rules = limit_continuation(RULES, accepted, progress, has_frozen_base=True)
+    assert rules.continued_gain == pytest.approx(share * RULES.continued_gain)
+
+
+@pytest.mark.parametrize(("progress", "share"), [(0.0, 0), (0.225, 0.5), (0.3, 1)])
+def test_fast_merges_of_a_whole_model_are_continued_only_after_the_warm_up(progress, share):
+    accepted = [SimpleNamespace(record=SimpleNamespace(steps=1, lag_steps=0))] * 2
+    rules = limit_continuation(RULES, accepted, progress, has_frozen_base=False)
+    assert rules.continued_gain == pytest.approx(share * RULES.continued_gain)
+
+
+@pytest.mark.parametrize(("frozen", "is_adapter"), [("", False), ("small", False), ("large", True)])
+def test_session_knows_whether_most_of_its_model_is_frozen(frozen, is_adapter, tmp_path):
+    model = torch.nn.ModuleDict({"small": torch.nn.Linear(2, 3), "large": torch.nn.Linear(8, 8)})
+    if frozen:
+        model[frozen].requires_grad_(False)
+    model["average"] = copy.deepcopy(model).requires_grad_(False)
+    with patch.object(node, "check_split_work") as check, Session(model, mailbox=str(tmp_path)):
+        assert check.call_args.args[1].has_frozen_base == is_adapter

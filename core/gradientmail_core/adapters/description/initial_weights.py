@@ -1,6 +1,5 @@
 """Tells another base model from another random initialization, and from rounding."""
 
-import math
 import sys
 from collections.abc import Mapping
 from typing import Any, Final, Literal, TypeAlias
@@ -47,8 +46,7 @@ def describe_weights(adapter: Any, module: Any, *, trusts_seed: bool) -> Weights
     tensors = {name: tuple(map(float, varied[name][:MAX_WEIGHTS])) for name in names}
     if not tensors:
         return Weights()
-    frozen = sum(math.prod(one.shape) for one in adapter.description.frozen.values() if one.kind == "base")
-    if frozen > sum(math.prod(one.shape) for one in adapter.schema.tensors) or any("lora" in one for one in names):
+    if adapter.description.has_frozen_base(adapter.schema.elements) or any("lora" in one for one in names):
         return Weights(tensors, "added")  # a new head or adapter, whose base is among the frozen tensors
     is_torch = framework_of(adapter) == "torch"
     # transformers marks what from_pretrained has loaded. A model from a configuration may have a name, too.
