@@ -1,17 +1,19 @@
 """Runs training scripts from public repositories through ``gradientmail compare``, with small models and data.
 
-This runs strangers' code, so use a container. The exit code is 1 if a script fails or its shared run differs.
+This runs strangers' code, so use a container. The exit code is 1 unless every comparison exits with 0.
 """
 
 import argparse
 import json
 import sys
 import time
+from dataclasses import asdict
 from pathlib import Path
 
 from benchmarks.commands.case import RunFailed
 from benchmarks.commands.environments import install
 from benchmarks.public_scripts.attempt import Attempt
+from benchmarks.public_scripts.outcome import Outcome
 from benchmarks.public_scripts.public_script import read_scripts
 
 
@@ -43,14 +45,17 @@ def main() -> int:
         try:
             attempt.prepare()
             if options.stock:
-                result = attempt.run_stock()
+                outcome = attempt.run_stock()
             else:
                 lines = attempt.add_sharing()
-                result = attempt.compare()
+                outcome = attempt.compare()
         except RunFailed as error:
-            result, has_passed = f"{error} See {attempt.place / 'log'}.", False
+            outcome = Outcome(None, str(error))
         seconds = round(time.monotonic() - started)
-        row = {"name": script.name, "result": result, "changed_lines": lines, "seconds": seconds}
+        row = {"name": script.name, **asdict(outcome), "changed_lines": lines, "seconds": seconds}
+        if not outcome.has_passed:
+            has_passed = False
+            row["log"] = str(attempt.place / "log")
         print(json.dumps(row), flush=True)
     return 0 if has_passed else 1
 

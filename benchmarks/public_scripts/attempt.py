@@ -4,7 +4,6 @@ import json
 import os
 import shutil
 import subprocess
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from difflib import SequenceMatcher
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Final
 from benchmarks.commands.case import RunFailed
 from benchmarks.commands.runs import VARIABLES
 from benchmarks.public_scripts.checkout import check_out
+from benchmarks.public_scripts.outcome import Outcome
 from benchmarks.public_scripts.public_script import SHARING, PublicScript
 
 STAND_INS: Final = Path(__file__).with_name("stand_ins")
@@ -49,17 +49,14 @@ class Attempt:
             edit.apply(source, self.folder / "inputs")
         return sum(_count_changed_lines(text, (source / name).read_text("utf-8")) for name, text in before.items())
 
-    def run_stock(self) -> str:
-        if code := self._run("sh", "-c", self.script.command):
-            raise RunFailed(f"The command exits with {code}.")
-        return "runs"
+    def run_stock(self) -> Outcome:
+        code = self._run("sh", "-c", self.script.command)
+        return Outcome(code, "fails" if code else "runs")
 
-    def compare(self) -> str:
-        result = self.place / "rows.json"
-        self._run("gradientmail", "compare", "--keep", f"--json={result}", "--", "sh", "-c", self.script.command)
-        if not result.exists():
-            raise RunFailed("The comparison has stopped.")
-        return summarize(json.loads(result.read_bytes())["rows"])
+    def compare(self) -> Outcome:
+        table = self.place / "rows.json"
+        code = self._run("gradientmail", "compare", "--keep", f"--json={table}", "--", "sh", "-c", self.script.command)
+        return Outcome.of_comparison(code, json.loads(table.read_bytes())["rows"] if table.exists() else [])
 
     def _run(self, *command: str) -> int:
         # A stranger's script gets none of the user's tokens and keys.
@@ -70,6 +67,7 @@ class Attempt:
             "PYTHONPATH": os.pathsep.join(filter(None, [str(STAND_INS), os.environ.get("PYTHONPATH")])),
             "STAND_INS": str(self.folder / "inputs"),
             "MPLBACKEND": "agg",
+            "NO_ALBUMENTATIONS_UPDATE": "1",  # its import asks a server for the newest version
             "COLUMNS": "160",
         }
         (self.place / "home").mkdir(exist_ok=True)
@@ -82,11 +80,3 @@ class Attempt:
 def _count_changed_lines(before: str, after: str) -> int:
     blocks = SequenceMatcher(None, before.splitlines(), after.splitlines(), autojunk=False).get_opcodes()
     return sum(max(old_end - old, new_end - new) for kind, old, old_end, new, new_end in blocks if kind != "equal")
-
-
-def summarize(rows: Sequence[Mapping[str, str]]) -> str:
-    """Return the result of a comparison in a few words. Raises :class:`RunFailed` if a row differs."""
-    if different := [row["name"] for row in rows if row["verdict"] == "differs"]:
-        raise RunFailed(f"The shared run differs: {', '.join(different)}.")
-    unjudged = [row["name"] for row in rows if row["verdict"] == "can't judge"]
-    return f"right; not judged: {', '.join(unjudged)}" if unjudged else "right"

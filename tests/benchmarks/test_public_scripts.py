@@ -9,7 +9,8 @@ import pytest
 
 from benchmarks.commands.case import RunFailed
 from benchmarks.commands.environments import PACKAGES
-from benchmarks.public_scripts.attempt import Attempt, summarize
+from benchmarks.public_scripts.attempt import Attempt
+from benchmarks.public_scripts.outcome import Outcome
 from benchmarks.public_scripts.public_script import REASONS, SHARING, Edit, PublicScript, read_scripts
 
 
@@ -54,8 +55,15 @@ def test_each_line_changed_for_sharing_counts_once(tmp_path):
     assert (source / "train.py").read_text() == "new\na\nb\nCC\nd\n"
 
 
-def test_unjudged_rows_are_named_and_a_difference_fails():
-    rows = [{"name": "steps", "verdict": "agrees"}, {"name": "samples", "verdict": "can't judge"}]
-    assert (summarize(rows[:1]), summarize(rows)) == ("right", "right; not judged: samples")
-    with pytest.raises(RunFailed, match="differs: files"):
-        summarize([*rows, {"name": "files", "verdict": "differs"}])
+@pytest.mark.parametrize(
+    ("code", "verdicts", "result"),
+    [
+        (0, {"steps": "agrees", "loss": "shown"}, "agrees"),
+        (3, {"steps": "agrees", "samples": "can't judge"}, "can't judge: samples"),
+        (1, {"samples": "can't judge", "files": "differs"}, "differs: files"),
+        (1, {}, "stopped"),
+    ],
+)
+def test_only_exit_code_0_passes_and_other_rows_are_named(code, verdicts, result):
+    outcome = Outcome.of_comparison(code, [{"name": name, "verdict": one} for name, one in verdicts.items()])
+    assert (outcome.has_passed, outcome.result) == (result == "agrees", result)
