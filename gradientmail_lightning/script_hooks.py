@@ -69,6 +69,8 @@ def watching_state(module: object, changed: set[str]) -> Iterator[None]:
     before = read()
     yield
     for name, (value, length) in read().items():
+        if name == "forward":  # with DDP and FSDP, Lightning itself sets it in each step
+            continue
         if name not in before or value is not before[name][0] or length != before[name][1]:
             changed.add(f"{type(module).__name__}.{name}")
 
