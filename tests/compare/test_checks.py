@@ -22,7 +22,8 @@ def make_record(name, steps, **more):
             Event(kind=kind, rank=0, training=1, time=step, step=step, weights=[step], **values) for kind in kinds
         ]
         files |= {f"step-{step}.pt": SavedFile(step)} if step % 2 == 0 else {}
-    events.append(Event(kind="end", rank=0, training=1, step=8, is_early=False, best={"final.pt": 1 / 8}, weights=[8]))
+    best = {"final.pt": 1 / 8}
+    events.append(Event(kind="end", rank=0, training=1, time=8.5, step=8, is_early=False, best=best, weights=[8]))
     return Record(name, events, files=files, **more)
 
 
@@ -185,6 +186,14 @@ def test_earlier_checkpoint_may_only_get_the_weights_scored_at_its_step(late):
     assert find_faults(late) == {}
     late.files["step-2.pt"] = SavedFile(5, frozenset([4]))
     assert find_faults(late) == {"saved files": (DIFFERS, 2)}
+
+
+@pytest.mark.parametrize(("weights", "faults"), [(8, []), (7, ["best and saved weights"])])
+def test_final_model_is_checked_although_its_folder_has_digits(weights, faults):
+    stock, late = (make_record(name, range(1, 9)) for name in ("stock", "late"))
+    stock.files["t5-1200/model.pt"] = SavedFile(9, frozenset([8]))
+    late.files["t5-1203/model.pt"] = SavedFile(9, frozenset([weights]))
+    assert [row.name for row in judge(stock, [late]) if row.reason] == faults
 
 
 def test_much_higher_loss_is_found_although_the_stock_loss_is_flat():

@@ -6,9 +6,12 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 from gradientmail_core.compare.record import Event, Record, Runs, are_close, find_all
 from gradientmail_core.compare.row import OWN_COUNTER, REPORT, STOPPED, Row
+
+SAVE_AT_END: Final = "Let the trainer keep the best model, and save the final one after the training."
 
 
 def check_best(runs: Runs) -> Row:
@@ -46,8 +49,14 @@ def check_best(runs: Runs) -> Row:
                     reason = f"Each machine has saved other weights in {path}, and their scores weren't seen."
                     return wrong.doubt(reason, "Evaluate the file that you keep.")
                 reason = f"On '{one.name}', {path} has weights that are neither scored nor final."
-                remedy = "Let the trainer keep the best model, and save the final one after the training."
-                return wrong.reject(reason, remedy, _find_batch(one, path).step)
+                return wrong.reject(reason, SAVE_AT_END, _find_batch(one, path).step)
+    # After the training, a name with digits is no checkpoint's. It has a date, for example, or a model's name.
+    finals = _find_final_models(stock, validated_alone)
+    for one in runs.survivors:
+        lacking = finals - _find_final_models(one, validated)
+        for path in (path for path in _list_final_files(one) if _mask_numbers(path) in lacking):
+            reason = f"On '{one.name}', {path} has weights that are neither scored nor final."
+            return wrong.reject(reason, SAVE_AT_END, one.find("end")[-1].step)
     # A script may save a converted model, or an average. PyTorch's files may also hold a machine's own optimizer.
     trained = len(set(stock.find("end")[-1].weights))
     for path in sorted(stock.files.keys() - results):
@@ -59,7 +68,7 @@ def check_best(runs: Runs) -> Row:
         if is_model and is_final and len(models) > 1:
             reason = f"Each machine has saved other weights in {path}, and they aren't the trained ones."
             return Row(row.name, "", "unequal").doubt(reason, "Evaluate the file that you keep.")
-    return row if claims or results else Row.skip(row.name, "none recognized")
+    return row if claims or results or finals else Row.skip(row.name, "none recognized")
 
 
 def find_unnamed_best(still: Record) -> Row | None:
@@ -128,6 +137,17 @@ def _verify_scores(record: Record, evaluations: Sequence[Event]) -> dict[str, bo
         scored = [one for one in evaluations if any(are_close([score], [value]) for value in one.metrics.values())]
         verified[path] = _holds(saved if path else end.weights, scored)
     return verified
+
+
+def _list_final_files(record: Record) -> list[str]:
+    ended = record.find("end")[-1].time
+    return sorted(path for path, file in record.files.items() if file.time > ended)
+
+
+def _find_final_models(record: Record, validated: Sequence[Event]) -> set[str]:
+    """Return the masked names of the files from after the training that hold scored or final weights."""
+    models = [*validated, *record.find("end")]
+    return {_mask_numbers(path) for path in _list_final_files(record) if _holds(record.files[path].tensors, models)}
 
 
 def _holds(tensors: Iterable[int], events: Iterable[Event]) -> bool:
