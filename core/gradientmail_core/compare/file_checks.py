@@ -68,7 +68,8 @@ def check_best(runs: Runs) -> Row:
         if is_model and is_final and len(models) > 1:
             reason = f"Each machine has saved other weights in {path}, and they aren't the trained ones."
             return Row(row.name, "", "unequal").doubt(reason, "Evaluate the file that you keep.")
-    return row if claims or results or finals else Row.skip(row.name, "none recognized")
+    has_final = any(finals & _find_final_models(one, validated) for one in runs.survivors)
+    return row if claims or results or has_final else Row.skip(row.name, "none recognized")
 
 
 def find_unnamed_best(still: Record) -> Row | None:
