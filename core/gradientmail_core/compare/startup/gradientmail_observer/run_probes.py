@@ -10,7 +10,7 @@ from .hooks import around
 from .recorder import CALLED, JOINED, Recorder
 
 PREFIX = "GradientMail: "
-STAGED = frozenset({"SessionSummary", "TooManyNodes", "RareMerges"})
+STAGED = frozenset({"SessionSummary", "TooManyNodes", "RareMerges", "CheckpointOverruled"})
 """These warnings follow from the comparison's own fleet and settings."""
 
 
