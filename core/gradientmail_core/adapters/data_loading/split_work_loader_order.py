@@ -349,7 +349,10 @@ class LoaderSource(BatchSource):
             raise ConfigurationError(
                 f"The sampler has no batch in epoch {epoch}.", "Use one that can be read again, and not a generator."
             )
-        if len(order) >= batches + (1 if own == first else first.processes) and not self._has_warned:
+        has_more = len(order) >= batches + (1 if own == first else first.processes)
+        # PyTorch's samplers keep their length, so the script itself has cut the epoch, as with limit_train_batches.
+        is_meant = not _packs(stock) and self._batches == own.epoch_batches
+        if has_more and not is_meant and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "GradientMail: The job's epochs have %d batches, but the sampler has more in epoch %d. Its last ones "

@@ -99,6 +99,12 @@ def test_long_epoch_is_cut_with_a_warning(caplog):
     assert "left out" in caplog.text
 
 
+def test_epoch_that_the_script_limits_gets_no_warning(caplog):
+    source = open_loader(DataLoader(DATA, 3), batches=2, accumulate=1, steps=4, ranks=Ranks())
+    assert [int(step[0][0]) for step in Steps(range(4), {}).read(source)] == [0, 3, 0, 3]
+    assert not caplog.text
+
+
 @pytest.mark.parametrize("drop_last", [False, True])
 @pytest.mark.parametrize("size", [4, 5])
 def test_sampler_with_a_generator_has_its_stock_order_in_later_epochs(size, drop_last):
