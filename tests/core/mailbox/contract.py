@@ -72,9 +72,17 @@ async def concurrent_creates_have_one_winner(open: Open) -> None:
     async with contextlib.AsyncExitStack() as stack:
         handles = [await stack.enter_async_context(closing(open())) for _ in range(4)]
 
+        async def create(handle: Mailbox, key: str, body: bytes) -> CreateOutcome:
+            try:
+                return await handle.create(key, body)
+            except MailboxUnavailable:  # SeaweedFS lets some racers wait for longer than a connection lasts
+                retrying = RetryingMailbox(handle, SystemClock(), random.Random(0))
+                has_won = isinstance(await create_once(retrying, SystemClock(), key, body), Created)
+                return CreateOutcome.CREATED if has_won else CreateOutcome.TAKEN
+
         async def race(key: str) -> None:
             bodies = [b"%d " % racer * random.Random(key).randrange(1, 2000) for racer in range(RACERS)]
-            outcomes = await asyncio.gather(*(handles[n % 4].create(key, body) for n, body in enumerate(bodies)))
+            outcomes = await asyncio.gather(*(create(handles[n % 4], key, body) for n, body in enumerate(bodies)))
             assert outcomes.count(CreateOutcome.CREATED) == 1
             assert await handles[0].get(key) == bodies[outcomes.index(CreateOutcome.CREATED)]
 

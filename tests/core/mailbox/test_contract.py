@@ -121,6 +121,11 @@ def test_contract(scenario: Scenario, open_fresh: Open) -> None:
     asyncio.run(scenario(open_fresh))
 
 
+def test_race_has_one_winner_although_answers_get_lost() -> None:
+    faulty = FaultyMailbox(MemoryMailbox(), SystemClock(), random.Random(1), Faults(lost_answer=0.3))
+    asyncio.run(contract.concurrent_creates_have_one_winner(lambda: faulty))
+
+
 def test_closed_directory(tmp_path: Path) -> None:
     asyncio.run(contract.closed_mailbox_raises(lambda: DirectoryMailbox(tmp_path)))
 
