@@ -8,9 +8,10 @@ from benchmarks.faulty_machine import HEALTHY, Trial, run_trial
 
 @pytest.mark.sweep(first=1)
 @pytest.mark.parametrize(
-    "trial", [Trial(2, noise=10), Trial(2, noise=10, joins=0.3), Trial(4, noise=30, faulty=1, begins=0.4, fragments=2)]
+    "trial", [Trial(2, noise=10), Trial(2, noise=10, joins=0.3), Trial(4, noise=30, begins=0.4, fragments=2)]
 )
 def test_faulty_node_leaves_and_the_model_is_as_good(trial) -> None:
+    """The first node is the faulty one. A later one may rest in so short a job, and never get its third refusal."""
     trial = replace(trial, steps=100)
     outcome = run_trial(trial)
     assert outcome.named == outcome.failed == {str(trial.faulty)}
