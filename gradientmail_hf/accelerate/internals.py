@@ -1,5 +1,6 @@
-"""Everything that the loop uses of an ``Accelerator`` beyond its public interface."""
+"""Everything that the loop uses of Accelerate and PyTorch beyond their public interfaces."""
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
@@ -28,6 +29,12 @@ def list_prepared(accelerator: Accelerator) -> Prepared:
 def has_ended(scheduler: Any) -> bool:
     """Return whether Accelerate no longer steps a scheduler, as it does with OneCycleLR after its last step."""
     return hasattr(scheduler, "total_steps") and scheduler._step_count > scheduler.total_steps
+
+
+def has_compiled() -> bool:
+    """Return whether ``torch.compile`` has made a graph in this process."""
+    counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
+    return bool(counters.get("stats", {}).get("unique_graphs"))
 
 
 @contextmanager

@@ -3,7 +3,7 @@
 import copy
 import inspect
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial, wraps
 from types import FrameType
 from typing import Any, Final
@@ -12,6 +12,7 @@ from accelerate import Accelerator
 
 from gradientmail_core import ConfigurationError, plugin
 from gradientmail_core.plugin.torch import ask_leader, measure_batch
+from gradientmail_hf.accelerate.carried_state import CarriedState
 from gradientmail_hf.accelerate.internals import accumulating
 from gradientmail_hf.accelerate.loop_access import USE_SESSION, LoopAccess
 from gradientmail_hf.accelerate.validations import Validations
@@ -77,6 +78,7 @@ class SharedLoop:
         self._batch: object = None
         self._epoch_end = self._batches_left = self._before = 0
         self._has_stepped = False
+        self._carried = CarriedState(self._job.module, self._job.tell)
 
     @property
     def position(self) -> int:
@@ -287,6 +289,7 @@ class SharedLoop:
         scheduled, by_epoch, steps = job.count_scheduled(), job.epoch_schedules.count_steps(), 0
 
         def backward(loss: Any, **options: object) -> None:
+            self._carried.check_loss(loss)
             node.report_loss(loss.detach())
             stock_backward(loss, **options)
 
@@ -300,6 +303,7 @@ class SharedLoop:
             plugin.replacing(accelerator, backward=backward),
             plugin.replacing(job.optimizer, step=wraps(stock_step)(step)),
             self._training.step_noise(),
+            self._carried.watch_batch() if self._has_stepped else nullcontext(),
         ):
             yield
         if not is_last or job.optimizer.step_was_skipped:

@@ -49,6 +49,15 @@ def test_two_machines_see_all_steps_and_train_each_cached_sample_once(stock, tmp
     assert late.weights == first.weights != late.average == first.average == second.average
 
 
+@pytest.mark.parametrize(("read", "lines"), [("sum(cache[19:])", ["40"]), ("cache[-1]", [])])
+def test_loss_that_reads_a_memory_bank_is_named(tmp_path, read, lines):
+    old = "accelerator.backward(loss := model(cache[step])"
+    new = f"cache.append((y := model(cache[step])).detach()); accelerator.backward(loss := (y * {read})"
+    program = change(tmp_path, old, new)
+    (output,) = finish(start(tmp_path, program=program, steps=4))
+    assert re.findall(r"results of an earlier batch.*changed.py, line (\d+)", output) == lines
+
+
 SECOND_ENDS_LATER = """
 import pathlib, time
 from gradientmail_core.session import script_outputs, shared_outputs
