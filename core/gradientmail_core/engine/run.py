@@ -93,7 +93,7 @@ class Run:
     rules: JobRules = RULES
     """Those of this node's host. The manifest doesn't have them."""
     has_frozen_base: bool = False
-    """Whether most of the model isn't trained. Such a model is pretrained, while any other may be new."""
+    """Whether most of the model isn't trained. Such a model counts as pretrained, while any other may be new."""
 
     @property
     def id(self) -> str:
