@@ -289,8 +289,8 @@ def make_table(estimates: Sequence[Rhythm]) -> Table:
             "█" * max(round(BAR_WIDTH * estimate.bytes_down / most), 1),
         )
     table.caption = (
-        "Per machine and day, in the middle of the training. Rarer merges can make the model worse. "
-        "With sync_every, each one may have more bits."
+        "Per machine and day, in the middle of the training. Intervals count one machine's steps. "
+        "Rarer merges can make the model worse. With sync_every, each one may have more bits."
     )
     table.caption_justify = "left"
     return table
@@ -316,7 +316,8 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
         f"${forecast.egress_dollars:,.2f} for downloads and ${forecast.request_dollars:,.2f} for requests.",
         f"It sends {format_bytes(forecast.bytes_up)} and receives {format_bytes(forecast.bytes_down)}. {provider}",
         f"It needs about {format_bytes(forecast.host_bytes)} of host memory beside your training's. On Linux, most of "
-        f"that can be temporary files, if their disk has {format_bytes(forecast.disk_bytes)} free.",
+        f"that can be temporary files, if their disk has {format_bytes(forecast.disk_bytes)} free, including room "
+        "for two checkpoints.",
     ]
     if forecast.replacements:
         lines.append(
