@@ -711,9 +711,9 @@ class QualityUnknown:
 
     def __str__(self) -> str:
         return (
-            f"more than {self.safe_nodes} machines train. In our measurements, models were as good on "
-            f"{self.safe_nodes} as on one, but some were worse on more. The run can't measure this for your model, so "
-            "check it on held-out data"
+            f"more than {self.safe_nodes} machines train. In our measurements, nearly all models were as good on "
+            f"{self.safe_nodes} as on one, but several were worse on more. The run can't measure this for your model, "
+            "so check it on held-out data"
         )
 
 
