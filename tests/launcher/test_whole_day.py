@@ -76,7 +76,8 @@ def test_sft_and_dpo_from_a_checkpoint_with_unequal_machines_a_replacement_and_n
         start("replacement", *command, TZ=TOMORROW)
         wait_until(lambda: read("replacement", "DPO.txt"))
         accept_key("SECONDKEY")
-        store._process.send_signal(signal.SIGHUP)
+        store.kill()  # after SIGHUP, some versions still accept the old key
+        store.start()
         wait_until(lambda: all("InvalidAccessKeyId" in read(name) for name in machines))
         hand_out_key("SECONDKEY")
         (tmp_path / "slow").unlink()
