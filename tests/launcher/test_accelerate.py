@@ -101,12 +101,12 @@ def test_resumed_loop_ends_within_an_epoch(stock, tmp_path):
 
 
 @pytest.mark.soak
-def test_machine_that_would_miss_a_switch_or_has_another_cache_is_refused(tmp_path):
+def test_machine_that_would_miss_a_switch_or_has_another_cache_stays_out(tmp_path):
     args = {"crash": 22, "pivot": 1}  # others would begin a new training; only the first machine crashes
     finish(start(tmp_path, resume=20, **args))
     assert "would miss what the loop sets at `epoch == args.pivot`" in finish(start(tmp_path, **args), code=1)[0]
     reseeded = change(tmp_path, "list(loader)", "torch.manual_seed(1) and list(loader)")
-    assert re.search("Mismatch.*seed", finish(start(tmp_path, 1, reseeded, resume=20, **args), code=1)[0], re.S)
+    assert "This is another training" in finish(start(tmp_path, 1, reseeded, resume=20, **args))[0]
 
 
 @pytest.mark.parametrize(
