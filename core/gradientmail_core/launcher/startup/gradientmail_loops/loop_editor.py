@@ -14,6 +14,7 @@ _TRAINS: Final = rb"\.accumulate\(|ccel\w*\.(backward|prepare)\("
 _JOINING: Final = ("Session", "SharedLoop", "BatchLoop")
 _PURPOSE: Final = (
     "With them, this machine trains its share of the batches, and still counts, logs and saves as the whole job does. "
+    "State that a step leaves for the next, such as a memory bank, isn't shared: gradientmail compare finds it. "
     "See docs/accelerate.md."
 )
 
