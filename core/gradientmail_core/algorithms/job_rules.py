@@ -35,6 +35,14 @@ class JobRules:
     """The earlier merges are noisy, so a projection on them underestimates the lasting part of a delta."""
     exempts_token_rows: bool = True
     whitens: bool = True
+    whitened_per_node: float = 0.5
+    """At least this share of the step is whitened for each node beyond the first.
+
+    Whitening shortens a delta's strongest directions, which are all that some jobs learn. The sum of two nodes' deltas
+    is too short to make up for that. Without any whitening, though, a new transformer ends worse on two nodes.
+    """
+    lasting_cosine: float = OVERSHOOT_COSINE
+    """If a delta continues the earlier ones this much, its strongest directions don't overshoot, and needn't shrink."""
     min_kept_cosine: float = MIN_KEPT_COSINE
     overshoot_cosine: float = OVERSHOOT_COSINE
     cooldown_share: float = COOLDOWN_SHARE

@@ -4,7 +4,8 @@ What the nodes have learned independently is added, and what they have in common
 has already corrected a common error, so a sum would overshoot. The common part is added too where it continues the
 earlier merges. All this is divided by the root of the nodes, by which they have raised their own rates.
 
-Matrices are whitened, which makes up for what the nodes lose by not knowing each other's last steps.
+Matrices are whitened, which makes up for what the nodes lose by not knowing each other's last steps. Two
+nodes lose less, so up to half of their step stays as it is where it continues the earlier merges.
 """
 
 import math
@@ -61,12 +62,15 @@ class JobStep:
         trust = self.boost * min(max(1.0 + (cosine or 0.0) / rules.overshoot_cosine, 0.0), 1.0)
         average = max(gain / self.nodes, 1.0)  # a delta of few steps mustn't shorten one of many
         length = max(gain / math.sqrt(self.nodes), 1.0) if rules.adds_independent else average
-        white, continued = length / max(sums.cosine, rules.min_kept_cosine), 0.0
+        lasting = min(max((cosine or 0.0) / rules.lasting_cosine, 0.0), 1.0)
+        unwhitened = lasting * max(1.0 - rules.whitened_per_node * (self.nodes - 1), 0.0)
+        plain = trust * scale * unwhitened * length + (1 - trust) * average
+        white, continued = (1 - unwhitened) * length / max(sums.cosine, rules.min_kept_cosine), 0.0
         if cosine is not None and cosine > 0 and not (rules.exempts_token_rows and _has_token_rows(band.piece)):
             missing = self.deltas / math.sqrt(self.nodes) - length  # up to the sum of all deltas
             common = rules.continued_gain * (1 - gain / self.deltas) * math.sqrt(self.nodes)
             continued = min(common, missing / cosine**2) * sums.product / sums.earlier_squares
-        return Shares(trust * scale * white, (1 - trust) * average, trust * continued, self.outer.momentum, math.inf)
+        return Shares(trust * scale * white, plain, trust * continued, self.outer.momentum, math.inf)
 
 
 def _has_token_rows(piece: Piece) -> bool:

@@ -1,3 +1,5 @@
+import math
+
 import numpy as np
 import pytest
 
@@ -10,10 +12,10 @@ from gradientmail_core.tensors.schema import FragmentLayout, Piece
 DELTA, OTHER, WEIGHTS = np.random.default_rng(0).standard_normal((3, 16 * 512), np.float32)
 
 
-def step(gain, earlier, delta=DELTA, role="matrix", boost=1.0):
-    """Return the change by a merge of 16 nodes."""
+def step(gain, earlier, delta=DELTA, role="matrix", boost=1.0, nodes=16):
+    """Return the change by a merge."""
     piece, after = Piece("w", (16, 512), 0, role=role), np.empty((2, delta.size), np.float32)
-    JobStep(Isotropic(), FragmentLayout(0, (piece,)), {piece: gain}, 16, 16, boost).apply(
+    JobStep(Isotropic(), FragmentLayout(0, (piece,)), {piece: gain}, math.ceil(nodes), nodes, boost).apply(
         StepArrays(delta, earlier, WEIGHTS, *after)
     )
     return WEIGHTS - after[1]
@@ -32,6 +34,18 @@ def step(gain, earlier, delta=DELTA, role="matrix", boost=1.0):
 )
 def test_length_along_the_mean(gain, earlier, options, length):
     assert step(gain, earlier, **options) @ DELTA / (DELTA @ DELTA) == pytest.approx(length, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "continues", "whitened"), [(1.1, True, 0.05), (2, True, 0.5), (2, False, 1), (3, True, 1), (4, True, 1)]
+)
+def test_few_nodes_keep_more_of_a_strong_direction_that_continues(nodes, continues, whitened):
+    delta = DELTA + 3 * np.tile(OTHER[:512], 16)
+    white = step(1, 0 * delta, delta)
+    assert np.linalg.norm(white - delta) > 0.5 * np.linalg.norm(delta)
+    expected = math.sqrt(nodes) * (whitened * white + (1 - whitened) * delta)
+    change = step(nodes, continues * delta, delta, role="head", nodes=nodes)  # which gets no continuation
+    np.testing.assert_allclose(change, expected, atol=1e-4)
 
 
 @pytest.mark.parametrize("is_compiled", [True, False])
