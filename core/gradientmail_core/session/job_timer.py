@@ -174,6 +174,8 @@ class JobTimer:
         if not (share.trained and self.is_over and nodes > 1):
             return
         own, steps = self.summarize(), share.stop_step or share.job.steps
+        if self._done_before and not self._statistics.shared_merges and own.own_steps >= own.finished_steps:
+            return  # it has continued the job alone, and may end before it can tell that the others have crashed
         step_seconds = self._step_seconds.get(host.node)
         fastest = min(self._step_seconds.values()) / step_seconds if step_seconds else 1.0
         # Steps that others had trained before this node came, and merged later, took none of the time measured here.

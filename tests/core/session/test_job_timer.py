@@ -44,21 +44,30 @@ def test_only_models_without_another_device_are_on_the_processor():
     assert not is_on_processor(SimpleNamespace(module=SimpleNamespace(parameters=lambda: {"weight": 0})))
 
 
-async def test_replacement_gets_no_credit_for_steps_that_were_trained_before_it_came(loop, monkeypatch):
-    """When it comes, 20 of 36 steps are merged, and 26 are trained. It then makes half of the rest, and waits."""
+async def judge_replacement(loop, monkeypatch, trained, shared_merges):
+    """When it comes, 20 of 36 steps are merged, and 26 are trained."""
     monkeypatch.setattr(job_timer, "time", SimpleNamespace(monotonic=loop.time, thread_time=lambda: 0.0))
     parts = MagicMock(model=ToyModel(), host=Mock(node="c", mailbox=MemoryMailbox(), clock=VirtualClock(loop)))
     parts.engine.layouts = [None]
     parts.engine.fragments = [Mock(**{"state.latest.newest_step": 10})]
     heartbeats = {node: HeartbeatKey(node, 1, "t", step, "0") for node, step in (("a", 16), ("crashed", 12))}
     parts.engine.run_view.nodes.configure_mock(**{"known.heartbeats": heartbeats}, silent={"crashed"})
-    parts.statistics = Mock(stall_seconds=0.0, other_nodes={"a": 1}, shared_merges=1, lost_nodes=())
+    parts.statistics = Mock(stall_seconds=0.0, other_nodes={"a": 1}, shared_merges=shared_merges, lost_nodes=())
     share = Mock(job=Job(36), done=range(20), stop_step=None, evaluations=Mock(seconds=0.0))
     timer = job_timer.JobTimer(parts, share, None, loop.time())
     timer.start(0.0)
-    for _ in range(5):
+    for _ in range(trained):
         timer.times.add(75.0, 0.0)
     await asyncio.sleep(500)
-    share.configure_mock(done=range(36), trained=5)
+    share.configure_mock(done=range(36), trained=trained)
     await timer.agree_on_verdict()
-    assert timer.summarize().verdict.endswith("1.5 times as fast as the fastest one in the last 10 steps")
+    return timer.summarize().verdict
+
+
+async def test_replacement_gets_no_credit_for_steps_that_were_trained_before_it_came(loop, monkeypatch):
+    verdict = await judge_replacement(loop, monkeypatch, trained=5, shared_merges=1)
+    assert verdict.endswith("1.5 times as fast as the fastest one in the last 10 steps")
+
+
+async def test_replacement_that_trains_all_the_rest_reports_no_speed_up(loop, monkeypatch):
+    assert await judge_replacement(loop, monkeypatch, trained=16, shared_merges=0) == ""
