@@ -109,6 +109,20 @@ def test_machine_that_would_miss_a_switch_or_has_another_cache_stays_out(tmp_pat
     assert "This is another training" in finish(start(tmp_path, 1, reseeded, resume=20, **args))[0]
 
 
+def test_other_cache_is_refused_while_a_machine_is_up(stock, tmp_path):
+    first = start(tmp_path, 2)
+    try:
+        while not any(tmp_path.glob("run/live/heartbeats/*")):
+            assert first.poll() is None
+            time.sleep(0.1)
+        reseeded = change(tmp_path, "list(loader)", "torch.manual_seed(1) and list(loader)")
+        assert re.search("Mismatch.*seed", finish(start(tmp_path, 2, reseeded), code=1)[0], re.S)
+        one, other = read(first, start(tmp_path, 2))
+    finally:
+        first.kill()
+    assert sorted(one.samples + other.samples) == sorted(stock.samples)
+
+
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
