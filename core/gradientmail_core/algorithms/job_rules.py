@@ -35,8 +35,9 @@ class JobRules:
     """The earlier merges are noisy, so a projection on them underestimates the lasting part of a delta."""
     exempts_token_rows: bool = True
     whitens: bool = True
-    whitened_per_node: float = 0.5
-    """At least this share of the step is whitened for each node beyond the first.
+    unwhitened_share: float = 0.5
+    fully_whitened_nodes: float = 3.0
+    """For each node that a merge has less than these, up to this share of its step isn't whitened.
 
     Whitening shortens a delta's strongest directions, which are all that some jobs learn. The sum of two nodes' deltas
     is too short to make up for that. Without any whitening, though, a new transformer ends worse on two nodes.

@@ -63,7 +63,7 @@ class JobStep:
         average = max(gain / self.nodes, 1.0)  # a delta of few steps mustn't shorten one of many
         length = max(gain / math.sqrt(self.nodes), 1.0) if rules.adds_independent else average
         lasting = min(max((cosine or 0.0) / rules.lasting_cosine, 0.0), 1.0)
-        unwhitened = lasting * max(1.0 - rules.whitened_per_node * (self.nodes - 1), 0.0)
+        unwhitened = lasting * rules.unwhitened_share * max(rules.fully_whitened_nodes - self.nodes, 0.0)
         plain = trust * scale * unwhitened * length + (1 - trust) * average
         white, continued = (1 - unwhitened) * length / max(sums.cosine, rules.min_kept_cosine), 0.0
         if cosine is not None and cosine > 0 and not (rules.exempts_token_rows and _has_token_rows(band.piece)):

@@ -26,7 +26,8 @@ def limit_continuation(
     """
     if has_frozen_base and median_high(one.record.lag_steps for one in accepted) < rules.slow_lag:
         return rules
-    return replace(rules, continued_gain=(1 - rules.find_early_doubt(progress)) * rules.continued_gain)
+    share = 1 - rules.find_early_doubt(progress)
+    return replace(rules, continued_gain=share * rules.continued_gain, unwhitened_share=share * rules.unwhitened_share)
 
 
 def plan_step(
