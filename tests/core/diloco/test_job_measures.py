@@ -85,6 +85,7 @@ def test_slow_merges_are_continued_only_after_the_warm_up(lag, progress, share):
     accepted = [SimpleNamespace(record=SimpleNamespace(steps=9, lag_steps=lag))] * 2
     rules = limit_continuation(RULES, accepted, progress, has_frozen_base=True)
     assert rules.continued_gain == pytest.approx(share * RULES.continued_gain)
+    assert rules.unwhitened_share == pytest.approx(share * RULES.unwhitened_share)
 
 
 @pytest.mark.parametrize(("progress", "share"), [(0.0, 0), (0.225, 0.5), (0.3, 1)])
@@ -92,6 +93,7 @@ def test_fast_merges_of_a_whole_model_are_continued_only_after_the_warm_up(progr
     accepted = [SimpleNamespace(record=SimpleNamespace(steps=1, lag_steps=0))] * 2
     rules = limit_continuation(RULES, accepted, progress, has_frozen_base=False)
     assert rules.continued_gain == pytest.approx(share * RULES.continued_gain)
+    assert rules.unwhitened_share == pytest.approx(share * RULES.unwhitened_share)
 
 
 @pytest.mark.parametrize(("frozen", "is_adapter"), [("", False), ("small", False), ("large", True)])
