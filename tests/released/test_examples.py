@@ -5,7 +5,8 @@ import subprocess
 import pytest
 
 from scripts.store_runs import ROOT, check_out
-from tests.examples.test_examples import SEVERAL_PROCESSES, read_commits, run
+from tests.examples.test_examples import SEVERAL_PROCESSES, UNCHANGED, read_commits, run
+from tests.launcher.commands import finish, fork
 from tests.released.stored_runs import RELEASED
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
@@ -23,5 +24,8 @@ def test_released_example_runs(commit, name, tmp_path):
     check_out(commit, tmp_path / "commit")
     example = tmp_path / "commit" / "examples" / name
     nodes = 2 if "min_nodes=2" in example.read_text(encoding="utf-8") else 1
-    run([str(example)], tmp_path, nodes, ranks=2 if name in SEVERAL_PROCESSES else None)
+    if name == UNCHANGED:  # it is written for `gradientmail run`
+        finish(fork(tmp_path, f"import runpy; runpy.run_path({str(example)!r})"))
+    else:
+        run([str(example)], tmp_path, nodes, ranks=2 if name in SEVERAL_PROCESSES else None)
     assert any(commit["participants"] for commit in read_commits(tmp_path))
