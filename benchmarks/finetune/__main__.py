@@ -21,10 +21,11 @@ from benchmarks.finetune.grid import (
     SEEDS,
     WHOLE_GRID,
     estimate_cpu_seconds,
+    list_pairs,
     list_trials,
 )
 from benchmarks.finetune.rows import ABLATION_ROWS, ROWS, Method, Rows, Timing, Trial, append_row, read_rows
-from benchmarks.finetune.tables import format_ablation, format_grid, format_methods, format_whole
+from benchmarks.finetune.tables import format_ablation, format_grid, format_methods, format_pairs, format_whole
 from benchmarks.finetune.tasks import TASKS
 from gradientmail_core.algorithms.job_rules import WITHOUT
 
@@ -37,6 +38,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--data", type=Path, help="folder with banking77/ and gsm8k/ (default: load from the hub)")
     parser.add_argument("--whole", action="store_true", help="run the whole models, and not the cut ones")
+    parser.add_argument("--pairs", action="store_true", help="run each job of the whole models on two machines")
     parser.add_argument(
         "--ablate", nargs="*", choices=WITHOUT, metavar="RULE", help="switch these rules off in turn (default: all)"
     )
@@ -54,7 +56,9 @@ def build_parser() -> argparse.ArgumentParser:
 
 def list_missing(options: argparse.Namespace, rows: Rows) -> list[Trial]:
     """Return the selected trials that have no row yet. Those at the best rate appear once one machine has found it."""
-    grid = WHOLE_GRID if options.whole else GRID if options.ablate is None else ()
+    grid = [*(WHOLE_GRID if options.whole else ()), *(list_pairs() if options.pairs else ())]
+    if not grid and options.ablate is None:
+        grid += GRID
     trials: list[Trial] = []
     for series in (one for one in grid if options.steps in (None, one.steps)):
         trials += (one for seed in options.seed or range(series.seeds) for one in list_trials(series, rows, seed))
@@ -106,7 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.data is not None and not options.data.exists():
         parser.error(f"{options.data} doesn't exist")
     options.rows = options.rows or (ROWS if options.ablate is None else ABLATION_ROWS)
-    is_cut = not options.whole and options.ablate is None
+    is_cut = not (options.whole or options.pairs) and options.ablate is None
     options.seed = options.seed or (SEEDS[:1] if is_cut else ())
     if options.list:
         missing = list_missing(options, rows := read_rows(options.rows))
@@ -116,6 +120,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     failures, rows = measure_missing(options), read_rows(options.rows)
     if is_cut:
         print(*(table(rows, seed) for seed in options.seed for table in (format_grid, format_methods)), sep="\n")
+    if options.whole or options.pairs:
+        print(format_pairs(rows))
     if options.whole:
         print(format_whole(rows))
     if options.ablate is not None:

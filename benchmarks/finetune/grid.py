@@ -70,6 +70,14 @@ WHOLE_GRID: Final = (
 )
 
 
+def list_pairs() -> list[Series]:
+    """Return each job of the whole models on two machines, with its first link."""
+    pairs: dict[tuple[str, int], Series] = {}
+    for series in WHOLE_GRID:
+        pairs.setdefault((series.task, series.steps), replace(series, fleets=(2,), seeds=len(SEEDS)))
+    return list(pairs.values())
+
+
 def _make_cell(task: str, nodes: int, steps_per_bit: float = 0.05, steps: int = SHORT) -> Trial:
     return Trial(task, "split_work", steps, TASKS[task].rate, 0, nodes, steps_per_bit)
 

@@ -5,7 +5,7 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Final, TypeAlias
 
-from benchmarks.finetune.grid import ABLATIONS, FLEETS, GRID, SEEDS, WHOLE_GRID, Series, list_trials
+from benchmarks.finetune.grid import ABLATIONS, FLEETS, GRID, SEEDS, WHOLE_GRID, Series, list_pairs, list_trials
 from benchmarks.finetune.rows import Result, Rows, Trial
 from benchmarks.finetune.tasks import BERT, PYTHIA, TASKS
 from benchmarks.finetune.verdict import Verdict, average, judge
@@ -81,10 +81,25 @@ def format_methods(rows: Rows, seed: int = 0) -> str:
     return _format_table(["task", "steps", "rate", "link", "method", f"{FLEETS[-1]} machines"], lines)
 
 
+def format_pairs(rows: Rows) -> str:
+    """Return a line for each job of the whole models, with its means on two machines."""
+    lines = []
+    for trial, seeds in (cell for series in list_pairs() for cell in judge_seeds(series, rows).items()):
+        mean, task = average(seeds), TASKS[trial.task]
+        job = f"{task.title}, {trial.steps:,} steps{' †' if task.confirms else ''}, {_name_link(trial)}"
+        losses = (f"{one:.3f}" for one in (mean.alone.loss, mean.most_loss, mean.result.loss))
+        accuracies = (f"{one:.1%}" for one in (mean.alone.accuracy, mean.least_accuracy, mean.result.accuracy))
+        lines.append([job, *losses, *accuracies, f"{mean.time_ratio:.2f}", *_name_verdicts(seeds)])
+    figures = ["loss alone", "limit", "on 2", "accuracy alone", "limit", "on 2", "speed-up"]
+    return _format_table(["job", *figures, "forgets more by", "mean", "each seed"], lines)
+
+
 def format_whole(rows: Rows) -> str:
-    """Return the means of each cell of the whole models, below one machine's and the limits for the same seeds."""
+    """Return the means of each cell on over two machines, below one machine's and the limits for the same seeds."""
     jobs: dict[tuple[Line, Line], list[Line]] = {}
     for trial, seeds in (cell for series in WHOLE_GRID for cell in judge_seeds(series, rows).items()):
+        if trial.nodes == 2:
+            continue
         mean = average(seeds)
         task = TASKS[trial.task]
         title = f"**{task.title}, {trial.steps:,} steps**{' †' if task.confirms else ''}"
@@ -127,18 +142,21 @@ def _read_seeds(cell: Trial, rows: Rows) -> list[Result]:
 
 def _format_fleet(trial: Trial, seeds: Sequence[Verdict]) -> Line:
     mean = average(seeds)
-    forgotten = (mean.result.untrained_loss or 0.0) - (mean.most_untrained_loss or 0.0)
-    each = ("good" if one.is_as_good else "worse" for one in seeds)
     return (
         f"on {trial.nodes}, {_name_link(trial)}",
         f"{mean.result.loss:.3f}",
         f"{mean.result.accuracy:.1%}",
         f"{mean.time_ratio:.2f}",
         f"{mean.result.merges:.0f}",
-        f"{forgotten:.3f}" if mean.forgets_more else "",
-        "good" if mean.is_as_good else "**worse**",
-        "; ".join(each),
+        *_name_verdicts(seeds),
     )
+
+
+def _name_verdicts(seeds: Sequence[Verdict]) -> Line:
+    mean = average(seeds)
+    forgotten = (mean.result.untrained_loss or 0.0) - (mean.most_untrained_loss or 0.0)
+    each = ("good" if one.is_as_good else "worse" for one in seeds)
+    return f"{forgotten:.3f}" if mean.forgets_more else "", "good" if mean.is_as_good else "**worse**", "; ".join(each)
 
 
 def _name_quality(seeds: Sequence[Verdict]) -> str:
@@ -181,6 +199,7 @@ def _format_table(head: Sequence[str], lines: Iterable[Sequence[str]]) -> str:
 
 TABLES: Final[Mapping[str, Callable[[Rows], str]]] = {
     "finetune_summary": format_summary,
+    "finetune_pairs": format_pairs,
     "finetune_whole": format_whole,
     "finetune_ablation": format_ablation,
 }

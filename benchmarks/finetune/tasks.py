@@ -103,7 +103,7 @@ TASKS: Final[Mapping[str, Task]] = {
         Task("whole-causal", "Pythia, full, 3 epochs", "solve problems", PYTHIA, 0, 2, 1e-4,
              samples=200, cpu_seconds=(0.19, 0.15)),
         Task("whole-smol", "SmolLM2, LoRA SFT", "write intents", SMOL, 0, 1, 2e-4,
-             is_lora=True, confirms=True, cpu_seconds=(0.9, 0.2)),
+             is_lora=True, cpu_seconds=(0.9, 0.2)),
         Task("whole-dpo", "Pythia, LoRA DPO", "prefer intents", PYTHIA, 0, 2, 2e-4,
              is_lora=True, confirms=True, cpu_seconds=(0.13, 0.05)),
         Task("whole-minilm", "MiniLM, full", "classify intents", MINILM, 0, 16, 3e-4,

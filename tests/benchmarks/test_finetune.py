@@ -16,7 +16,14 @@ from benchmarks.finetune.losses import evaluate
 from benchmarks.finetune.picture import draw
 from benchmarks.finetune.plain_loop import train_synchronously
 from benchmarks.finetune.rows import Result, Trial, append_row, read_rows
-from benchmarks.finetune.tables import HEADLINE, format_ablation, format_grid, format_summary, format_whole
+from benchmarks.finetune.tables import (
+    HEADLINE,
+    format_ablation,
+    format_grid,
+    format_pairs,
+    format_summary,
+    format_whole,
+)
 from benchmarks.finetune.verdict import judge
 from benchmarks.finetune.virtual import train_virtually
 from gradientmail_core.algorithms.job_rules import WITHOUT
@@ -76,9 +83,16 @@ def test_good_mean_does_not_hide_a_worse_seed():
         replace(TWO, seed=1): Result(1.25, 0.6, 5.0, 80),
     }
     rows = {replace(trial, task="whole-lora"): result for trial, result in rows.items()}
-    table = format_whole(rows)
+    assert "| 1.010 | 1.100 | 1.000 | 52.0% | 48.0% | 60.0% | 1.25 |  | good | good; worse |" in format_pairs(rows)
+    table = format_whole({replace(trial, nodes=4) if trial.nodes == 2 else trial: row for trial, row in rows.items()})
     assert "| 1.000 | 60.0% | 1.25 |" in table and "| good | good; worse |" in table
     assert "| worse in 1 of 2 seeds |" in format_summary(rows)
+
+
+def test_pairs_have_two_seeds_of_each_job_on_two_machines(tmp_path, capsys):
+    assert main(["--pairs", "--list", "--task", "whole-encoder", "--rows", str(tmp_path / "rows.jsonl")]) == 0
+    shared = [line for line in capsys.readouterr().out.splitlines() if "split_work" in line]
+    assert len(shared) == 2 and all(f"seed {seed}, nodes 2, steps_per_bit 1," in shared[seed] for seed in (0, 1))
 
 
 def test_each_rule_has_a_job_that_measures_it():

@@ -111,7 +111,7 @@ class JobRules:
 RULES: Final = JobRules()
 
 SAFE_NODES: Final = 2
-"""Over its seeds, every job of the benchmark was as good on two machines, one barely. On four, some were worse."""
+"""Every job of the benchmark was as good on two machines. On four, some were worse."""
 
 WITHOUT: Final[Mapping[str, JobRules]] = {
     "root_rate": JobRules(rate_exponent=0.0),
