@@ -54,7 +54,7 @@ WHOLE_GRID: Final = (
     Series("whole-bf16", 800, 1, fleets=(4,)),
     Series("whole-dpo", 800, 0.05, fleets=(8,)),
     Series("whole-minilm", 600, 1, fleets=(8,)),
-    Series("whole-smol", SHORT, 0.05, fleets=(2, 8)),
+    Series("whole-smol", SHORT, 0.05, fleets=(8,)),
     Series("whole-grpo-lora", SHORT, 0.05, fleets=(4,), seeds=3),
     Series("whole-grpo", SHORT, 0.1, fleets=(4,), seeds=3),
     Series("whole-diffusion", 1000, 0.05, fleets=(4,), seeds=3),

@@ -37,7 +37,7 @@ class JobRules:
     whitens: bool = True
     unwhitened_share: float = 0.5
     fully_whitened_nodes: float = 3.0
-    """For each node that a merge has less than these, up to this share of its step isn't whitened.
+    """With two nodes, up to this share of a step isn't whitened. It falls to 0 at ``fully_whitened_nodes``.
 
     Whitening shortens a delta's strongest directions, which are all that some jobs learn. The sum of two nodes' deltas
     is too short to make up for that. Without any whitening, though, a new transformer ends worse on two nodes.
