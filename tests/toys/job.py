@@ -80,9 +80,10 @@ class Job:
 
     def start_fleet(self, **nodes: Mapping[str, Any]) -> None:
         """Start a process for each node. Those without ``joins_after`` wait for each other."""
-        first = sum("joins_after" not in own for own in nodes.values())
+        first = [name for name, own in nodes.items() if "joins_after" not in own]
         for name, own in nodes.items():
-            defaults = {"min_nodes": 1 if "joins_after" in own else first, "batch_seconds": BATCH_SECONDS}
+            founders = first if name in first else [name]
+            defaults = {"min_nodes": len(founders), "founders": founders, "batch_seconds": BATCH_SECONDS}
             self.start(name, **{**defaults, **self._common, **own})
 
     def start(self, name: str, **options: Any) -> None:

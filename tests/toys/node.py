@@ -14,6 +14,7 @@ import numpy as np
 import torch
 
 from gradientmail_core.events import JobSummary
+from tests.toys.common_start import starting_together
 from tests.toys.record import Record
 from tests.toys.toy import Toy
 
@@ -38,7 +39,8 @@ class Node:
         random.seed(self.seed)
         while self.toy.joins_after and not self._has_recorded(*self.toy.joins_after):
             time.sleep(0.05)
-        training.train(self)
+        with starting_together(self.toy):
+            training.train(self)
 
     def make_run_options(self) -> dict[str, Any]:
         toy = self.toy

@@ -22,6 +22,7 @@ class Toy:
     is_compiled: bool = True  # then mlx-lm's batches are recorded only through our lines
     split_work: bool = True
     min_nodes: int = 1
+    founders: Sequence[str] = ()  # the nodes that begin the job together, with this one
     lease: float = 120.0
     tokens: int = 0  # of a sample, if the node counts them
     run_options: Mapping[str, Any] = field(default_factory=dict)
