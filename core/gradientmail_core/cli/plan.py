@@ -399,7 +399,7 @@ def advise(forecast: Forecast, chosen: Rhythm, rent: float) -> list[str]:
             f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
         )
     dollars = forecast.store_dollars, forecast.provider_dollars
-    bill = advise_on_bill(request.prices, request.nodes, forecast.seconds, *dollars, rent)
+    bill = advise_on_bill(request.prices, request.nodes, forecast.seconds, *dollars, rent, is_limited=limit is not None)
     budget = "" if request.max_cost is None else f" --max-cost {request.max_cost:g}/day"
     lines += filter(None, (bill, forecast.quota_warning))
     lines.append(

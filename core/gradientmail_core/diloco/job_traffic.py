@@ -115,9 +115,19 @@ class JobTraffic:
 
 
 def advise_on_bill(
-    prices: Prices, nodes: int, seconds: float, store: float, provider: float, rent: float = USUAL_RENT
+    prices: Prices,
+    nodes: int,
+    seconds: float,
+    store: float,
+    provider: float,
+    rent: float = USUAL_RENT,
+    *,
+    is_limited: bool = False,
 ) -> str:
-    """Return a remedy if a node's dollars for ``store`` and ``provider`` rival its daily ``rent``, or an empty text."""
+    """Return a remedy if a node's dollars for ``store`` and ``provider`` rival its daily ``rent``, or an empty text.
+
+    A job that ``is_limited`` by its budget is told to raise that, so a lower one is no remedy.
+    """
     daily = (store + provider) * SECONDS_PER_DAY / seconds
     if daily < DEAR_SHARE * rent or nodes * (store + provider) < DEAR_DOLLARS:
         return ""
@@ -126,7 +136,7 @@ def advise_on_bill(
         return f"{text} Rent machines with free traffic, or use a bucket in their own cloud and region."
     if prices.egress_byte:
         text += " Downloads from Cloudflare R2 are free."
-    if (1 - RESERVE) * daily < DEAR_SHARE * rent:  # the budget below would hardly lower the bill
+    if is_limited or (1 - RESERVE) * daily < DEAR_SHARE * rent:  # or the budget below would hardly lower the bill
         return text
     risk = "with rarer merges, machines may rest, and the model can be worse"
     return f'{text} max_cost="{DEAR_SHARE * rent:.3g}/day" limits it, but {risk}.'

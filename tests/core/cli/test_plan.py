@@ -56,6 +56,7 @@ def test_plan_names_the_default_budget_if_that_makes_merges_rare(steps, is_worth
     output = " ".join(capsys.readouterr().out.split())
     assert ("Use:" in output) == is_worth_it and "faster connection" not in output
     remedy = re.search(r"The default budget of \$25 a day .* Compare with (--max-cost \d+/day)", output)[1]
+    assert "limits it" not in output
 
     assert run_command([*options, *remedy.split()]) == 0
     output = capsys.readouterr().out

@@ -71,5 +71,6 @@ def test_remedy_suits_the_largest_item():
     assert "R2" in advise_on_bill(S3, 4, 3600, 0.3, 0.0)
     assert "max_cost" in advise_on_bill(S3, 4, 3600, 0.3, 0.0)
     assert "max_cost" not in advise_on_bill(S3, 4, 3600, 0.205, 0.0)
+    assert "max_cost" not in advise_on_bill(S3, 4, 3600, 0.3, 0.0, is_limited=True)
     assert "free traffic" in advise_on_bill(R2, 4, 3600, 0.05, 0.3)
     assert advise_on_bill(S3, 4, 3600, 0.19, 0.0) == advise_on_bill(S3, 4, 60, 0.1, 0.0) == ""
