@@ -749,6 +749,9 @@ class JobSummary:
         during = "of the job" if self.finished_steps == self.steps else "that were merged while it took part"
         text = f"this machine trained {self.own_steps:,} of the {count_of(self.finished_steps, 'step')} {during}"
         text += f" ({share:.0%})"
+        if self.missing_steps and self.own_steps:  # some of its steps may not be merged, so they give no share
+            text = f"this machine trained {count_of(self.own_steps, 'step')}, "
+            text += f"while the job advanced by {self.finished_steps:,}"
         if self.own_steps >= self.finished_steps:
             text = f"this machine trained {count_of(self.own_steps, 'step')} of the job in {_precise(self.seconds)}"
         elif self.own_steps:

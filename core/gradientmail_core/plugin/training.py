@@ -217,8 +217,8 @@ class Training:
         if job.driver.position > resumed_at and (unknown := job.find_unknown()):
             trainer.tell(
                 f"This machine joins after step {job.driver.position:,}, as if it resumed there. Earlier steps and "
-                f"evaluations don't run again, so a count, an average or a best model in {join_names(unknown)} may "
-                "lack them. A trainer's built-in best model and early stopping aren't affected."
+                f"evaluations don't run again. If your code in {join_names(unknown)} keeps a count, an average or a "
+                "best model, that may lack them. A trainer's built-in best model and early stopping aren't affected."
             )
 
     def _find_elders(self) -> dict[str, str]:
