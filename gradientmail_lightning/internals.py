@@ -1,6 +1,7 @@
 """Everything that the strategies use of Lightning beyond its public interface."""
 
 import copy
+import logging
 import math
 import signal
 import sys
@@ -130,6 +131,21 @@ def set_epoch_length(trainer: "Trainer", batches: int) -> None:
 def continue_epoch(trainer: "Trainer") -> None:
     """Take back that the current batch is the epoch's last one."""
     trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = _get_fetcher(trainer).done = False
+
+
+def is_done(trainer: "Trainer") -> bool:
+    """Return whether the training ends now, without the line that Lightning prints each time that it finds so."""
+
+    def is_other(record: logging.LogRecord) -> bool:
+        return record.thread != asking
+
+    asking = threading.get_ident()
+    log: logging.Logger = sys.modules["lightning_utilities.core.rank_zero"].log
+    log.addFilter(is_other)
+    try:
+        return trainer.fit_loop.done
+    finally:
+        log.removeFilter(is_other)
 
 
 def restart_loaders(trainer: "Trainer") -> None:

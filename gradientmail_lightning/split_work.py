@@ -230,7 +230,7 @@ class TrainerJob(JobLoop):
         if self.is_following:  # this node may have trained no batch of the epoch
             self.hooks.tolerate(find_own(self._trainer, "on_train_epoch_end"), "on_train_epoch_end")
         stock()
-        if self._trainer.fit_loop.done:
+        if internals.is_done(self._trainer):
             return
         has_further = self._trainer.current_epoch < internals.count_trained_epochs(self._trainer)
         self._release()

@@ -1,8 +1,11 @@
 """What only Lightning does with ``split_work``. ``tests/split_work`` has what all plugins do."""
 
+import logging
+
 import pytest
 import torch
 from lightning.pytorch.utilities import CombinedLoader
+from lightning_utilities.core import rank_zero
 from torch.optim import lr_scheduler
 
 from gradientmail_core.errors import ConfigurationError
@@ -149,3 +152,15 @@ def test_job_of_unknown_steps_is_refused_before_it_joins(ns, loader, options, me
         ns.fit(ns.Module(), share(ns, tmp_path), loader, **options)
     left = [path for path in (tmp_path / "run").rglob("*") if path.is_file()]
     assert all(path.parent.name == "orders" and not path.name.startswith(("command", "size")) for path in left)
+
+
+@pytest.mark.parametrize("limit", [{"max_epochs": 2}, {"max_steps": 5}])
+def test_reason_for_the_end_is_printed_once(ns, limit, tmp_path, caplog):
+    with caplog.at_level(logging.INFO, rank_zero.log.name):
+        rank_zero.log.addHandler(caplog.handler)
+        try:
+            ns.fit(make_recorder(ns)[0], share(ns, tmp_path), **limit)
+        finally:
+            rank_zero.log.removeHandler(caplog.handler)
+    # A record that also propagates is captured twice.
+    assert len({id(one) for one in caplog.records if "`Trainer.fit` stopped" in one.getMessage()}) == 1
