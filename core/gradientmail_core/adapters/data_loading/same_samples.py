@@ -107,9 +107,10 @@ def check_samples(
         )
     if ranks.rank == 0:
         logger.warning(
-            "GradientMail: This node's dataset differs from the first node's in all samples that were compared. That "
-            "is harmless if a chat template has written another date into them. With other files or preprocessing, "
-            "each trains a part of its own data. If that is intended, hide this with %s.",
+            "GradientMail: This node's dataset differs from the first node's in all samples that were compared. So "
+            "each trains a part of its own data, and the model learns a mix of both. To change the data, stop all "
+            "machines, and give each the same. If the mix is intended, or a chat template has only written "
+            "another date, hide this with %s.",
             OWN_DATA,
         )
 
