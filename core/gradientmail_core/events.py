@@ -241,8 +241,8 @@ class SessionSummary:
             text += f"; this machine's provider charges about ${self.provider_dollars:,.2f} for that traffic"
         if self.still_training:
             text += (
-                f". Training continues on {join_names(self.still_training)}, so this node's model is not the final "
-                "one. Get that later with `gradientmail export`"
+                f". Training continues on {join_names(self.still_training)}, unless you have stopped it there too. "
+                "This node's model is not the final one: get that later with `gradientmail export`"
             )
         return f"{text}. {self._explain_training_alone()}" if self.trained_alone else text
 

@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal
 from cyclopts import Parameter
 from rich.table import Table
 
+from gradientmail_core.algorithms.job_rules import SAFE_NODES
 from gradientmail_core.algorithms.merge_interval import LONGEST_INTERVAL
 from gradientmail_core.algorithms.speed_up_estimate import LEAST_SPEED_UP
 from gradientmail_core.cli.model_size import find_model_size
@@ -398,6 +399,10 @@ def advise(forecast: Forecast, chosen: Rhythm, rent: float) -> list[str]:
             f"Expect a higher loss: with this {cause}, the model is merged only every {chosen.interval:,} steps, "
             f"and studies support up to {LONGEST_INTERVAL}. Accumulate gradients over more batches, or use LoRA."
         )
+    if forecast.paying_nodes > SAFE_NODES:
+        lines.append(
+            f"On more than {SAFE_NODES} machines, several of our models ended worse. Check yours on held-out data."
+        )
     dollars = forecast.store_dollars, forecast.provider_dollars
     bill = advise_on_bill(request.prices, request.nodes, forecast.seconds, *dollars, rent, is_limited=limit is not None)
     budget = "" if request.max_cost is None else f" --max-cost {request.max_cost:g}/day"
@@ -413,8 +418,8 @@ def _describe_limit(request: PlanRequest, limit: BudgetLimitsMerges, chosen: Rhy
     other_store = ", or with --store r2: downloads from Cloudflare R2 are free" if chosen.egress_dollars else ""
     return (
         f"{'The default' if request.max_cost is None else 'Your'} budget of ${limit.budget:g} a day for each machine "
-        f"allows a merge only every {limit.steps:,} steps instead of every {limit.wanted_steps:,}, which can make the "
-        f"model worse. Compare with --max-cost {int(limit.needed) + 1}/day{other_store}."
+        f"allows a merge only every {limit.steps:,} of its steps instead of every {limit.wanted_steps:,}, which can "
+        f"make the model worse. Compare with --max-cost {int(limit.needed) + 1}/day{other_store}."
     )
 
 
