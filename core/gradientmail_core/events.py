@@ -755,7 +755,7 @@ class JobSummary:
         if self.own_steps >= self.finished_steps:
             text = f"this machine trained {count_of(self.own_steps, 'step')} of the job in {_precise(self.seconds)}"
         elif self.own_steps:
-            text += f". They took {_precise(self.seconds)}"
+            text += f". All {self.finished_steps:,} took {_precise(self.seconds)}"
             if not self.verdict:  # that covers other steps and machines, so the two would seem to contradict each other
                 text += f"; alone it would have needed about {_precise(self.alone_seconds)}"
             advice = "`gradientmail plan` shows when they do"

@@ -33,7 +33,7 @@ def test_status_counts_the_steps_of_the_job(trained, start, tmp_path, capsys, ca
 @pytest.mark.parametrize(
     ("store", "expected"),
     [
-        (lambda values: values, "2 machines have ended with the same merged weights"),
+        (lambda values: values, "The 2 machines that have ended so far have the same merged weights"),
         (lambda values: values * np.float32(1.001), "different weights: a against b"),
         (lambda values: values.astype(np.float16).astype(np.float32), "different number formats"),
     ],

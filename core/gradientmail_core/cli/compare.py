@@ -28,10 +28,12 @@ from gradientmail_core.large_arrays import find_disk_directory
 from gradientmail_core.launcher.process import find_program
 
 EXAMPLE: Final = "gradientmail compare -- python train.py --max_steps 60"
-LEGEND: Final = """\
-"stock" is your command alone. "shared" has a number for each machine, and may save more files. A loss that is
-"shown" hasn't diverged, but a run this short doesn't predict the quality of the whole job. An "unproven" step
-had no gradient to compare, as after early stopping. See docs/compare.md."""
+LEGEND: Final = {
+    "": '"stock" is your command alone. "shared" has a number for each machine, and may save more files.',
+    "shown": """A loss that is "shown" hasn't diverged, but so short a run doesn't predict the whole job's quality.""",
+    "unproven": 'An "unproven" step had no gradient to compare, as after early stopping.',
+}
+"""A line is printed if the table has its word."""
 RESULTS: Final = {
     "differs": (1, "red", "The shared run differs from the stock run."),
     "can't judge": (3, "yellow", "No difference was found, but not everything could be judged."),
@@ -122,7 +124,9 @@ def _print_rows(rows: Sequence[Row]) -> None:
     for row in rows:
         table.add_row(row.name, row.stock, row.shared, row.verdict, style=RESULTS[row.verdict][1] if row.reason else "")
     console.print("", table)
-    console.print(f"\n{LEGEND}", style="dim")
+    words = " ".join(f"{row.shared} {row.verdict}" for row in rows)
+    legend = [line for word, line in LEGEND.items() if word in words]
+    console.print("", *legend, "See docs/compare.md.", sep="\n", style="dim")
     for row in rows:
         if row.reason:
             console.print(f"\n{row.name}{f', at step {row.step}' if row.step else ''}: {row.reason} {row.remedy}")

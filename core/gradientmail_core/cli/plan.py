@@ -322,8 +322,9 @@ def describe_plan(forecast: Forecast, chosen: Rhythm, machine_price: float | Non
     ]
     if forecast.replacements:
         lines.append(
-            f"Time and traffic include {forecast.replacements:,.1f} replacements of each machine. A new one downloads "
-            f"about {format_bytes(forecast.replacement.bytes_down)}, in {format_time(forecast.replacement.seconds)}."
+            f"Time and traffic include that each machine is replaced {forecast.replacements:,.1f} times on average. "
+            f"A new one downloads about {format_bytes(forecast.replacement.bytes_down)}, "
+            f"in {format_time(forecast.replacement.seconds)}."
         )
     if (
         forecast.leaving_seconds > LONG_LEAVING_SHARE * forecast.seconds

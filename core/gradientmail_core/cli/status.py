@@ -180,7 +180,7 @@ def format_status(status: RunStatus) -> Iterator[str]:
     settings = [f"{name}={status.settings[name]}" for name in SHOWN_SETTINGS if status.settings.get(name)]
     if status.settings.get("sync_every") == 0:
         settings.insert(0, "merged as often as it pays")
-    yield f"  {status.settings.get('name', 'DiLoCo')}, {', '.join(settings)}"
+    yield f"  settings: {status.settings.get('name', 'DiLoCo')}, {', '.join(settings)}"
     yield f"  {format_count(status.parameters)} parameters, {format_count(status.tokens)} {status.data_unit} merged"
     if status.dollars:
         bought = f"{format_count(status.tokens / status.dollars)} {status.data_unit} per dollar"
@@ -227,7 +227,8 @@ def _format_kept(outcome: JobOutcome) -> Iterator[str]:
     for model in outcome.kept_models:
         is_best = outcome.best is not None and outcome.best.step == model.step
         # The step has no separators, so that it can be pasted into a command.
-        yield f"step {model.step}: contains {count_of(model.merged, 'merged step')}{' (best)' * is_best}"
+        origin = f", from the merge at step {model.merged:,}" * (model.merged != model.step)
+        yield f"step {model.step}{origin}{' (best)' * is_best}"
 
 
 def _format_node(node: NodeStatus, status: RunStatus) -> str:

@@ -45,7 +45,7 @@ def compare(command: Command, folder: Path, timeout: float, *, takes_turns: bool
     with ThreadPoolExecutor(1) as thread, ExitStack() as stack:
         stack.callback(is_over.set)
         beside = None if takes_turns else thread.submit(run_early, command, folder / "still" / "early", timeout, follow)
-        with _showing("1/3 Running the command as it is.") as show:
+        with _showing("1/3 Running your command alone.") as show:
             stock = run_stock(command, folder / "stock", timeout, show, console.print)
             early = beside.result() if beside else None
         require_disk(folder, estimate_disk(stock, 1, command.keeps_files), "The shared run", SAVE_LESS)

@@ -75,7 +75,7 @@ def describe_endings(endings: Sequence[Ending]) -> str:
     elif len(groups) > 1:
         sentences.append("The machines' weights have different number formats, so not all could be compared.")
     elif len(endings) > 1:
-        sentences.append(f"{len(endings)} machines have ended with the same merged weights.")
+        sentences.append(f"The {len(endings)} machines that have ended so far have the same merged weights.")
     return " ".join(sentences)
 
 

@@ -12,6 +12,7 @@ from gradientmail_core import MemoryMailbox, Session
 from gradientmail_core.cli import status
 from gradientmail_core.cli.main import INTERRUPTED, run_command
 from gradientmail_core.errors import ConfigurationError, MailboxDenied, RunMismatch, SchemaMismatch
+from gradientmail_core.inspect.job_outcome import JobOutcome, KeptStatus
 from gradientmail_core.mailbox import open_mailbox
 from gradientmail_core.sim.node import ToyModel
 from tests.core.cli.runs import DILOCO, GOSSIP, train
@@ -184,3 +185,8 @@ def test_watching_writes_each_view_to_a_pipe_at_once(tmp_path, monkeypatch, caps
     with pytest.raises(KeyboardInterrupt):
         run_command(["status", str(tmp_path), "--watch"])
     assert written == ["", "view 1\n", "view 2\n"]
+
+
+def test_kept_model_names_its_merge_if_that_has_another_step():
+    outcome = JobOutcome(kept_models=(KeptStatus(1000, 1000), KeptStatus(2000, 2001)))
+    assert list(status._format_kept(outcome)) == ["step 1000", "step 2000, from the merge at step 2,001"]

@@ -117,12 +117,12 @@ def test_summary_compares_with_the_time_alone(saved, is_worth_it, tmp_path, monk
     [
         (
             JobSummary(200, 200, 0, 104, 61.2, 113.0),
-            "this machine trained 104 of the 200 steps of the job (52%). They took 61 s; alone it would have needed "
+            "this machine trained 104 of the 200 steps of the job (52%). All 200 took 61 s; alone it would have needed "
             "about 113 s",
         ),
         (
             JobSummary(400, 8, 392, 6, 10.0, 14.0),
-            "this machine trained 6 steps, while the job advanced by 8. They took 10 s; alone it would "
+            "this machine trained 6 steps, while the job advanced by 8. All 8 took 10 s; alone it would "
             "have needed about 14 s. The job isn't finished: 392 of its 400 steps aren't merged yet",
         ),
         (JobSummary(200, 200, 0, 200, 9000.0, 8990.0), "this machine trained 200 steps of the job in 2.5 hours"),

@@ -194,7 +194,7 @@ def test_whole_output_of_a_launched_job(lines, monkeypatch):
         "GradientMail: Joined the run at s3://bucket/run as node a. Nobody else has joined yet.",
         "GradientMail: Node b joined.",
         "GradientMail: First merge with other nodes: 2 nodes took part.",
-        "GradientMail: This machine trained 104 of the 200 steps of the job (52%). They took 61 s. Twice as fast.",
+        "GradientMail: This machine trained 104 of the 200 steps of the job (52%). All 200 took 61 s. Twice as fast.",
         "GradientMail: 30 merges, 28 of them with other nodes; waited 0 s for the run; 2 kB sent, 30 kB received.",
     ]
 
