@@ -37,8 +37,8 @@ def format_table(rows: Iterable[Row]) -> str:
         for variant, by_seed in found.items()
     }
     lines = [
-        "| variant | held-out loss of the mean | against DiLoCo | of a node | L2 apart | JS apart | seeds |",
-        "|---|--:|--:|--:|--:|--:|--:|",
+        "| variant | held-out loss of the mean | against DiLoCo | spread | of a node | L2 apart | JS apart | seeds |",
+        "|---|--:|--:|--:|--:|--:|--:|--:|",
     ]
     for variant, losses in sorted(final.items(), key=lambda item: mean(item[1].values())):
         nodes = mean(_final_value(row["node_losses"]) for row in found[variant].values())
@@ -54,10 +54,10 @@ def format_table(rows: Iterable[Row]) -> str:
 def _format_gap(losses: Mapping[int, float], reference: Mapping[int, float]) -> str:
     seeds = sorted(losses.keys() & reference.keys())
     if not seeds:
-        return ""
+        return " | "
     share = 100 / mean(reference[seed] for seed in seeds)
     gaps = [share * (losses[seed] - reference[seed]) for seed in seeds]
-    return f"{mean(gaps):+.2f} %" + (f" ± {stdev(gaps):.2f}" if len(gaps) > 1 else "")
+    return f"{mean(gaps):+.2f} % | " + (f"{stdev(gaps):.2f} %" if len(gaps) > 1 else "")
 
 
 def _final_value(series: Mapping[str, float]) -> float:

@@ -25,8 +25,8 @@ def test_table_compares_equal_seeds() -> None:
     rows = [row("NoLoCo", seed, 2.2 + seed / 10, 0.4) for seed in range(2)]
     rows += [row(DILOCO, seed, 2.0 + seed / 10) for seed in range(2)]
     _, _, best, worst = format_table(rows).splitlines()
-    assert best == "| DiLoCo | 2.0500 | +0.00 % ± 0.00 | 3.0500 | 0 | 0 | 2 |"
-    assert worst == "| NoLoCo | 2.2500 | +9.76 % ± 0.00 | 3.2500 | 0.4 | 0.2 | 2 |"
+    assert best == "| DiLoCo | 2.0500 | +0.00 % | 0.00 % | 3.0500 | 0 | 0 | 2 |"
+    assert worst == "| NoLoCo | 2.2500 | +9.76 % | 0.00 % | 3.2500 | 0.4 | 0.2 | 2 |"
 
 
 def test_trials_are_ordered_by_seed() -> None:
