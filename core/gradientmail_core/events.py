@@ -223,9 +223,11 @@ class SessionSummary:
         return self._explain_training_alone() if self.trained_alone else ""
 
     def _describe_merges(self) -> str:
-        alone = (
-            f" and {self.lone_merges:,} while no other node trained" if self.shared_merges and self.lone_merges else ""
-        )
+        alone = ""
+        if self.shared_merges and self.lone_merges:
+            alone = f" and {self.lone_merges:,} while no other node trained"
+            if (missed := self.merges - self.shared_merges - self.lone_merges) > 0:
+                alone += f" (the other nodes missed the remaining {missed:,})"
         has_parts = self.shared_merges and self.fragments > 1
         parts = f" (a merge covers one of the model's {self.fragments} fragments)" if has_parts else ""
         text = (

@@ -31,6 +31,7 @@ EXAMPLE: Final = "gradientmail compare -- python train.py --max_steps 60"
 LEGEND: Final = {
     "": '"stock" is your command alone. "shared" has a number for each machine, and may save more files.',
     "shown": """A loss that is "shown" hasn't diverged, but so short a run doesn't predict the whole job's quality.""",
+    "not tried": '"not tried" is what the script lacks, or does unseen, such as the validation of a hand-written loop.',
     "unproven": 'An "unproven" step had no gradient to compare, as after early stopping.',
 }
 """A line is printed if the table has its word."""

@@ -91,7 +91,7 @@ def share_command(
         on: Also train on this machine, which you reach with ssh: HOST or USER@HOST:PORT. Repeat it, or use commas.
             It gets this folder and your packages.
         no_local: Don't train on this computer. What the script saves is fetched from a host.
-        python: Use this environment of the hosts, unchanged, instead of installing your packages.
+        python: The folder or the Python of an environment on the hosts. It is used instead of your packages.
         include: Also send this file or folder.
         exclude: Don't send the files or folders of this name or path, such as wandb or '*.ckpt'.
         env: Give the hosts this variable, such as HF_TOKEN. NAME=VALUE sets it only there.

@@ -10,6 +10,7 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.live import Live
 
+from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.cli.live_view import render_report
 from gradientmail_core.cli.report_page import render_page
 from gradientmail_core.cli.report_server import ReportServer
@@ -37,7 +38,8 @@ from gradientmail_core.session.command_timeouts import Connection, run_connected
 
 REFRESH_SECONDS = 5.0
 SHOWN_EVALUATIONS = 10
-SHOWN_SETTINGS = ("sync_every", "fragments", "quorum_size", "delta_codec", "commit_codec", "master_dtype")
+SHOWN_SETTINGS = ("sync_every", "quorum_size", "delta_codec", "commit_codec", "master_dtype")
+"""They are shown if they aren't the default."""
 
 
 def show_status(
@@ -177,10 +179,12 @@ def format_status(status: RunStatus) -> Iterator[str]:
     yield from filter(None, (status.check, *status.warnings))
     yield ""
     yield f"Run {status.run[:8]} at {status.url}"
-    settings = [f"{name}={status.settings[name]}" for name in SHOWN_SETTINGS if status.settings.get(name)]
+    usual = DiLoCo().shared_settings()
+    chosen = {name: one for name in SHOWN_SETTINGS if (one := status.settings.get(name)) and one != usual[name]}
+    settings = [f"{name}={one}" for name, one in chosen.items()]
     if status.settings.get("sync_every") == 0:
         settings.insert(0, "merged as often as it pays")
-    yield f"  settings: {status.settings.get('name', 'DiLoCo')}, {', '.join(settings)}"
+    yield f"  settings: {', '.join([str(status.settings.get('name', 'DiLoCo')), *settings])}"
     yield f"  {format_count(status.parameters)} parameters, {format_count(status.tokens)} {status.data_unit} merged"
     if status.dollars:
         bought = f"{format_count(status.tokens / status.dollars)} {status.data_unit} per dollar"

@@ -50,7 +50,7 @@ def compare(command: Command, folder: Path, timeout: float, *, takes_turns: bool
             early = beside.result() if beside else None
         require_disk(folder, estimate_disk(stock, 1, command.keeps_files), "The shared run", SAVE_LESS)
         if stock.find("join"):
-            console.print("The script joins a run by itself, so a node that is alone stands for the stock run.")
+            console.print("The script has GradientMail's lines, so it ran as the only node of a run.")
         if reason := find_reason_for_turns(stock, folder, command.keeps_files):
             console.print(reason)
             takes_turns = True

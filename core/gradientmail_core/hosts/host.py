@@ -21,7 +21,7 @@ from gradientmail_core.events import join_names
 from gradientmail_core.hosts.agent.daemon import Caller
 from gradientmail_core.hosts.agent.node_state import NodeState, is_machine_done
 from gradientmail_core.hosts.agent.tools import quote_end
-from gradientmail_core.hosts.lines import Lines
+from gradientmail_core.hosts.lines import TRY_AGAIN, Lines
 from gradientmail_core.hosts.project import FILES
 from gradientmail_core.hosts.results import fetch_results
 from gradientmail_core.hosts.settings import OWN_FOLDER, MachineSettings, make_own_folder
@@ -280,13 +280,13 @@ class Host:
         if self._dismissed.is_set():
             return
         if self.was_reached:
-            self.lines.say("the connection is lost. Trying again.")
+            self.lines.say("the connection is lost. Trying again. To replace it, use --on in a second terminal.")
         else:
             self.lines.say(f"{error} Trying again meanwhile.")
 
     def _fail(self, error: Exception) -> None:
         if not self._dismissed.is_set():
-            self.lines.say(f"left out. {error if isinstance(error, GradientMailError) else repr(error)}")
+            self.lines.say(f"left out. {error if isinstance(error, GradientMailError) else repr(error)} {TRY_AGAIN}")
         self.has_failed = True
 
 

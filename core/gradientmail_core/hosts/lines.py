@@ -19,6 +19,7 @@ from gradientmail_core.ssh.failures import make_printable
 PROGRESS: Final = Polling(share=0.5, floor=5.0)
 """A long wait is shown often enough that nobody takes it for a hang, and then more rarely."""
 LONGEST_SILENCE: Final = 300.0
+TRY_AGAIN: Final = "Then run the command again, in a second terminal if the job is still running."
 _REMEDIES: Final = {
     "No space left|Disk quota": "Its disk is full. Free some space, or choose another disk with --host-folder PATH.",
     "(?i)out of memory": "Its memory is too small for the script. Use a smaller batch with more accumulation.",
@@ -104,4 +105,4 @@ def _describe_end(state: NodeState, log: Path) -> str:
         output = error[0]
     said = quote_end(output, 6)
     remedy = next((text for pattern, text in _REMEDIES.items() if re.search(pattern, said)), "Mend that.")
-    return f"{cause}:{said} {remedy} Then run the same command again. All its output is in {os.path.relpath(log)}."
+    return f"{cause}:{said} {remedy} {TRY_AGAIN} All its output is in {os.path.relpath(log)}."

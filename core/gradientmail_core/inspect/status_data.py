@@ -260,7 +260,7 @@ def format_age(seconds: float | None) -> str:
 def _describe_activity(nodes: Sequence[NodeStatus]) -> str:
     activities = {
         "training": TRAINING_STATES,
-        "evaluating or resting": PAUSED_STATES,
+        "preparing, evaluating or resting": PAUSED_STATES,
         "starting or waiting": (LEARNING_STATES - TRAINING_STATES) | {"j"},
     }
     parts = []

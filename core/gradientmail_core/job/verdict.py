@@ -56,7 +56,8 @@ class Verdict:
             return text
         if self.speed_up >= LEAST_SPEED_UP:
             text += f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone"
-        return f"{text}, so they saved little or no time. `gradientmail plan` shows when they do"
+        advice = "Unless a machine was late or lost, the job may be too short: see `gradientmail plan --help`"
+        return f"{text}, so they saved little or no time. {advice}"
 
 
 async def agree_on_verdict(mailbox: Mailbox, clock: Clock, own: Verdict, seen_steps: int) -> Verdict | None:

@@ -196,7 +196,8 @@ class Session:
         if mailbox is None and not (mailbox := read_variable(ENV_PREFIX + "MAILBOX")):
             raise ConfigurationError(
                 "The session has no mailbox.",
-                "Start the script with `gradientmail run URL -- COMMAND`, or give Session(..., mailbox=URL).",
+                "Start the script with `gradientmail run --on HOST -- COMMAND`, or alone with `gradientmail run FOLDER "
+                "-- COMMAND`. Or give Session(..., mailbox=URL) a folder or a bucket.",
             )
         if start_step is not None and (type(start_step) is not int or not 0 <= start_step <= MAX_WHOLE):
             raise ConfigurationError(f"start_step is {start_step!r}.", "Use your checkpoint's optimizer steps, or 0.")

@@ -10,9 +10,10 @@ from gradientmail_core.compare.row import Row
         (Row("gradients", "60 steps", "60 equal"), ["stock"]),
         (Row("gradients", "60 steps", "50 equal, 10 unproven"), ["stock", "unproven"]),
         (Row("training loss", "1.0", "1.1", "shown"), ["stock", "shown"]),
+        (Row.skip("evaluations"), ["stock", "not tried"]),
     ],
 )
 def test_legend_explains_only_the_words_of_the_table(row, explained, capsys):
     _print_rows([row])
     printed = capsys.readouterr().out
-    assert [word for word in ("stock", "shown", "unproven") if f'"{word}"' in printed] == explained
+    assert [word for word in ("stock", "shown", "not tried", "unproven") if f'"{word}"' in printed] == explained

@@ -34,6 +34,7 @@ def test_status_during_and_after_training(tmp_path: Path, capsys: pytest.Capture
     output = capsys.readouterr().out
     assert output.startswith("1 node is training. Last merge: version 3, ")
     assert "a: training, step 15" in output and "step 12, fragment 0: a (5 steps)" in output
+    assert f"settings: diloco, sync_every={DILOCO.sync_every}" in output and "master_dtype" not in output
     result = json.loads(report.read_text())
     assert result["summary"].startswith("1 node is training") and result["parameters"] == 128
     assert result["requests"] <= 20

@@ -82,8 +82,8 @@ def test_summaries() -> None:
     nodes = [NodeStatus("a", state, 0, 1.0, True) for state in states]
     assert summarize(nodes[0], versions=(119, 120)) == "1 node is training. Last merge: version 120, 8 s ago."
     assert summarize(nodes[1], nodes[2]) == "2 nodes are starting or waiting. Nothing was merged yet."
-    assert summarize(nodes[3]) == "1 node is evaluating or resting. Nothing was merged yet."
-    assert summarize(nodes[3], nodes[0]).startswith("1 node is training, 1 node is evaluating or resting. ")
+    assert summarize(nodes[3]) == "1 node is preparing, evaluating or resting. Nothing was merged yet."
+    assert summarize(nodes[3], nodes[0]).startswith("1 node is training, 1 node is preparing, evaluating or resting. ")
     assert summarize(nodes[4], nodes[5], versions=(3,)) == "No node is training. Last merge: version 3, 8 s ago."
     assert summarize(NodeStatus("a", "t", 0, 1e6, False)) == "No node is training. Nothing was merged yet."
 

@@ -239,3 +239,9 @@ def test_run_that_a_checkpoint_replaces_has_no_summary(lines):
 
 def test_node_that_only_gets_the_model_counts_no_merges(lines):
     assert lines(FINISHED, replace(IDLE, other_nodes=("b",)))[1:] == []
+
+
+@pytest.mark.parametrize(("lone", "rest"), [(26, ""), (3, " (the other nodes missed the remaining 23)")])
+def test_counts_of_merges_add_up(lone, rest):
+    summary = replace(IDLE, steps=9, merges=70, shared_merges=44, lone_merges=lone)
+    assert f"70 merges, 44 of them with other nodes and {lone} while no other node trained{rest};" in str(summary)

@@ -301,12 +301,13 @@ class RunFinder:
             record = replace(record, beginning=older)
             return record if log.append(record) else None
         choice = self._make_choice(log, request)
-        text = "This is another training, so it gets a run of its own in the same mailbox."
+        text = "This is another training, so it doesn't continue an earlier one."
         if (rival := choice.find_rival()) is not None:
             text += f" It differs from the previous one in: {choice.describe_differences(rival)}."
             if self._is_launched and not log.find_progress(rival.training).is_empty:
                 record = replace(record, instead_of=rival.training)
-                text += " That one is kept: undo the change to return to it."
+                text += " Undo the change to return to that one. Its progress is kept, but your script may overwrite "
+                text += "the files that it saved."
                 if SIZE not in choice.find_differences(rival):
                     text += (
                         " To continue it with the change, add --continue-previous after `gradientmail run`. That "
