@@ -231,8 +231,8 @@ def _format_kept(outcome: JobOutcome) -> Iterator[str]:
     for model in outcome.kept_models:
         is_best = outcome.best is not None and outcome.best.step == model.step
         # The step has no separators, so that it can be pasted into a command.
-        origin = f", from the merge at step {model.merged:,}" * (model.merged != model.step)
-        yield f"step {model.step}{origin}{' (best)' * is_best}"
+        why = ", as its merge came at another step" * (model.merged != model.step)
+        yield f"step {model.step}: contains {count_of(model.merged, 'merged step')}{why}{' (best)' * is_best}"
 
 
 def _format_node(node: NodeStatus, status: RunStatus) -> str:

@@ -188,6 +188,9 @@ def test_watching_writes_each_view_to_a_pipe_at_once(tmp_path, monkeypatch, caps
     assert written == ["", "view 1\n", "view 2\n"]
 
 
-def test_kept_model_names_its_merge_if_that_has_another_step():
+def test_kept_model_with_another_number_of_steps_says_why():
     outcome = JobOutcome(kept_models=(KeptStatus(1000, 1000), KeptStatus(2000, 2001)))
-    assert list(status._format_kept(outcome)) == ["step 1000", "step 2000, from the merge at step 2,001"]
+    assert list(status._format_kept(outcome)) == [
+        "step 1000: contains 1,000 merged steps",
+        "step 2000: contains 2,001 merged steps, as its merge came at another step",
+    ]

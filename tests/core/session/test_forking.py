@@ -77,7 +77,7 @@ def test_listed_models_are_exported_after_gc(run, capsys):
     assert run_command(["gc", str(run), "--older-than", "1ms"]) == 0
     assert len({path.parent for path in run.glob("blobs/*/*")}) == 4 + 1
     assert [model["step"] for model in read_status(run)["kept_models"]] == [4, 8, 12, 16]
-    assert "  step 4\n  step 8\n" in capsys.readouterr().out
+    assert "step 8: contains 8 merged steps" in capsys.readouterr().out
     assert all(export(run, "--step", str(step)) == after(step) for step in (4, 8, 12, 16, 20))
 
 
