@@ -56,7 +56,7 @@ class Verdict:
             return text
         if self.speed_up >= LEAST_SPEED_UP:
             text += f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone"
-        advice = "Unless a machine was late or lost, the job may be too short: see `gradientmail plan --help`"
+        advice = "Unless one was late or lost, the job may be too short for its link: see `gradientmail plan --help`"
         return f"{text}, so they saved little or no time. {advice}"
 
 
