@@ -90,6 +90,22 @@ def test_job_outlives_cuts_crashes_and_ctrl_c(lab, user):
     assert not (user.find_copy("cut") / "stale.ckpt").exists() and not lab.find_leftovers()
 
 
+def test_lost_host_is_named_as_in_status_and_at_the_end(lab, user):
+    host = lab.add("gpu")
+    user.hold()
+    command = user.run("--on", "gpu", *PYTHON, *TRAIN)
+    command.wait_for("gpu: has joined", "First merge")
+    node = re.search(r"gpu: has joined the run as node (\S+)\.", command.output)[1]
+    assert node in user.run(".gradientmail/run", command="status").finish().split()
+
+    host.kill()
+    user.let_go(None)
+
+    *_, last = command.finish().splitlines()
+    assert re.fullmatch(r"GradientMail: gpu: was lost after at least \d+ steps?, and hasn't come back\.", last)
+    assert "All 100 steps are merged" in command.output and not lab.find_leftovers()
+
+
 def test_bad_hosts_cost_only_themselves(lab, user):
     expected = {
         "typo": "name typo is unknown.*spelling",

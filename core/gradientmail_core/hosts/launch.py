@@ -201,6 +201,10 @@ class Launch:
                 elif waited > RETURN_SECONDS:
                     host.lines.say("its script still runs. Ctrl-C stops it.")
             self._pause()
+        for host in self._hosts.values():
+            if host.is_running:
+                steps = count_of(sum(one.steps for one in host.states), "step")
+                host.lines.say(f"was lost after at least {steps}, and hasn't come back.")
 
     def _list_running(self) -> list[Host]:
         return [host for host in self._hosts.values() if host.is_running and host.seconds_away < RETURN_SECONDS]

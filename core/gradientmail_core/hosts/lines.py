@@ -73,7 +73,7 @@ class Lines:
         if now.restarts > before.restarts:
             texts.append("was killed, and starts again.")
         if now.has_joined and not before.has_joined:
-            texts.append("has joined the run.")
+            texts.append(f"has joined the run as node {now.name}.")
         if now.warning and now.warning != before.warning:
             texts.append(f"warning: {now.warning}")
         if before.is_running and not now.is_running:

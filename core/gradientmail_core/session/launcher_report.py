@@ -29,7 +29,7 @@ class LauncherReport:
     def __call__(self, event: Event) -> None:
         match event:
             case RunJoined():
-                report(arguments=sys.argv[1:])
+                report(arguments=sys.argv[1:], name=event.node)
                 report(has_joined=True, has_left=False, is_job_open=self._splits_work, is_unneeded=False)
             case SnapshotPublished(fragment=0):
                 self._steps += event.steps

@@ -26,6 +26,8 @@ class NodeState:
     warning: str = ""
     arguments: list[str] | None = None
     """Those of its first process that has joined."""
+    name: str = ""
+    """What the other nodes and ``status`` call it, once it has joined."""
 
     @property
     def is_running(self) -> bool:
