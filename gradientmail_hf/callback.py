@@ -11,6 +11,7 @@ that shows the end. For exceptions, the callback wraps some of the trainer's met
 
 import os
 import sys
+import time
 import weakref
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from contextlib import ExitStack
@@ -106,6 +107,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
 
         # of the current training
         self._node_name = self.node or ""
+        self._started_at = 0.0
         self._access: HfAccess | None = None
         self._batches: ElasticBatchSampler | None = None
         self._fast_forward: late_join.FastForward | None = None
@@ -400,9 +402,8 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         folder = Path(args.output_dir or ".", f"checkpoint-{state.global_step}")
         step, rounds = session.global_step, session.rounds_seen
         stage = self.stages.current.state_dict()
-        write_progress(
-            folder, Progress(self._node_name, step, rounds, session.state_dict(), self._data_position(), stage)
-        )
+        progress = Progress(self._node_name, step, rounds, session.state_dict(), self._data_position(), stage)
+        write_progress(folder, progress, self._started_at)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: object
@@ -432,6 +433,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
                     "size that the job began with, so the run refuses this one if it tries a smaller one after "
                     "running out of memory. Set a per_device_train_batch_size that fits on every machine."
                 )
+        self._started_at = time.time()
         progress = read_progress(Path(checkpoint)) if checkpoint is not None else None
         self._node_name = self.node or self._node_name or plugin.new_node_name()
         if progress is not None:

@@ -32,17 +32,18 @@ class Progress:
     stage: Mapping[str, object]
 
 
-def write_progress(folder: Path, progress: Progress) -> None:
+def write_progress(folder: Path, progress: Progress, started_at: float = 0.0) -> None:
     """Write the file into the checkpoint ``folder``, if that exists.
 
-    Warns if another node has written one there: the checkpoint then has parts of both nodes.
+    Warns if another node has written one there since this training ``started_at``: the checkpoint may then have parts
+    of both nodes. An older one is from an earlier start of the script, whose node had another name.
     """
     if not folder.is_dir():
         return
     previous = read_progress(folder)
-    if previous is not None and previous.node != progress.node:
+    if previous is not None and previous.node != progress.node and (folder / FILE_NAME).stat().st_mtime >= started_at:
         logger.warning(
-            "%s of node %s was overwritten by node %s: give each node its own output_dir",
+            "GradientMail: %s of node %s was overwritten by node %s: give each node its own output_dir",
             folder,
             previous.node,
             progress.node,

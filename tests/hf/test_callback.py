@@ -491,6 +491,20 @@ def test_checkpoint_contains_the_nodes_progress(tmp_path):
     assert not Path(tmp_path, "checkpoint-8", "gradientmail.json").exists()
 
 
+def test_only_a_node_that_saves_meanwhile_is_reported_as_overwritten(tmp_path, caplog):
+    path = tmp_path / "checkpoint-4" / "gradientmail.json"
+
+    class OtherNode(TrainerCallback):
+        def on_step_end(self, args, state, control, **kwargs):
+            path.touch()
+
+    saved(tmp_path)
+    saved(tmp_path, RecordingCallback(node="b"))
+    assert "overwritten" not in caplog.text
+    saved(tmp_path, [RecordingCallback(node="c"), OtherNode()])
+    assert "of node b was overwritten by node c" in caplog.text
+
+
 def test_resumed_node_keeps_its_name(tmp_path):
     callback = RecordingCallback(node=None, commits={2: 1.0})
     saved(tmp_path, callback)
