@@ -132,7 +132,8 @@ class RunStatus:
     def summary(self) -> str:
         """The status in one line."""
         newest = max((fragment.version for fragment in self.fragments), default=0)
-        ages = [each.age for each in self.fragments if each.version == newest and each.age is not None]
+        least = newest if self.job is None else 1  # a job merges some fragments more often than others
+        ages = [each.age for each in self.fragments if each.version >= least and each.age is not None]
         last = [f"{self.unit} {newest}"] if self.job is None else []
         if ages:
             last.append(format_age(min(ages)))

@@ -88,6 +88,12 @@ def test_summaries() -> None:
     assert summarize(NodeStatus("a", "t", 0, 1e6, False)) == "No node is training. Nothing was merged yet."
 
 
+def test_last_merge_of_a_job_is_that_of_any_fragment() -> None:
+    fragments = (FragmentStatus(13, 2.0), FragmentStatus(16, 6.0), FragmentStatus(0, 1.0))
+    status = RunStatus("r", "u", {}, 1, "version", (), fragments, (), 0, {}, job=(74, 600))
+    assert status.summary.endswith("Last merge: 2 s ago.")
+
+
 async def test_status_shows_what_merges_cost(store: InspectedStore, monkeypatch: pytest.MonkeyPatch) -> None:
     await wait_until_done([store.node(name, steps=100, min_nodes=2) for name in "ab"])
     assert "$" not in "".join(format_status(await get_status(store)))
