@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 
-from gradientmail_core import ConfigurationError, MailboxDenied, MailboxUnavailable, Session, open_mailbox
+from gradientmail_core import ConfigurationError, DiLoCo, MailboxDenied, MailboxUnavailable, Session, open_mailbox
 from gradientmail_core.cli.main import run_command
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.errors import DirectoryNotFound
@@ -62,7 +62,8 @@ def test_every_command_takes_it(lab, tmp_path, capsys):
         run_command(["status", URL])
     assert not os.listdir(host.home)
     assert run_command(["doctor", URL, "--races=1", "--mebibytes=1"]) == 0
-    with Session(model := ToyModel(), mailbox=URL, split_work=True) as session:
+    every_step = DiLoCo(sync_every=1, overlap_steps=0)  # or one merge may finish the job, with no model to fork
+    with Session(model := ToyModel(), mailbox=URL, split_work=True, algorithm=every_step) as session:
         for _ in session.split(range(8)):
             model.spread()
             session.step()
