@@ -45,17 +45,20 @@ class Daemon:
         self._relay = relay
         self._link: Link | None = None
         self._is_dismissed = False
+        self._is_signalled = False
 
     def serve(self) -> None:
         """Return when nothing is left to do, and all nodes have ended."""
-        signal.signal(signal.SIGTERM, lambda *_: self._dismiss())
-        signal.signal(signal.SIGINT, lambda *_: self._dismiss())  # nodes would inherit it if it were ignored
+        signal.signal(signal.SIGTERM, self._note_signal)
+        signal.signal(signal.SIGINT, self._note_signal)  # nodes would inherit it if it were ignored
         seen_at = time.monotonic()
         while not self._is_dismissed or self._agent.is_running:
             for listener in select.select([self._logins, self._relay], [], [], POLL_SECONDS)[0]:
                 with suppress(OSError, ValueError, TypeError, LookupError):
                     self._accept(listener)
-            if self._is_connected:
+            if self._is_signalled:
+                self._wind_down()
+            elif self._is_connected:
                 seen_at = time.monotonic()
             elif not self._is_dismissed:
                 self._continue_alone(is_late=time.monotonic() - seen_at > self._patience)
@@ -68,6 +71,19 @@ class Daemon:
 
     def _dismiss(self) -> None:
         self._is_dismissed = True
+
+    def _note_signal(self, *_: object) -> None:
+        self._is_signalled = True
+
+    def _wind_down(self) -> None:
+        """Stop the nodes, but keep serving the caller, whose login a preemption may have ended too.
+
+        The nodes need it to publish their last steps. Afterwards, it would take a missing agent for a reboot.
+        """
+        if self._agent.is_running:
+            self._agent.stop(signal.SIGTERM)
+        elif not (self._agent.nodes and self._is_connected):
+            self._dismiss()
 
     def _continue_alone(self, is_late: bool) -> None:
         agent = self._agent
@@ -104,7 +120,7 @@ class Daemon:
 
     def _gives_way_to(self, caller: Caller) -> bool:
         """A new start for the same mailbox may have other code, so its nodes start again."""
-        if self._is_dismissed:
+        if self._is_dismissed or self._is_signalled:
             return True
         if self._is_connected:  # a cut takes some seconds to be noticed
             return (caller.computer, caller.mailbox) == (self._caller.computer, self._caller.mailbox)
