@@ -214,7 +214,9 @@ class SessionSummary:
         return self.steps > 0 and self.shared_merges == 0
 
     def __str__(self) -> str:
-        return f"trained {count_of(self.steps, 'step')} with {self._describe_merges()}"
+        has_parts = self.shared_merges and self.fragments > 1
+        notes = [f"a merge covers one of the model's {self.fragments} fragments"] if has_parts else []
+        return f"trained {count_of(self.steps, 'step')} with {self._describe_merges(*notes)}"
 
     def describe_after_job(self) -> str:
         """Return what this adds to a :class:`JobSummary`. A lone node's traffic matters only if it has a price."""
@@ -222,16 +224,15 @@ class SessionSummary:
             return self._describe_merges()
         return self._explain_training_alone() if self.trained_alone else ""
 
-    def _describe_merges(self) -> str:
+    def _describe_merges(self, *notes: str) -> str:
         alone = ""
         if self.shared_merges and self.lone_merges:
             alone = f" and {self.lone_merges:,} while no other node trained"
             if (missed := self.merges - self.shared_merges - self.lone_merges) > 0:
-                alone += f" (the other nodes missed the remaining {missed:,})"
-        has_parts = self.shared_merges and self.fragments > 1
-        parts = f" (a merge covers one of the model's {self.fragments} fragments)" if has_parts else ""
+                notes = (f"in {missed:,} more, only one node had steps ready", *notes)
+        aside = f" ({'; '.join(notes)})" if notes else ""
         text = (
-            f"{count_of(self.merges, 'merge')}, {self.shared_merges:,} of them with other nodes{alone}{parts}; "
+            f"{count_of(self.merges, 'merge')}, {self.shared_merges:,} of them with other nodes{alone}{aside}; "
             f"waited {format_duration(self.waited_seconds)} for the run; "
             f"{format_bytes(self.bytes_up)} sent, {format_bytes(self.bytes_down)} received"
         )

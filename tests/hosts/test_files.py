@@ -71,6 +71,13 @@ def test_choice_of_files(project):
     assert "private: a/id_rsa." in private and outside.endswith("--include ../far")
 
 
+def test_large_folder_comes_with_advice_before_it_is_sent(project):
+    write("out/checkpoint")
+    os.truncate("out/checkpoint", 500_000_000)
+    assert "out (500 MB). --exclude NAME" in read().describe(["python"])[0]
+    assert "--exclude" not in read(exclude=["out"]).describe(["python"])[0]
+
+
 def test_only_paths_within_the_project_are_translated(project):
     words = [f"{project}-2", f"{project}/../x", "/data", "a=b", f"see {project}"]
     translated = read().translate_command(["/usr/bin/python3.12", f"x={project}/a=b", *words], "/r")

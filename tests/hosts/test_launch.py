@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -104,6 +105,19 @@ def test_lost_host_is_named_as_in_status_and_at_the_end(lab, user):
     *_, last = command.finish().splitlines()
     assert re.fullmatch(r"GradientMail: gpu: was lost after at least \d+ steps?, and hasn't come back\.", last)
     assert "All 100 steps are merged" in command.output and not lab.find_leftovers()
+
+
+def test_advice_after_a_finished_job_trains_it_again(lab, user):
+    lab.add("gpu")
+    words = ["--on", "gpu", *PYTHON, "--min-nodes=2", *TRAIN]
+    user.run(*words).finish()
+    advice = re.search(r"To train it again, .*`gradientmail run (.*) \.\.\.`", user.run(*words).finish())
+    assert not user.read_result()["samples"]
+
+    output = user.run(*shlex.split(advice[1]), *words).finish()
+
+    assert "kept in .gradientmail/run-2," in output and "can't reach" not in output
+    assert sorted(user.read_result()["samples"] + user.read_result("gpu")["samples"]) == list(range(60))
 
 
 def test_bad_hosts_cost_only_themselves(lab, user):
@@ -229,6 +243,22 @@ def test_only_host_returns_from_an_orderly_reboot(lab, user):
     user.let_go("gpu")
 
     assert "Start the same script" not in command.finish() and user.read_result()["samples"]
+
+
+def test_host_hands_over_if_all_its_processes_get_sigterm(lab, user):
+    host = lab.add("gpu")
+    user.hold()
+    command = user.run("--on", "gpu", *PYTHON, *TRAIN)
+    command.wait_for("gpu: has joined", "First merge")
+
+    kill_all(host.processes, signal.SIGTERM)
+
+    command.wait_until(lambda: "gpu: stopped after" in command.output and " left the run." in command.output, 90)
+    host.unplug()
+    command.wait_until(lambda: not host.processes, 60)  # they would hold up a shutdown
+    user.let_go(None)
+    output = command.finish()
+    assert output.count("gpu: starts the script") == 1 and "All 100 steps are merged" in output
 
 
 def test_ctrl_z_suspends_the_script(user):

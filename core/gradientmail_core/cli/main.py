@@ -39,7 +39,7 @@ def build_app() -> App:
     """The application with all commands."""
     app = App(
         "gradientmail",
-        help="Train one model on machines that share only a bucket or a directory.\n\n"
+        help="Train one model on several machines, through ssh, a bucket or a shared directory.\n\n"
         "Run `gradientmail COMMAND --help` for the options of a command and an example.",
         help_format="markdown",
         default_parameter=Parameter(negative=(), show_default=lambda value: str(value) if value else None),

@@ -58,7 +58,9 @@ Count: TypeAlias = Annotated[int, quantity(parse_count, format_count, "N")]
 Positive: TypeAlias = Annotated[int, quantity(parse_count, str, "N")]
 Index: TypeAlias = Annotated[int, quantity(parse_index, str, "N")]
 
-Url: TypeAlias = Annotated[str, Parameter(help="The run's mailbox, such as s3://my-bucket/run-1.")]
+Url: TypeAlias = Annotated[
+    str, Parameter(help="The run's mailbox, such as s3://my-bucket/run-1, or .gradientmail/run after `run --on`.")
+]
 JsonFile: TypeAlias = Annotated[
     Path | None,
     Parameter("--json", converter=convert_with(parse_file), metavar="FILE", help="Also write the result to this file."),

@@ -17,7 +17,7 @@ from gradientmail_core.hosts.inbox import Inbox
 from gradientmail_core.hosts.lines import Lines, tell
 from gradientmail_core.hosts.local_machine import LocalMachine
 from gradientmail_core.hosts.project import read_project
-from gradientmail_core.hosts.settings import DEFAULT_MAILBOX, MachineSettings, Settings
+from gradientmail_core.hosts.settings import OWN_FOLDER, MachineSettings, Settings
 from gradientmail_core.hosts.shipment import Supplies
 from gradientmail_core.hosts.store import Store
 from gradientmail_core.polling import LISTING
@@ -37,14 +37,15 @@ class _Signalled(BaseException):
 
 def launch(settings: Settings) -> int:
     """Return the exit code of ``gradientmail run``."""
-    store = Store(settings.mailbox, is_private=settings.mailbox == os.path.abspath(DEFAULT_MAILBOX))
+    store = Store(settings.mailbox, is_private=os.path.dirname(settings.mailbox) == os.path.abspath(OWN_FOLDER))
     inbox = Inbox(settings) if settings.hosts or store.is_private else None
     if inbox is not None and not inbox.is_owner:
         inbox.hand_over()
         tell(f"The running training adds {join_names(settings.hosts)}. Its terminal shows how that goes.")
         return 0
     if store.is_private:
-        tell(f"The run is kept in {DEFAULT_MAILBOX}. Another model, other data or settings begin a new one there.")
+        mailbox = os.path.relpath(settings.mailbox)
+        tell(f"The run is kept in {mailbox}, its mailbox. Another model, other data or settings begin a new one there.")
     return Launch(settings, store, inbox).run()
 
 

@@ -20,6 +20,8 @@ from gradientmail_core.number_formatting import format_bytes
 FILES: Final = "files"
 KEY_FILES: Final = ("GRADIENTMAIL_SECRET", "GOOGLE_APPLICATION_CREDENTIALS", "AWS_SHARED_CREDENTIALS_FILE")
 """These variables may name a file in the project. A host gets the key in another way, if it needs it."""
+NOTICEABLE_BYTES: Final = 30_000_000
+"""A larger folder keeps a host waiting for over five seconds at 50 Mbit/s, so it is worth trimming."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,8 @@ class Project:
         largest = ", ".join(f"{name} ({format_bytes(size)})" for name, size in sizes.most_common(3))
         amount = f"{count_of(len(self.listing.files), 'file')}, {format_bytes(sizes.total())}"
         sentences = [f"Hosts get this folder: {amount}." + f" Largest: {largest}." * bool(sizes)]
+        if sizes.total() > NOTICEABLE_BYTES:
+            sentences[0] += " --exclude NAME leaves out what the script doesn't read."
         left_out = [os.path.relpath(one) for one in self.left_out]
         if left_out:
             sentences.append(

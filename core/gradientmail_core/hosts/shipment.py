@@ -187,7 +187,7 @@ class Shipment:
 
     def _send_files(self, local: dict[str, LocalPackage]) -> None:
         def show(sent: int, size: int) -> None:
-            self._lines.show_progress(f"sent {format_bytes(sent)} of {format_bytes(size)}. --exclude leaves files out.")
+            self._lines.show_progress(f"sent {format_bytes(sent)} of {format_bytes(size)}.")
 
         listing = self._supplies.project.listing
         for one in local.values():

@@ -98,6 +98,8 @@ class Reporter(Sink):
         self._note(event)
         if isinstance(event, SessionSummary) and self._has_next_stage:
             event = replace(event, steps=0, still_training=())  # too early to say that it trained alone, or ended first
+        if isinstance(event, SessionSummary) and self._is_interrupted and REPORT in os.environ:
+            event = replace(event, still_training=())  # the launcher stops its other nodes too, and says what follows
         text = None if self._is_taken_back else self._describe(event)
         if text is not None and _is_launched():  # the launcher starts the others, or says how
             text = re.sub(r" Start the same script .*?(\.(?= )|$)", "", text)

@@ -189,7 +189,7 @@ def test_late_node_of_a_job_counts_merged_steps_and_asks_for_no_machine(caplog):
 
 def test_whole_output_of_a_launched_job(lines, monkeypatch):
     monkeypatch.setenv(LAUNCHED, "folder")
-    summary = replace(IDLE, steps=104, merges=30, shared_merges=28, other_nodes=("b",))
+    summary = replace(IDLE, steps=104, merges=30, shared_merges=28, other_nodes=("b",), fragments=4)
     assert lines(JOINED, NodeAppeared("b"), MERGED, replace(FINISHED, verdict="Twice as fast"), summary) == [
         "GradientMail: Joined the run at s3://bucket/run as node a. Nobody else has joined yet.",
         "GradientMail: Node b joined.",
@@ -219,6 +219,15 @@ def test_interrupted_job_says_how_to_continue(lines):
     assert "To continue" not in lines(unfinished)[-1]
 
 
+def test_ctrl_c_of_a_launcher_does_not_say_that_its_hosts_continue(lines, monkeypatch):
+    summary = replace(IDLE, steps=9, merges=3, shared_merges=3, other_nodes=("b",), still_training=("b",))
+    ending = (replace(FINISHED, missing_steps=50), summary)
+    assert "Training continues on b" in lines(NodeInterrupted("a", 5.0), *ending)[-1]
+    monkeypatch.setenv(console_messages.REPORT, "file")
+    assert "Training continues on b" in lines(*ending)[-1]
+    assert lines(NodeInterrupted("a", 5.0), *ending)[-1].endswith("received.")
+
+
 def test_only_lost_partners_are_reported_as_lost(lines):
     lines(replace(JOINED, live_nodes=("b", "c", "d")), NodeGone("d", left=True))
     assert not lines(JobStepsFreed("earlier", 3), NodeSilent("earlier"), JobStepsFreed("d", 3))
@@ -241,7 +250,7 @@ def test_node_that_only_gets_the_model_counts_no_merges(lines):
     assert lines(FINISHED, replace(IDLE, other_nodes=("b",)))[1:] == []
 
 
-@pytest.mark.parametrize(("lone", "rest"), [(26, ""), (3, " (the other nodes missed the remaining 23)")])
+@pytest.mark.parametrize(("lone", "rest"), [(26, ""), (3, " (in 23 more, only one node had steps ready)")])
 def test_counts_of_merges_add_up(lone, rest):
     summary = replace(IDLE, steps=9, merges=70, shared_merges=44, lone_merges=lone)
     assert f"70 merges, 44 of them with other nodes and {lone} while no other node trained{rest};" in str(summary)

@@ -3,6 +3,7 @@
 import itertools
 import math
 import os
+import shlex
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -14,9 +15,10 @@ from gradientmail_core.engine.min_nodes import FURTHER_WAIT_SECONDS
 from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.engine.same_model import JOIN_ANYWAY, compare_models, has_same_tensors
 from gradientmail_core.errors import RunMismatch
-from gradientmail_core.events import join_names
+from gradientmail_core.events import join_names, suggest_url
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
+from gradientmail_core.mailbox.urls import parse_file_url
 from gradientmail_core.polling import LISTING
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.kept_records import FORK_NODE
@@ -92,6 +94,7 @@ class RunFinder:
         self._key, self._tell, self._is_launched = f"{name_mailbox(mailbox)} {node}", tell, LAUNCHED in os.environ
         self._visits: list[Visit] = []
         self._differences = ""
+        self._url = ""
         self._is_unrecorded = False
         self._is_returning = False
         self._found: TrainingRecord | None = None
@@ -103,6 +106,7 @@ class RunFinder:
         allow_new_model(request.model)
         with self._open() as log:
             log.read()
+            self._url = log.host.mailbox.url
             if log.first_run is not None and not log.first_run.manifest.splits_work:
                 return Destination(_find_unrecorded_stage(request))
             self._visits = self._list_passed(log, request)
@@ -172,7 +176,7 @@ class RunFinder:
         elif edits := comparison.find_edits():
             self._tell(
                 f"This command continues the stored training in spite of a change in: {join_names(edits)}. No other "
-                "model, data or settings were found. To train from the start, use another mailbox."
+                f"model, data or settings were found. To train from the start, {self._advise_mailbox()}."
             )
         elif other.evidence is not None and own.settings.keys() <= other.settings.keys() and not _is_insisting():
             return None
@@ -196,7 +200,14 @@ class RunFinder:
         text = "This training has finished before, so this machine gets its model, and trains no step."
         if self._differences:
             text += f" It differs in: {self._differences}."
-        return f"{text} To train it again, use another mailbox."
+        return f"{text} To train it again, {self._advise_mailbox()}."
+
+    def _advise_mailbox(self) -> str:
+        """A user of ``--on`` has never named a mailbox, and so has to see where it goes."""
+        url = suggest_url(self._url)
+        url = parse_file_url(url) if url.startswith("file:///") else url
+        example = f"`gradientmail run {shlex.quote(url)} ...`" if self._is_launched else url
+        return f"use another mailbox, for example {example}"
 
     def _visit(self, record: TrainingRecord) -> None:
         self._visits = [*self._visits, Visit(record, os.getpid())]
@@ -306,12 +317,12 @@ class RunFinder:
             text += f" It differs from the previous one in: {choice.describe_differences(rival)}."
             if self._is_launched and not log.find_progress(rival.training).is_empty:
                 record = replace(record, instead_of=rival.training)
-                text += " Undo the change to return to that one. Its progress is kept, but your script may overwrite "
-                text += "the files that it saved."
+                text += " Undo the change to return to the previous training, whose progress is kept. Your script may "
+                text += "overwrite its earlier outputs."
                 if SIZE not in choice.find_differences(rival):
                     text += (
-                        " To continue it with the change, add --continue-previous after `gradientmail run`. That "
-                        "needs the same layers, and as many samples in the data and in a step."
+                        " To continue from that progress instead, add --continue-previous after `gradientmail run`. "
+                        "That needs the same layers, and as many samples in the data and in a step."
                     )
         record = replace(record, beginning=log.make_beginning(_begin_with(request)))
         if not log.append(record):
