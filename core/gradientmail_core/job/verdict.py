@@ -26,6 +26,8 @@ HEAD_START_SECONDS: Final = 1.0
 """A node that saw little of the job lets the others go first. Nodes end about a request apart."""
 UNTIMED_SHARE: Final = 0.1
 """A node that has missed no more of the job speaks for all of it. Machines rarely start at the same moment."""
+COSTLY_FOLLOWING: Final = 0.25
+"""Two machines that spend more of their time on each other's steps lose over half of what the second one could add."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,10 @@ class Verdict:
         return self.speed_up * self.equivalent_steps >= LEAST_SPEED_UP * self.steps
 
     def __str__(self) -> str:
+        return self.describe()
+
+    def describe(self, following: float = 0.0) -> str:
+        """Return it for a node that has spent the share ``following`` of its time in hooks for the steps of others."""
         text = f"Together, the machines trained about {self.speed_up:.1f} times as fast as the fastest one"
         if self.untimed_steps:
             text += f" in the last {count_of(self.steps - self.untimed_steps, 'step')}"
@@ -57,6 +63,11 @@ class Verdict:
         if self.speed_up >= LEAST_SPEED_UP:
             text += f". But the loss is probably that of about {count_of(self.equivalent_steps, 'step')} alone"
         advice = "Unless one was late or lost, the job may be too short for its link: see `gradientmail plan --help`"
+        if following > COSTLY_FOLLOWING:
+            advice = (
+                "Each machine runs your callbacks and saves your checkpoints for the others' steps too, which took "
+                f"{following:.0%} of this one's time. Make them quicker, or rarer"
+            )
         return f"{text}, so they saved little or no time. {advice}"
 
 

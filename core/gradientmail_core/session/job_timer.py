@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from statistics import median
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from gradientmail_core.algorithms.speed_up_estimate import (
@@ -15,6 +16,7 @@ from gradientmail_core.algorithms.speed_up_estimate import (
 )
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.diloco.node import Node
+from gradientmail_core.engine.learner_interface import STEP_TIMES_KEPT
 from gradientmail_core.events import JobSummary
 from gradientmail_core.job.pace import JobPace
 from gradientmail_core.job.share import JobShare
@@ -119,6 +121,8 @@ class JobTimer:
         self._done_before = 0
         self._trained_before = 0
         self._step_seconds: dict[str, float] = {}
+        self._own_seconds: deque[float] = deque(maxlen=STEP_TIMES_KEPT)
+        self._followed_seconds = 0.0
         self._final: JobSummary | None = None
 
     def start(self, background: float) -> None:
@@ -143,6 +147,12 @@ class JobTimer:
         """Return the seconds since the last call, without those in which training has waited for the run."""
         before, self._stepped_at = self._stepped_at, self.read_busy_clock()
         return max(self._stepped_at - before, 1e-6)
+
+    def add_step(self, seconds: float, followed_seconds: float, background: float) -> None:
+        """Note a step's seconds. Alone, the node wouldn't spend ``followed_seconds`` of them on the steps of others."""
+        self._own_seconds.append(max(seconds - followed_seconds, 1e-6))
+        self._followed_seconds += followed_seconds
+        self.times.add(self._own_seconds[-1], background)
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
@@ -171,23 +181,26 @@ class JobTimer:
         """Get the verdict for the summary, if this node has completed the job beside others."""
         share, host = self._share, self._host
         nodes = len({host.node, *self._statistics.other_nodes})
-        if not (share.trained and self.is_over and nodes > 1):
+        if not (share.trained and self._own_seconds and self.is_over and nodes > 1):
             return
         own, steps = self.summarize(), share.stop_step or share.job.steps
         if self._done_before and not self._statistics.shared_merges and own.own_steps >= own.finished_steps:
             return  # it has continued the job alone, and may end before it can tell that the others have crashed
-        step_seconds = self._step_seconds.get(host.node)
-        fastest = min(self._step_seconds.values()) / step_seconds if step_seconds else 1.0
+        step_seconds = median(self._own_seconds)
+        others = [one for node, one in self._step_seconds.items() if node != host.node]
+        fastest = min([step_seconds, *others]) / step_seconds
         # Steps that others had trained before this node came, and merged later, took none of the time measured here.
         timed = min(max(len(share.done) - self._trained_before, share.trained), own.finished_steps)
         alone_seconds = own.alone_seconds * timed / max(own.finished_steps, 1)
         untimed = min(self._trained_before, steps - 1) if self._trained_before > UNTIMED_SHARE * steps else 0
-        speed_up = min(fastest * alone_seconds / max(time.monotonic() - self._opened_at, 1e-6), nodes)
+        seconds = max(time.monotonic() - self._opened_at, 1e-6)
+        speed_up = min(fastest * alone_seconds / seconds, nodes)
         worth = min(own.equivalent_steps / own.finished_steps, 1.0) if own.finished_steps else 1.0
         proposal = Verdict(steps, round(worth * steps), speed_up, untimed)
         seen_steps = min(own.finished_steps, own.own_steps * nodes)
         if verdict := await agree_on_verdict(host.mailbox, host.clock, proposal, seen_steps):
-            self._final = replace(own, is_worth_it=verdict.is_worth_it, verdict=str(verdict))
+            text = verdict.describe(self._followed_seconds / seconds)
+            self._final = replace(own, is_worth_it=verdict.is_worth_it, verdict=text)
 
     def summarize(self) -> JobSummary:
         """Return what the job has bought so far."""

@@ -253,8 +253,7 @@ class SessionJob:
             self.timer.note_speeds()
             return await self.timer.read_background_clock()
 
-        # Alone, the node wouldn't run hooks for the steps of others.
-        self.timer.times.add(max(seconds - self._followed_seconds, 0.0), self._run(finish()))
+        self.timer.add_step(seconds, self._followed_seconds, self._run(finish()))
         if self.share.should_publish:
             self._waiting.update_model(self._learner.publish_trained)
 

@@ -78,6 +78,11 @@ def test_verdict_replaces_the_judgement_of_one_machine(verdict, text):
     assert re.search(text, summary) and "saved no time" not in summary
 
 
+def test_slow_hooks_are_named_only_if_they_have_cost_the_speed_up():
+    assert "callbacks" in POOR.describe(0.4) and "40% of this one's time" in POOR.describe(0.4)
+    assert "link" in POOR.describe(0.05) and GOOD.describe(0.4) == str(GOOD)
+
+
 def test_machine_that_leaves_early_gives_no_verdict():
     assert "saved" not in str(JobSummary(100, 20, 80, 10, 130.0, 113.0, is_worth_it=False))
 

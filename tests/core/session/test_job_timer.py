@@ -44,7 +44,7 @@ def test_only_models_without_another_device_are_on_the_processor():
     assert not is_on_processor(SimpleNamespace(module=SimpleNamespace(parameters=lambda: {"weight": 0})))
 
 
-async def judge_replacement(loop, monkeypatch, trained, shared_merges):
+async def judge_replacement(loop, monkeypatch, trained, shared_merges, followed=0.0, other_step=75.0):
     """When it comes, 20 of 36 steps are merged, and 26 are trained."""
     monkeypatch.setattr(job_timer, "time", SimpleNamespace(monotonic=loop.time, thread_time=lambda: 0.0))
     parts = MagicMock(model=ToyModel(), host=Mock(node="c", mailbox=MemoryMailbox(), clock=VirtualClock(loop)))
@@ -54,10 +54,13 @@ async def judge_replacement(loop, monkeypatch, trained, shared_merges):
     parts.engine.run_view.nodes.configure_mock(**{"known.heartbeats": heartbeats}, silent={"crashed"})
     parts.statistics = Mock(stall_seconds=0.0, other_nodes={"a": 1}, shared_merges=shared_merges, lost_nodes=())
     share = Mock(job=Job(36), done=range(20), stop_step=None, evaluations=Mock(seconds=0.0))
-    timer = job_timer.JobTimer(parts, share, None, loop.time())
+    own, other = Mock(node="c", step_seconds=75.0 + followed), Mock(node="a", step_seconds=other_step)
+    pace = Mock(**{"claims.find_capacity.return_value": Mock(own=own, others=[other])})
+    timer = job_timer.JobTimer(parts, share, pace, loop.time())
     timer.start(0.0)
     for _ in range(trained):
-        timer.times.add(75.0, 0.0)
+        timer.add_step(75.0 + followed, followed, 0.0)
+        timer.note_speeds()
     await asyncio.sleep(500)
     share.configure_mock(done=range(36), trained=trained)
     await timer.agree_on_verdict()
@@ -67,6 +70,12 @@ async def judge_replacement(loop, monkeypatch, trained, shared_merges):
 async def test_replacement_gets_no_credit_for_steps_that_were_trained_before_it_came(loop, monkeypatch):
     verdict = await judge_replacement(loop, monkeypatch, trained=5, shared_merges=1)
     assert verdict.endswith("1.5 times as fast as the fastest one in the last 10 steps")
+
+
+@pytest.mark.parametrize(("other_step", "speed_up"), [(75.0, 1.5), (150.0, 1.5), (50.0, 1.0)])
+async def test_hooks_for_the_steps_of_others_make_no_machine_the_slower_one(loop, monkeypatch, other_step, speed_up):
+    verdict = await judge_replacement(loop, monkeypatch, 5, 1, followed=25.0, other_step=other_step)
+    assert f"about {speed_up} times as fast" in verdict
 
 
 async def test_replacement_that_trains_all_the_rest_reports_no_speed_up(loop, monkeypatch):
