@@ -74,7 +74,7 @@ def test_job_outlives_cuts_crashes_and_ctrl_c(lab, user):
     first.wait_for("killed: was killed, and starts again")
     first.process.send_signal(signal.SIGINT)
 
-    assert first.finish(130).count("cut: starts the script") == 1
+    assert first.finish(130).count("cut: starts the script") == 1 and "got SIGTERM" not in first.output
     assert not lab.find_leftovers() and not (cut.home / "done").exists()
 
     user.write("train.py", script + "# mended\n")
@@ -259,6 +259,7 @@ def test_host_hands_over_if_all_its_processes_get_sigterm(lab, user):
     user.let_go(None)
     output = command.finish()
     assert output.count("gpu: starts the script") == 1 and "All 100 steps are merged" in output
+    assert "gpu: got SIGTERM" in output and "connection is lost" not in output.partition("gpu: got SIGTERM")[2]
 
 
 def test_ctrl_z_suspends_the_script(user):

@@ -240,11 +240,12 @@ def _format_node(node: NodeStatus, status: RunStatus) -> str:
     trained = f"trained {count_of(node.step, 'step')}"
     if node.state != "x":  # its last heartbeat may be old, or from before its first step
         trained = f"{trained} or more" if node.step else ""
+    unit = status.data_unit.removesuffix("s") if node.tokens == 1 else status.data_unit
     details = [
         "faulty" * (node.name in status.faulty),
         state if node.is_alive or node.state == "x" else f"not responding (was {state})",
         f"step {node.step:,}" if status.job is None else trained,
-        f"{format_count(node.tokens)} {status.data_unit} in its last merge" if node.tokens is not None else "",
+        f"{format_count(node.tokens)} {unit} in its last merge" if node.tokens is not None else "",
         node.framework,
         f"seen {format_age(node.age)}",
     ]

@@ -21,7 +21,7 @@ from gradientmail_core.events import join_names
 from gradientmail_core.hosts.agent.daemon import Caller
 from gradientmail_core.hosts.agent.node_state import NodeState, is_machine_done
 from gradientmail_core.hosts.agent.tools import quote_end
-from gradientmail_core.hosts.lines import TRY_AGAIN, Lines
+from gradientmail_core.hosts.lines import TO_REPLACE, TRY_AGAIN, Lines
 from gradientmail_core.hosts.project import FILES
 from gradientmail_core.hosts.results import fetch_results
 from gradientmail_core.hosts.settings import OWN_FOLDER, MachineSettings, make_own_folder
@@ -258,9 +258,11 @@ class Host:
             self._keep_output(log, node["output"], is_shown=self.shows_output and not number)
             if state.code and before.is_running and reply["free"] < FULL_DISK_BYTES:
                 self._keep_output(log, "\nNo space left on the host's disk\n", is_shown=False)
-            if before.is_running and (state.is_stopped or state.code == 128 + signal.SIGTERM):
-                self._may_reboot_until = time.monotonic() + SHUTDOWN_SECONDS
             self.lines.follow(before, state, log)
+            if before.is_running and state.was_signalled:
+                self._may_reboot_until = time.monotonic() + SHUTDOWN_SECONDS
+                if self._stop is None and not state.is_released and not state.is_running:
+                    self.lines.say(f"got SIGTERM, as in a preemption or a shutdown. {TO_REPLACE}")
             states.append(state)
         self._offsets = [node["offset"] for node in reply["nodes"]]
         self.states = states or self.states
@@ -279,8 +281,10 @@ class Host:
     def _report_loss(self, error: LinkLost) -> None:
         if self._dismissed.is_set():
             return
-        if self.was_reached:
-            self.lines.say("the connection is lost. Trying again. To replace it, use --on in a second terminal.")
+        if self.states and not self.is_running:
+            self.lines.say("can no longer be reached.")
+        elif self.was_reached:
+            self.lines.say(f"the connection is lost. Trying again. {TO_REPLACE}")
         else:
             self.lines.say(f"{error} Trying again meanwhile.")
 

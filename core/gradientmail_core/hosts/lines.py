@@ -2,7 +2,6 @@
 
 import os
 import re
-import signal
 import sys
 import threading
 import time
@@ -20,6 +19,7 @@ PROGRESS: Final = Polling(share=0.5, floor=5.0)
 """A long wait is shown often enough that nobody takes it for a hang, and then more rarely."""
 LONGEST_SILENCE: Final = 300.0
 TRY_AGAIN: Final = "Then run the command again, in a second terminal if the job is still running."
+TO_REPLACE: Final = "To replace it, use --on in a second terminal."
 _REMEDIES: Final = {
     "No space left|Disk quota": "Its disk is full. Free some space, or choose another disk with --host-folder PATH.",
     "(?i)out of memory": "Its memory is too small for the script. Use a smaller batch with more accumulation.",
@@ -88,7 +88,7 @@ def _describe_end(state: NodeState, log: Path) -> str:
         return f"finished, and has trained {steps}."
     if state.is_released:
         return f"has left after {steps}, because the job doesn't need it."
-    if state.is_stopped or state.code == 128 + signal.SIGTERM:
+    if state.was_signalled:
         return f"stopped after {steps}."
     output = ""
     with suppress(OSError), log.open("rb") as file:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 KILLED = 128 + 9
+TERMINATED = 128 + 15
 
 
 @dataclass(frozen=True)
@@ -37,6 +38,11 @@ class NodeState:
     def has_result(self) -> bool:
         """Whether the script has ended normally, with the job's final model."""
         return self.code == 0 and self.has_joined and not self.is_job_open and not self.is_stopped
+
+    @property
+    def was_signalled(self) -> bool:
+        """Whether its agent or something else has told it to stop."""
+        return self.is_stopped or self.code == TERMINATED
 
     @property
     def has_crashed(self) -> bool:

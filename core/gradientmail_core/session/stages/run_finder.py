@@ -317,7 +317,7 @@ class RunFinder:
             text += f" It differs from the previous one in: {choice.describe_differences(rival)}."
             if self._is_launched and not log.find_progress(rival.training).is_empty:
                 record = replace(record, instead_of=rival.training)
-                text += " Undo the change to return to the previous training, whose progress is kept. Your script may "
+                text += " If that is a mistake, undo the change: the earlier progress is kept. Your script may "
                 text += "overwrite its earlier outputs."
                 if SIZE not in choice.find_differences(rival):
                     text += (
