@@ -6,21 +6,25 @@ For each case of ``tests/released/program.py``, two nodes of that commit train a
 ``tests/released/runs/COMMIT/CASE.tar.xz``, and the digest of what that commit exports into ``exports.json`` beside it.
 For each trainer of ``job_program.py``, they begin a job. ``job-TRAINER.tar.xz`` has its mailbox and the nodes'
 checkpoints, and ``jobs.json`` the digest. ``evaluating-TRAINER.tar.xz`` and ``evaluating.json`` have the mailboxes and
-digests of ``evaluating_program.py``.
+digests of ``evaluating_program.py``. ``hosted.tar.xz`` and ``hosted.json`` have those of a job that the commit's
+``gradientmail run --on`` has begun; that needs OpenSSH's server.
 """
 
 import argparse
 import io
 import json
 import os
+import signal
 import subprocess
 import sys
 import tarfile
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
-from tests.released import evaluating_program
+from tests.hosts.lab import open_lab
+from tests.released import evaluating_program, hosted_jobs
 from tests.released.job_program import TRAINERS
 from tests.released.stored_runs import hash_export
 
@@ -30,6 +34,9 @@ JOB_PROGRAM = PROGRAM.with_name("job_program.py")
 EVALUATING = {f"evaluating-{trainer}": trainer for trainer in evaluating_program.TRAINERS}
 RUNS = ROOT / "tests" / "released" / "runs"
 SECONDS_PER_CASE = 120
+HOSTED = "hosted"
+UNFINISHED_LOOP = 75
+"""The exit code of a plain loop that is left before its job ends, as the stored ones are."""
 
 # The commands of early commits were entry points, which only an installed package has.
 EXPORT = """
@@ -54,7 +61,7 @@ def store_run(program: Path, case: str, mailbox: Path, environment: Mapping[str,
     command = [sys.executable, str(program), case, mailbox.name]
     nodes = [subprocess.Popen([*command, node], env=environment, cwd=mailbox.parent) for node in "ab"]
     try:
-        if any(node.wait(SECONDS_PER_CASE) for node in nodes):
+        if any(node.wait(SECONDS_PER_CASE) not in (0, UNFINISHED_LOOP) for node in nodes):
             raise SystemExit(f"A node of the case {case} has failed.")
     finally:
         for node in nodes:
@@ -65,6 +72,23 @@ def store_run(program: Path, case: str, mailbox: Path, environment: Mapping[str,
     digest = hash_export(exported, with_metadata=program == PROGRAM)  # early jobs name one node's step there
     exported.unlink()
     return digest
+
+
+def store_hosted_job(folder: Path, target: Path, environment: Mapping[str, str]) -> str:
+    """Interrupt a job on this computer and a host, pack its mailbox, and return the digest of the exported file."""
+    jobs: Any = hosted_jobs  # the helpers of the tests have no types
+    with open_lab(folder) as lab:
+        user = jobs.make_user(lab)
+        command = jobs.start(user, PATH=lab.path, PYTHONPATH=environment["PYTHONPATH"])
+        command.wait_for("gpu: has joined", "First merge")
+        command.wait_for("trained", count=12)
+        command.process.send_signal(signal.SIGINT)
+        command.finish(128 + signal.SIGINT)
+    mailbox = user.project / hosted_jobs.MAILBOX
+    pack(mailbox, target)
+    exported = folder / "hosted.safetensors"
+    subprocess.run([sys.executable, "-c", EXPORT, mailbox, exported], env=environment, check=True)
+    return hash_export(exported, with_metadata=False)
 
 
 def pack(mailbox: Path, target: Path) -> None:
@@ -94,8 +118,12 @@ def main() -> None:
         target = options.to / options.commit
         target.mkdir(parents=True, exist_ok=True)
         exports, jobs, evaluating = {}, {}, {}
-        for case in options.only or (*described, *TRAINERS, *EVALUATING):
-            if case in TRAINERS:
+        hosted = {}
+        has_hosts = (folder / "commit" / "core" / "gradientmail_core" / "hosts").exists()
+        for case in options.only or (*described, *TRAINERS, *EVALUATING, *([HOSTED] if has_hosts else [])):
+            if case == HOSTED:
+                hosted[case] = store_hosted_job(folder / case, target / f"{case}.tar.xz", environment)
+            elif case in TRAINERS:
                 jobs[case] = store_run(JOB_PROGRAM, case, folder / case / "run", environment, None)
                 pack(folder / case, target / f"job-{case}.tar.xz")
             elif trainer := EVALUATING.get(case):
@@ -105,7 +133,8 @@ def main() -> None:
             else:
                 exports[case] = store_run(PROGRAM, case, folder / case, environment, described[case])
                 pack(folder / case, target / f"{case}.tar.xz")
-        for name, digests in (("exports.json", exports), ("jobs.json", jobs), ("evaluating.json", evaluating)):
+        files = {"exports.json": exports, "jobs.json": jobs, "evaluating.json": evaluating, "hosted.json": hosted}
+        for name, digests in files.items():
             if digests:
                 (target / name).write_text(json.dumps(digests, indent=1) + "\n", encoding="utf-8")
 

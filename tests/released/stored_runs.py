@@ -11,7 +11,7 @@ from gradientmail_core.cli.main import run_command
 
 RUNS = Path(__file__).parent / "runs"
 TAPE = "c57d8d8"
-RELEASED = (TAPE, "985eea5", "387cbfd", "be0e48f", "c0d830a7")
+RELEASED = (TAPE, "985eea5", "387cbfd", "be0e48f", "c0d830a7", "ea9779ec")
 
 
 def read_digests(name):
@@ -22,6 +22,7 @@ def read_digests(name):
 
 EXPORTS, JOBS = read_digests("exports.json"), read_digests("jobs.json")
 EVALUATING_JOBS = read_digests("evaluating.json")
+HOSTED_JOBS = read_digests("hosted.json")
 
 
 def unpack(commit, case, folder):

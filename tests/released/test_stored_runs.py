@@ -117,7 +117,8 @@ def test_default_of_an_outer_optimizer_may_change(tmp_path, monkeypatch):
 
 
 def test_stored_runs_are_small():
-    assert sum(path.stat().st_size for path in RUNS.rglob("*") if path.is_file()) < 10**6
+    for commit in RUNS.iterdir():
+        assert sum(path.stat().st_size for path in commit.iterdir()) < 300_000
 
 
 @pytest.mark.parametrize("number", FORMATS)

@@ -1,0 +1,32 @@
+"""The same command finishes the jobs that ``gradientmail run --on`` of released commits began."""
+
+import json
+import shutil
+
+import pytest
+from safetensors.numpy import load_file
+
+from tests.released import hosted_jobs
+from tests.released.stored_runs import HOSTED_JOBS, export, unpack
+
+
+@pytest.mark.parametrize(("commit", "case"), HOSTED_JOBS)
+def test_stored_job_is_finished_with_a_host(commit, case, lab, tmp_path):
+    stored = unpack(commit, case, tmp_path)
+    assert export(stored, with_metadata=False) == HOSTED_JOBS[commit, case]
+    (weights,) = load_file(stored.with_suffix(".safetensors")).values()
+    merged = set(weights.nonzero()[0].tolist())
+    user = hosted_jobs.make_user(lab)
+    shutil.copytree(stored, user.project / hosted_jobs.MAILBOX)
+
+    command = hosted_jobs.start(user)
+    command.wait_for("gpu: has joined")
+    user.let_go(None, "gpu")
+    output = command.finish()
+
+    here, there = (json.loads((user.find_copy(name) / "result.json").read_text()) for name in (None, "gpu"))
+    trained = here["trained"] + there["trained"]
+    assert merged and merged < set(here["chosen"]), "the split without a seed is the stored job's"
+    assert trained and len(trained) == len(set(trained)) and merged.isdisjoint(trained)
+    assert here["in_model"] == there["in_model"] == sorted(here["chosen"])
+    assert "All 60 steps are merged" in output and not lab.find_leftovers()
