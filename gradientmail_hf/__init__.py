@@ -1,15 +1,15 @@
-"""Lets the Hugging Face ``Trainer`` train one model on several machines that share only a bucket or a directory.
+"""Lets the Hugging Face ``Trainer`` train one model on machines that share only ssh, a bucket or a directory.
 
     from transformers import Trainer
     from gradientmail_hf import GradientMailCallback
 
-    callback = GradientMailCallback(mailbox="s3://my-bucket/run-1")
+    callback = GradientMailCallback(on="gpu-2")
     Trainer(model, args, train_dataset=data, callbacks=[callback]).train()
 
 The callback also works with the trainers of TRL, and with PEFT.
 """
 
-from gradientmail_core import DiLoCo
+from gradientmail_core import DiLoCo, Hosts
 from gradientmail_hf.callback import GradientMailCallback
 
-__all__ = ["DiLoCo", "GradientMailCallback"]
+__all__ = ["DiLoCo", "GradientMailCallback", "Hosts"]

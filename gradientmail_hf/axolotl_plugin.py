@@ -1,8 +1,9 @@
 """Axolotl loads this through its entry point. It does nothing unless the config has the key ``gradientmail``.
 
-    gradientmail: s3://my-bucket/run-1
+    gradientmail:
+      on: gpu-2
 
-Instead of the URL, the key may hold arguments of :class:`GradientMailCallback`. ``split_work`` is on by default.
+The key holds arguments of :class:`GradientMailCallback`, or just a mailbox's URL. ``split_work`` is on by default.
 """
 
 import inspect
@@ -22,7 +23,7 @@ from gradientmail_hf.launched import has_callback
 class GradientMailArgs(BaseModel):
     """What the plugin adds to Axolotl's config."""
 
-    gradientmail: str | bool | dict[str, Any] | None = None
+    gradientmail: str | bool | dict[str | bool, Any] | None = None
 
 
 class GradientMailPlugin(BasePlugin):  # type: ignore[misc]  # the base is untyped
@@ -47,6 +48,8 @@ def make_callback(config: Mapping[str, Any]) -> GradientMailCallback | None:
         return None
     settings: dict[str, Any]
     settings = dict(given) if isinstance(given, Mapping) else {"mailbox": given} if isinstance(given, str) else {}
+    # YAML reads the bare word `on` as true, also as a key. Axolotl's JSON copy of the config makes that a text.
+    settings = {"on" if str(name).lower() == "true" else name: value for name, value in settings.items()}
     if "secret" in settings:
         raise ConfigurationError(
             "Axolotl copies its config into logs and model cards, so it can't hold the secret.",

@@ -57,10 +57,11 @@ _TOTALS = ("epoch", "num_tokens", "num_input_tokens_seen", "train_runtime")
 
 
 class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
-    """Lets a ``Trainer`` take part in a run: ``Trainer(..., callbacks=[GradientMailCallback(mailbox=...)])``.
+    """Lets a ``Trainer`` take part in a run: ``Trainer(..., callbacks=[GradientMailCallback(on="gpu-2")])``.
 
-    * ``mailbox``: URL of the bucket or directory that the nodes share (default: ``GRADIENTMAIL_MAILBOX``).
-    * ``split_work``: the machines share the training's steps, and so finish sooner; the same on every node.
+    * ``on``: machines that share the training's steps, which you reach with ssh: a name, a list, or :class:`Hosts`.
+    * ``mailbox``: URL of the bucket or directory that the nodes share. Without ``on``, start the script on each
+      machine yourself, and pass ``split_work=True`` so that they share the steps and finish sooner.
 
     :class:`gradientmail_core.plugin.TrainerOptions` describes the others, which all integrations have.
 
@@ -74,6 +75,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
         algorithm: Algorithm | None = None,
         *,
+        on: plugin.HostsLike | None = None,
         split_work: bool | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
@@ -102,7 +104,7 @@ class GradientMailCallback(plugin.TrainerOptions, TrainerCallback):
         self._directory = OutputDirectory()
         self._has_trained = self._awaits_summary = False
         if self.split_work and isinstance(self.mailbox, str | os.PathLike):  # TRL applies templates before any event
-            key = os.fspath(secret) if secret else None
+            key = os.fspath(self._secret) if self._secret else None
             internals.set_template_clock(plugin.make_clock(os.fspath(self.mailbox), key, encrypt=encrypt))
 
         # of the current training

@@ -1,9 +1,9 @@
-"""Lets PyTorch Lightning train one model on several machines that share only a bucket or a directory.
+"""Lets PyTorch Lightning train one model on several machines that share only ssh, a bucket or a directory.
 
     from lightning.pytorch import Trainer
     from gradientmail_lightning import GradientMailStrategy
 
-    Trainer(strategy=GradientMailStrategy(mailbox="s3://my-bucket/run-1")).fit(model)
+    Trainer(strategy=GradientMailStrategy(on="gpu-2")).fit(model)
 
 The strategies here are for ``lightning.pytorch``. Those for ``pytorch_lightning`` are in
 ``gradientmail_lightning.pytorch_lightning``; if only that package is installed, they are here, too. Importing this
@@ -14,8 +14,9 @@ package registers the names ``"gradientmail"``, ``"gradientmail_ddp"``, ``"gradi
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from gradientmail_core import DiLoCo
+from gradientmail_core import DiLoCo, Hosts
 from gradientmail_core.plugin.torch import SharedQueueDataset
+from gradientmail_lightning.yaml_keys import accept_bare_on
 
 if TYPE_CHECKING or find_spec("lightning") is not None:
     from gradientmail_lightning.lightning_pytorch import (
@@ -32,11 +33,14 @@ else:
         GradientMailStrategy,
     )
 
+accept_bare_on()
+
 __all__ = [
     "DiLoCo",
     "GradientMailDDPStrategy",
     "GradientMailDeepSpeedStrategy",
     "GradientMailModelParallelStrategy",
     "GradientMailStrategy",
+    "Hosts",
     "SharedQueueDataset",
 ]

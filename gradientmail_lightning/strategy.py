@@ -71,8 +71,9 @@ class SavedFile(NamedTuple):
 class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
     """Arguments of every GradientMail strategy. All others are passed to the stock strategy.
 
-    * ``mailbox``: URL of the bucket or directory that the nodes share (default: ``GRADIENTMAIL_MAILBOX``).
-    * ``split_work``: the machines share the training's steps, and so finish sooner; the same on every node.
+    * ``on``: machines that share the training's steps, which you reach with ssh: a name, a list, or :class:`Hosts`.
+    * ``mailbox``: URL of the bucket or directory that the nodes share. Without ``on``, start the script on each
+      machine yourself, and pass ``split_work=True`` so that they share the steps and finish sooner.
     * ``algorithm``: may also be a dictionary of ``DiLoCo``'s settings.
     * ``callbacks``: functions that receive every event of the session. They aren't Lightning callbacks.
     * ``epoch``: with ``global_batch_size``, ``"steps"`` keeps the number of batches in an epoch, and ``"samples"``
@@ -91,6 +92,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
         algorithm: dict[str, plugin.SettingValue | dict[str, plugin.SettingValue]] | Algorithm | None = None,
         *,
+        on: plugin.HostsLike | None = None,
         split_work: bool | None = None,
         max_cost: float | str | None = None,
         node: str | None = None,
@@ -137,7 +139,7 @@ class GradientMailMixin(plugin.TrainerOptions, RestoreMixin):
         keeps_position = self._follows_share or self.remote_checkpoint_every is not None
         self._shuffled_loaders = ShuffledLoaders(keeps_position=keeps_position)
         self._shared_datasets = SharedDatasets(self.algorithm, self._join_for_data, batch_size_fn)
-        self._remote_checkpoint = TrainerCheckpoint(self.mailbox, self.event_callbacks, secret)
+        self._remote_checkpoint = TrainerCheckpoint(self.mailbox, self.event_callbacks, self._secret)
 
         self._training = plugin.Training(self)
         self._adapter: TorchModel | None = None

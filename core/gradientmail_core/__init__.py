@@ -28,6 +28,7 @@ from gradientmail_core.errors import (
 from gradientmail_core.events import Event, log_event
 from gradientmail_core.mailbox import DirectoryMailbox, Mailbox, MemoryMailbox, MeteredMailbox, open_mailbox
 from gradientmail_core.patterns.shared_queue import SharedQueue
+from gradientmail_core.script_hosts.hosts import Hosts
 from gradientmail_core.session import Session, announce_preemption, deprecated, load_latest
 from gradientmail_core.session.once import is_first
 
@@ -52,6 +53,7 @@ __all__ = [
     "FactoredGossip",
     "GradientMailError",
     "HeavyBall",
+    "Hosts",
     "Isotropic",
     "Mailbox",
     "MailboxDenied",

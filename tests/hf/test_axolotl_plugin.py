@@ -1,14 +1,16 @@
 """The plugin follows Axolotl's config. ``make front-ends`` runs it in the real Axolotl."""
 
+import json
 import sys
 from importlib.metadata import EntryPoint
 from types import SimpleNamespace
 
 import pytest
+import yaml
 from torch.utils.data import DataLoader
 from torch.utils.data._utils.fetch import _MapDatasetFetcher
 
-from gradientmail_core import ConfigurationError
+from gradientmail_core import ConfigurationError, Hosts
 from gradientmail_core.adapters.data_loading.torch_worker_calls import call_in_worker
 from gradientmail_hf import GradientMailCallback
 from tests.hf.nodes import make_trainer
@@ -40,6 +42,15 @@ def test_config_decides(plugin, tmp_path, config, expected):
         plugin.post_trainer_create(config, trainer)
     added = [one for one in trainer.callback_handler.callbacks if isinstance(one, GradientMailCallback)]
     assert [(one.mailbox, one.split_work, one.min_nodes) for one in added] == expected
+
+
+def test_yaml_names_the_hosts(plugin, monkeypatch):
+    monkeypatch.setenv("_GRADIENTMAIL_RUN", "")  # so that no script is needed
+    module = sys.modules[type(plugin).__module__]
+    config = module.GradientMailArgs(**yaml.safe_load("gradientmail:\n  on: [gpu-2, gpu-3]"))
+    for copy in (config.model_dump(), json.loads(config.model_dump_json())):
+        callback = module.make_callback(copy)
+        assert callback._hosts.hosts == Hosts(["gpu-2", "gpu-3"]) and callback.split_work
 
 
 @pytest.mark.parametrize(("name", "text"), [("nodes", "no setting nodes"), ("secret", "model cards")])

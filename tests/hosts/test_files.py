@@ -148,7 +148,7 @@ def test_results_change_no_code_and_nothing_outside(project, tmp_path, connect):
 def test_host_reaches_only_the_mailbox(project, connect):
     write("private", "run/a")
     os.symlink("..", "run/up")
-    link = connect(Store(str(project / "run"), is_private=True).answer)
+    link = connect(Store(str(project / "run")).answer)
     assert link.ask("get", key="a", limit=None).body == b"1"
     assert not link.ask("get", key="up/private", limit=None).head["is_found"]
     for do, key in (("get", "../private"), ("delete", f"{project}/private"), ("put", "up/private"), ("try", "a")):

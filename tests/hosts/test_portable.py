@@ -5,11 +5,12 @@ import sys
 
 import pytest
 
-from gradientmail_core.hosts.agent import node
+from gradientmail_core.hosts.agent import agent, node
 from gradientmail_core.hosts.host import AGENT
+from gradientmail_core.launch_environment import ASSIGNED_MAILBOXES, RANDOM_STATES, REPORT
+from gradientmail_core.launcher.startup import gradientmail_hooks
 from gradientmail_core.mailbox import directory_server
 from gradientmail_core.session.environment_variables import LAUNCHED
-from gradientmail_core.session.launcher_report import REPORT
 from gradientmail_core.ssh.program import collect_sources
 from tests.test_layers import imported_roots
 
@@ -28,3 +29,4 @@ def test_module_is_portable(module):
 
 def test_variables_have_the_names_that_sessions_read():
     assert (node.LAUNCHED, node.REPORT) == (LAUNCHED, REPORT)
+    assert (agent.ASSIGNED_MAILBOXES, gradientmail_hooks.RANDOM_STATES) == (ASSIGNED_MAILBOXES, RANDOM_STATES)

@@ -56,16 +56,21 @@ class User:
         (self.project / name).write_text(text)
 
     def run(self, *words, command="run", **variables):
+        return self.start(sys.executable, "-m", "gradientmail_core.cli.main", command, *words, **variables)
+
+    def start(self, *words, **variables):
+        """Start any command, in a process group of its own, as a shell does."""
         log = self.lab.folder / f"terminal-{next(self._numbers)}.log"
         environment = os.environ | {MARK: str(self.lab.folder), "GRADIENTMAIL_PREFER": "speed"} | variables
         with log.open("w") as output:
             process = subprocess.Popen(
-                [sys.executable, "-m", "gradientmail_core.cli.main", command, *map(str, words)],
+                list(map(str, words)),
                 cwd=self.project,
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
+                process_group=0,
             )
         return Command(process, log)
 

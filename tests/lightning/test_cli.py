@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from gradientmail_core import Hosts
 from gradientmail_core.algorithms.diloco import DiLoCo
 from tests.lightning.nodes import NAMESPACES, batches
 
@@ -44,6 +45,18 @@ def test_same_command_starts_again_but_another_config_is_protected(pl, tmp_path:
     with pytest.raises(RuntimeError, match="to NOT exist"):
         command_line(pl, *words, "--trainer.max_steps=3", saves=True)
     assert (tmp_path / "config.yaml").read_text() == saved
+
+
+@pytest.mark.parametrize("on", ["on: gpu-2", '"on": [gpu-2]', "on: {names: gpu-2, exclude: []}"])
+def test_yaml_names_the_hosts(pl, on, tmp_path: Path, monkeypatch):
+    monkeypatch.setenv("_GRADIENTMAIL_RUN", "")  # so that no script is needed
+    monkeypatch.setenv("GRADIENTMAIL_MAILBOX", str(tmp_path / "run"))
+    importlib.import_module("gradientmail_lightning")
+    strategy = f"{{class_path: {NAMESPACES[pl.name]}.GradientMailStrategy, init_args: {{{on}}}}}"
+    (tmp_path / "config.yaml").write_text(f"trainer: {{strategy: {strategy}}}")
+    cli = command_line(pl, f"--config={tmp_path / 'config.yaml'}", run=False)
+    assert cli.trainer.strategy._hosts.hosts == Hosts("gpu-2") and cli.trainer.strategy.split_work
+    assert "gpu-2" in cli.parser.dump(cli.config)
 
 
 def test_strategy_class_with_arguments(pl, tmp_path: Path):

@@ -11,9 +11,10 @@ from cyclopts import Parameter
 from gradientmail_core.cli.shared_options import ONLY_CHOICES, Positive
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.hosts.project import check_project
-from gradientmail_core.hosts.settings import DEFAULT_MAILBOX, MachineSettings, Settings, parse_hosts, split_list
+from gradientmail_core.hosts.settings import MachineSettings, Settings, parse_hosts, split_list
 from gradientmail_core.hosts.variables import parse_named
 from gradientmail_core.job.checks import check_splitting
+from gradientmail_core.launch_environment import DEFAULT_MAILBOX
 from gradientmail_core.launcher.next_machine import check_filled_in, describe_next_machine
 from gradientmail_core.launcher.process import WITHOUT_ENVIRONMENT, become, find_program
 from gradientmail_core.launcher.startup.gradientmail_hooks import OLDER_SEEDS

@@ -19,14 +19,16 @@ from typing import Any, Final
 from gradientmail_core.errors import GradientMailError, MailboxDenied
 from gradientmail_core.events import join_names
 from gradientmail_core.hosts.agent.daemon import Caller
-from gradientmail_core.hosts.agent.node_state import NodeState, is_machine_done
+from gradientmail_core.hosts.agent.node_state import NodeState, is_machine_done, list_mailboxes
 from gradientmail_core.hosts.agent.tools import quote_end
 from gradientmail_core.hosts.lines import TO_REPLACE, TRY_AGAIN, Lines
+from gradientmail_core.hosts.named_mailboxes import NotNamedYet
 from gradientmail_core.hosts.project import FILES
 from gradientmail_core.hosts.results import fetch_results
-from gradientmail_core.hosts.settings import OWN_FOLDER, MachineSettings, make_own_folder
+from gradientmail_core.hosts.settings import MachineSettings, make_own_folder
 from gradientmail_core.hosts.shipment import Recipient, Shipment, Supplies
 from gradientmail_core.hosts.store import Access
+from gradientmail_core.launch_environment import OWN_FOLDER
 from gradientmail_core.launcher.next_machine import hide_secrets
 from gradientmail_core.number_formatting import format_bytes
 from gradientmail_core.polling import Polling
@@ -65,6 +67,8 @@ class Host:
         self._lost_at = time.monotonic()
         self._may_reboot_until = 0.0
         self._root = ""
+        self._relay = ""
+        self._assigned: dict[str, str | None] = {}
         self._has_compared = False
         self._stop: Message | None = None
         self._dismissed = threading.Event()
@@ -206,7 +210,7 @@ class Host:
         }
         lost = self._connection if self.was_reached else None
         self._connection = Connection(parse_address(self.name), AGENT, arguments, lost, self.settings.python)
-        link = self._connection.open(self._supplies.store.answer)
+        link = self._connection.open(self._supplies.mailboxes.answer)
         if self.was_reached:
             self.lines.say("is connected again.")
         self._link = link
@@ -216,9 +220,11 @@ class Host:
         try:
             greeting = link.ask("greet").head
             self._root = greeting["root"]
+            self._relay = greeting["relay"]
             if not greeting["has_nodes"] and not is_machine_done(self.states):
                 self.states = []
                 self._offsets = []
+                self._assigned = {}
                 self._prepare(link, greeting)
             if self._stop is not None:
                 link.call(self._stop)
@@ -266,8 +272,29 @@ class Host:
             states.append(state)
         self._offsets = [node["offset"] for node in reply["nodes"]]
         self.states = states or self.states
+        self._assign_mailboxes(link)
         if is_machine_done(states) and all(one.is_released for one in states) and not self.access.holds:
             self.release()
+
+    def _assign_mailboxes(self, link: Link) -> None:
+        """Tell its script, which waits for that, how to reach this computer's mailbox for each one that it names."""
+        mailboxes = self._supplies.mailboxes
+        assigned = dict(self._assigned)
+        for position, name in enumerate(list_mailboxes(self.states)):
+            if name in assigned:
+                continue
+            try:
+                store = mailboxes.match(name.removeprefix(f"{self._root}/{FILES}"), position)
+            except NotNamedYet:
+                self.lines.show_progress("waits until the script names its next mailbox on this computer, too.")
+                break
+            if store is None:
+                assigned[name] = None
+            else:
+                assigned[name] = store.find_access(link).url or mailboxes.make_relay_url(store, self._relay)
+        if assigned != self._assigned:
+            link.ask("assign_mailboxes", urls=assigned)
+            self._assigned = assigned
 
     def _keep_output(self, log: Path, text: str, *, is_shown: bool) -> None:
         mode = "a" if log in self._begun_logs else "w"

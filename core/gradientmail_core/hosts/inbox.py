@@ -10,6 +10,7 @@ from dataclasses import asdict
 from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.hosts.host_request import HostRequest, make_request
 from gradientmail_core.hosts.settings import MachineSettings, Settings, make_own_folder
 
 ANSWER_SECONDS: Final = 10.0
@@ -23,7 +24,7 @@ class Inbox:
         self._settings = settings
         self._folder = make_own_folder("inbox", _digest(settings.mailbox))
         self._lock = os.open(self._folder / "lock", os.O_RDWR | os.O_CREAT, 0o600)
-        self._command = _digest([settings.words, settings.include, settings.exclude])
+        self._command = _digest(_normalize_command(settings.words))
         self.is_owner = True
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -40,11 +41,11 @@ class Inbox:
         if not self._settings.hosts or (self._folder / "command").read_text() != self._command:
             raise ConfigurationError(
                 "A training of this folder is already running in this mailbox.",
-                "To add a host to it, repeat its command, with the same --include and --exclude, and with --on HOST. "
+                "To add a host to it, repeat its command with `gradientmail run --on HOST`. "
                 "For another training, stop that one, or name another mailbox.",
             )
         draft = self._folder / secrets.token_hex(8)
-        draft.write_text(json.dumps([self._settings.hosts, asdict(self._settings.machine)]))
+        draft.write_text(json.dumps(asdict(make_request(self._settings))))
         request = draft.rename(draft.with_suffix(".json"))
         deadline = time.monotonic() + ANSWER_SECONDS
         try:
@@ -55,17 +56,23 @@ class Inbox:
         finally:
             request.unlink(missing_ok=True)
 
-    def take(self) -> list[tuple[str, MachineSettings]]:
-        """Return the hosts that were handed over since the last call."""
-        hosts = []
-        for request in self._folder.glob("*.json"):
+    def take(self) -> list[HostRequest]:
+        """Return what was handed over since the last call."""
+        requests = []
+        for path in self._folder.glob("*.json"):
             try:
-                names, settings = json.loads(request.read_text())
-                request.unlink()
+                fields = json.loads(path.read_text())
+                path.unlink()
             except FileNotFoundError:
                 continue
-            hosts += [(name, MachineSettings(**settings)) for name in names]
-        return hosts
+            requests.append(HostRequest(**fields | {"machine": MachineSettings(**fields["machine"])}))
+        return requests
+
+
+def _normalize_command(words: list[str]) -> list[str]:
+    """A script knows its command with the whole path of Python, and the user types ``python3``."""
+    program = os.path.basename(words[0]).rstrip("0123456789.")
+    return [program, *(word.removeprefix("./").removeprefix(f"{os.getcwd()}/") for word in words[1:])]
 
 
 def _digest(value: object) -> str:

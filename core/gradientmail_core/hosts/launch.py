@@ -5,23 +5,28 @@ import shlex
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Any, Final, TypeAlias
 
 from gradientmail_core.errors import ConfigurationError, GradientMailError
 from gradientmail_core.events import count_of, join_names
-from gradientmail_core.hosts.agent.node_state import NodeState, is_machine_done
+from gradientmail_core.hosts.agent.node_state import NodeState, is_machine_done, list_mailboxes
 from gradientmail_core.hosts.host import Host
+from gradientmail_core.hosts.host_request import HostRequest, add_options, add_paths, make_request, parse_script_request
 from gradientmail_core.hosts.inbox import Inbox
 from gradientmail_core.hosts.lines import Lines, tell
 from gradientmail_core.hosts.local_machine import LocalMachine
-from gradientmail_core.hosts.project import read_project
-from gradientmail_core.hosts.settings import OWN_FOLDER, MachineSettings, Settings
+from gradientmail_core.hosts.named_mailboxes import NamedMailboxes
+from gradientmail_core.hosts.project import change_paths, read_project
+from gradientmail_core.hosts.script_machine import ScriptMachine
+from gradientmail_core.hosts.settings import Settings
 from gradientmail_core.hosts.shipment import Supplies
 from gradientmail_core.hosts.store import Store
 from gradientmail_core.polling import LISTING
-from gradientmail_core.session.environment_variables import resolve_min_nodes
+from gradientmail_core.script_hosts.host_starter import STARTS_NOTHING
 
 POLL_SECONDS: Final = 0.1
 RETURN_SECONDS: Final = 15.0
@@ -35,33 +40,50 @@ class _Signalled(BaseException):
     """The user or the system ends this command."""
 
 
+ThisComputer: TypeAlias = LocalMachine | ScriptMachine
+
+
 def launch(settings: Settings) -> int:
     """Return the exit code of ``gradientmail run``."""
-    store = Store(settings.mailbox, is_private=os.path.dirname(settings.mailbox) == os.path.abspath(OWN_FOLDER))
+    prepared = prepare_launch(settings, LocalMachine)
+    return 0 if prepared is None else prepared.run()
+
+
+def prepare_launch(settings: Settings, start_here: Callable[[Settings], ThisComputer]) -> "Launch | None":
+    """List the project, and start this computer's nodes. Return None if a running launch has taken the hosts."""
+    # A script that has started the launcher creates its mailbox only afterwards.
+    store = Store(settings.mailbox, must_exist=settings.script is None)
     inbox = Inbox(settings) if settings.hosts or store.is_private else None
     if inbox is not None and not inbox.is_owner:
         inbox.hand_over()
         tell(f"The running training adds {join_names(settings.hosts)}. Its terminal shows how that goes.")
-        return 0
+        return None
     if store.is_private:
         mailbox = os.path.relpath(settings.mailbox)
         tell(f"The run is kept in {mailbox}, its mailbox. Another model, other data or settings begin a new one there.")
-    return Launch(settings, store, inbox).run()
+    return Launch(settings, store, inbox, start_here)
 
 
 class Launch:
-    """Starts this computer's nodes at once. Further hosts arrive in the ``inbox``."""
+    """Starts this computer's nodes at once. Further hosts arrive in the ``inbox``, or in the script's reports."""
 
-    def __init__(self, settings: Settings, store: Store, inbox: Inbox | None) -> None:
+    def __init__(
+        self, settings: Settings, store: Store, inbox: Inbox | None, start_here: Callable[[Settings], ThisComputer]
+    ) -> None:
         self._settings = settings
         self._store = store
+        self._mailboxes = NamedMailboxes(store, trains_here=settings.trains_here)
         self._inbox = inbox
         self._hosts: dict[str, Host] = {}
+        self._requests: dict[str, HostRequest] = {}
+        self._script_requests: list[dict[str, Any]] = []
         self._signals: list[int] = []
         self._has_warned_of_minimum = False
-        self._supplies = self._read_supplies() if settings.hosts else None  # before the script writes anything
+        self._supplies: list[Supplies] = []
+        if settings.hosts:
+            self._find_supplies(make_request(settings))  # before the script writes anything
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job would pass on ignoring it
-        self._local = LocalMachine(settings)
+        self._local = start_here(settings)
 
     def run(self) -> int:
         """Return the exit code, when all nodes have ended."""
@@ -70,8 +92,7 @@ class Launch:
                 if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
                     signal.signal(number, self._note_signal)
             signal.signal(signal.SIGTSTP, self._local.suspend)
-            for name in self._settings.hosts:
-                self._add(name, self._settings.machine)
+            self._add(make_request(self._settings))
             self._train()
             return self._finish()
         except _Signalled:
@@ -79,7 +100,7 @@ class Launch:
         finally:
             self._signals.append(0)
             self._on_all_hosts(Host.dismiss)
-            self._store.close()
+            self._mailboxes.close()
             if rented := [host.name for host in self._hosts.values() if host.is_rented]:
                 tell(f"The command of --when-done hasn't run on {join_names(rented, shown=16)}.")
 
@@ -88,21 +109,51 @@ class Launch:
         if len(self._signals) == 1:
             raise _Signalled
 
-    def _read_supplies(self) -> Supplies:
-        project = read_project(self._settings)
-        for sentence in project.describe(self._settings.words):
+    def _find_supplies(self, request: HostRequest) -> Supplies:
+        """Return the files for these hosts. Late hosts get the code as it was when the first ones got it."""
+        settings = replace(self._settings, include=tuple(request.include), exclude=tuple(request.exclude))
+        for supplies in self._supplies:
+            if supplies.settings == settings:
+                return supplies
+        project = change_paths(self._supplies[0].project, settings) if self._supplies else read_project(settings)
+        for sentence in project.describe(settings.words):
             tell(sentence)
-        return Supplies(self._settings, project, self._store)
+        self._supplies.append(Supplies(settings, project, self._store, self._mailboxes))
+        return self._supplies[-1]
 
-    def _add(self, name: str, settings: MachineSettings) -> None:
-        """Start a host, or try one again that has ended."""
-        known = self._hosts.get(name)
-        if known is not None:
-            if known.may_train and (known.is_running or not known.states):
-                return
-            known.dismiss()
-        self._supplies = self._supplies or self._read_supplies()
-        self._hosts[name] = Host(name, settings, self._supplies)
+    def _add(self, request: HostRequest, *, tries_again: bool = True) -> None:
+        """Start hosts. One that has ended starts again if this ``tries_again``, or if its options have changed."""
+        options = replace(add_paths(request, request), names=())
+        for name in request.names:
+            known = self._hosts.get(name)
+            if known is not None:
+                is_changed = options != self._requests[name] and not any(state.has_joined for state in known.states)
+                is_busy = known.may_train and (known.is_running or not known.states)
+                if not is_changed and (is_busy or not tries_again):
+                    continue
+            supplies = self._find_supplies(options)
+            if known is not None:
+                known.dismiss()
+            self._requests[name] = options
+            self._hosts[name] = Host(name, request.machine, supplies)
+
+    def _add_from_terminal(self, request: HostRequest) -> None:
+        """The flags of a second terminal add to the script's ``on=``, which that terminal can't see."""
+        first = make_request(self._settings)
+        self._add(add_paths(request, first) if self._settings.script is None else add_options(request, first))
+
+    def _add_from_script(self, options: dict[str, Any]) -> None:
+        """The command's flags add to the script's ``on=``. Each of its trainings asks for its hosts again."""
+        request = parse_script_request(options, self._settings.variables)
+        first = make_request(self._settings)
+        if not first.names:
+            tell(STARTS_NOTHING.format(names=join_names(request.names)))
+            return
+        for name in request.names:
+            # A host that the command has named keeps its --when-done.
+            is_named_twice = name in first.names
+            combined = add_options(first, request) if is_named_twice else add_options(request, first)
+            self._add(replace(combined, names=[name]), tries_again=False)
 
     @property
     def _remote_states(self) -> list[NodeState]:
@@ -111,6 +162,7 @@ class Launch:
     def _pause(self) -> None:
         time.sleep(POLL_SECONDS)
         self._local.poll()
+        self._mailboxes.follow(list_mailboxes(self._local.states), is_complete=not self._local.is_running)
         own = next((one.arguments for one in self._local.states), None)
         if own is not None:
             for host in self._hosts.values():
@@ -140,16 +192,19 @@ class Launch:
     def _attend(self) -> None:
         """Wait a moment, take new hosts, and say if the run waits in vain."""
         self._pause()
-        for name, settings in self._inbox.take() if self._inbox else ():
-            try:
-                self._add(name, settings)
-            except ConfigurationError as error:
-                tell(f"{name}: left out. {error}")
+        for request in self._inbox.take() if self._inbox else ():
+            with _leaving_out(request.names):
+                self._add_from_terminal(request)
+        for options in (options for state in self._local.states for options in state.requested_hosts):
+            if options not in self._script_requests:
+                self._script_requests.append(options)
+                with _leaving_out(options["names"]):
+                    self._add_from_script(options)
         able = [host for host in self._hosts.values() if host.may_train]
         if not self._settings.trains_here and not any(host.shows_output for host in able):
             for host in [one for one in able if one.was_reached][:1]:
                 host.shows_output = True
-        minimum = resolve_min_nodes(1, self._settings.variables)
+        minimum = self._settings.min_nodes
         count = len(self._local.states) + sum(len(host.states) or 1 for host in able)
         has_begun = any(one.steps or one.has_joined for one in (*self._local.states, *self._remote_states))
         if len(able) < len(self._hosts) and 0 < count < minimum and not has_begun and not self._has_warned_of_minimum:
@@ -256,6 +311,15 @@ class Launch:
         self._local.stop(number)
         for host in self._hosts.values():
             host.stop(number)
+
+
+@contextmanager
+def _leaving_out(names: Sequence[str]) -> Iterator[None]:
+    """A bad request for further hosts must not end the training."""
+    try:
+        yield
+    except ConfigurationError as error:
+        tell(f"{join_names(names)}: left out. {error}")
 
 
 def _has_left_as_spare(host: Host) -> bool:

@@ -5,6 +5,7 @@ import re
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -33,10 +34,18 @@ _REMEDIES: Final = {
     "KeyError: '[A-Z_0-9]+'": "If that is a variable, send it with --env NAME.",
 }
 _printing = threading.Lock()
+_rewordings: list[Callable[[str], str]] = []
+
+
+def reword_with(reword: Callable[[str], str]) -> None:
+    """Pass all later lines of this process through a function."""
+    _rewordings.append(reword)
 
 
 def tell(text: str) -> None:
     """Print a line. On a terminal, it replaces a progress bar, which is drawn again below it."""
+    for reword in _rewordings:
+        text = reword(text)
     with _printing, suppress(OSError):  # the terminal may be closed
         start = "\r\x1b[K" if sys.stderr.isatty() else ""
         sys.stderr.write(f"{start}GradientMail: {make_printable(text)}\n")

@@ -6,7 +6,7 @@ A host has each file below ``files/`` and its whole path, so that relative paths
 import glob
 import os
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -115,6 +115,18 @@ def read_project(settings: Settings) -> Project:
     for top in tops:
         listing |= list_top(top, settings)
     return Project(tops, listing)
+
+
+def change_paths(project: Project, settings: Settings) -> Project:
+    """Return the project as it was read, with the paths that ``settings`` include and exclude by now."""
+    current = read_project(settings)
+    added = [top for top in current.tops if top not in project.tops]
+    files = {
+        name: project.listing.files.get(name, file)
+        for name, file in current.listing.files.items()
+        if name in project.listing.files or any(Path(file.path).is_relative_to(top) for top in added)
+    }
+    return Project(current.tops, replace(current.listing, files=files))
 
 
 def list_top(top: Path, settings: Settings) -> Listing:

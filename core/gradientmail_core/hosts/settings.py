@@ -4,18 +4,15 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
 
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.launch_environment import OWN_FOLDER
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
-from gradientmail_core.session.environment_variables import mailbox_from_env, resolve_lease_timeout
+from gradientmail_core.script_hosts.script_start import ScriptStart
+from gradientmail_core.session.environment_variables import mailbox_from_env, resolve_lease_timeout, resolve_min_nodes
 from gradientmail_core.session.stopping.sigterm import read_grace
 from gradientmail_core.ssh.address import parse_address
 from gradientmail_core.user_text import clean_text
-
-OWN_FOLDER: Final = ".gradientmail"
-"""In the project, it holds the default mailbox and the logs. In a host's home, it holds all that we bring."""
-DEFAULT_MAILBOX: Final = f"{OWN_FOLDER}/run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +39,17 @@ class Settings:
     trains_here: bool = True
     include: Sequence[str] = ()
     exclude: Sequence[str] = ()
+    script: ScriptStart | None = field(default=None, repr=False)
+    """Set if the script has started the launcher, with ``on=``."""
+    script_min_nodes: int = 1
 
     @property
     def mailbox(self) -> str:
         return mailbox_from_env(self.variables)
+
+    @property
+    def min_nodes(self) -> int:
+        return resolve_min_nodes(self.script_min_nodes, self.variables)
 
     @property
     def grace(self) -> float:

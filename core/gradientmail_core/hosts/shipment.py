@@ -18,12 +18,14 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import count_of, join_names
 from gradientmail_core.hosts.lines import Lines
 from gradientmail_core.hosts.listing import File, Listing, describe_file, list_tree
+from gradientmail_core.hosts.named_mailboxes import NamedMailboxes
 from gradientmail_core.hosts.packages import LIBRARY, Package, Packages, find_python, read_packages
 from gradientmail_core.hosts.project import FILES, Project, list_top
 from gradientmail_core.hosts.settings import MachineSettings, Settings
 from gradientmail_core.hosts.store import Access, Store
 from gradientmail_core.hosts.transfer import Transfer
 from gradientmail_core.hosts.variables import collect_credentials, list_withheld, select_settings
+from gradientmail_core.launch_environment import RANDOM_STATES
 from gradientmail_core.launcher.process import STARTUP
 from gradientmail_core.launcher.startup.gradientmail_hooks import WITHHELD
 from gradientmail_core.mailbox.urls import parse_file_url
@@ -92,7 +94,8 @@ def _list_installed(package: Package) -> Listing:
 class Supplies:
     """What all hosts get. Packages are read once, when the first host asks, so that this computer trains sooner."""
 
-    def __init__(self, settings: Settings, project: Project, store: Store) -> None:
+    def __init__(self, settings: Settings, project: Project, store: Store, mailboxes: NamedMailboxes) -> None:
+        self.mailboxes = mailboxes
         self.settings = settings
         self.project = project
         self.store = store
@@ -215,7 +218,10 @@ class Shipment:
         variables[ENV_PREFIX + "MAILBOX"] = access.url or self._greeting["relay"]
         variables[ENV_PREFIX + "NODE"] = self._host.node
         variables["PYTHONUNBUFFERED"] = "1"  # its output goes to a file
-        variables[WITHHELD] = " ".join(list_withheld(settings.variables, project.left_out))
+        inherited = settings.variables if settings.script is None else settings.script.inherited_variables
+        variables[WITHHELD] = " ".join(list_withheld(inherited, project.left_out))
+        if settings.script is not None:
+            variables[RANDOM_STATES] = settings.script.random_states
         own_paths = map(os.path.abspath, filter(None, settings.variables.get("PYTHONPATH", "").split(os.pathsep)))
         paths = [f"{PACKAGES}/{STARTUP.relative_to(PACKAGE.parent)}"]
         paths += [f"{FILES}{path}" for path in own_paths if project.holds(path)]

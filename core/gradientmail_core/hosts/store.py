@@ -1,6 +1,7 @@
 """How hosts reach the run's mailbox: by themselves if they can, and otherwise through this computer."""
 
 import asyncio
+import os
 import shlex
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -8,6 +9,7 @@ from pathlib import Path
 
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.inspect.status_data import read_status
+from gradientmail_core.launch_environment import OWN_FOLDER
 from gradientmail_core.mailbox.conditional_write_probe import make_probe_key
 from gradientmail_core.mailbox.directory_files import is_on_local_file_system
 from gradientmail_core.mailbox.directory_server import DirectoryServer
@@ -33,14 +35,14 @@ def find_directory(url: str) -> str | None:
 
 
 class Store:
-    """The mailbox at ``url``. If it ``is_private``, all hosts use it through this computer."""
+    """The mailbox at ``url``. One in our folder of the project ``is_private``: hosts use it through this computer."""
 
-    def __init__(self, url: str, *, is_private: bool) -> None:
+    def __init__(self, url: str, *, must_exist: bool = True) -> None:
         self.url = url
-        self.is_private = is_private
+        self.is_private = os.path.dirname(url) == os.path.abspath(OWN_FOLDER)
         self._directory = find_directory(url)
-        self._server = DirectoryServer(self._directory, must_exist=True) if self._directory else None
-        self._route = SshRoute(url, must_exist=True) if find_scheme(url) == "ssh" else None
+        self._server = DirectoryServer(self._directory, must_exist) if self._directory else None
+        self._route = SshRoute(url, must_exist=must_exist) if find_scheme(url) == "ssh" else None
 
     @property
     def is_bucket(self) -> bool:
@@ -51,7 +53,7 @@ class Store:
         return self._directory is not None and is_on_local_file_system(Path(self._directory))
 
     def answer(self, call: Message) -> Message | Future[Message]:
-        """Reply to a host. This is all that it can ask of this computer."""
+        """Reply to a host's request for an object."""
         if self._route is not None:
             return self._route.connect().call(call)
         return self._server.answer(call) if self._server else refuse(call)

@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -58,7 +58,7 @@ def select_settings(environment: Mapping[str, str]) -> dict[str, str]:
     return {"PYTHONHASHSEED": "0"} | {name: environment[name] for name in names if name not in OF_THIS_MACHINE}
 
 
-def list_withheld(environment: Mapping[str, str], left_out: Sequence[str]) -> list[str]:
+def list_withheld(environment: Iterable[str], left_out: Sequence[str]) -> list[str]:
     """Return the names that could change a training here, also from a file of variables that is ``left_out``."""
     names = set(environment)
     for path in left_out:

@@ -87,7 +87,8 @@ class LinkedMailbox:
             raise MailboxGone(f"The mailbox {self.url} is closed.")
         link = self._route.link or await self._connect()
         content = memoryview(body).cast("B") if memoryview(body).nbytes else b""
-        return await asyncio.wrap_future(link.call(Message({"do": do, **arguments}, content)))
+        head = {"do": do, **self._route.address_fields, **arguments}
+        return await asyncio.wrap_future(link.call(Message(head, content)))
 
     async def _connect(self) -> Link:
         """All requests wait for one attempt, which outlasts those that are cancelled."""

@@ -1,11 +1,14 @@
 """The ways to a directory on another machine: ``ssh://host/path``, and ``relay:///socket``.
 
 The second is for a host of ``gradientmail run --on``. Its socket leads to the computer that has started the host.
+If the script there names further mailboxes, they are ``relay:///socket/1`` and so on.
 """
 
+import re
 import socket
 import threading
 from abc import ABC, abstractmethod
+from typing import Final
 from urllib.parse import unquote
 
 from gradientmail_core import large_arrays
@@ -16,6 +19,9 @@ from gradientmail_core.ssh.address import Address, parse_address
 from gradientmail_core.ssh.connection import Connection
 from gradientmail_core.ssh.link import Link, LinkLost
 from gradientmail_core.ssh.streams import link_socket
+
+MAILBOX_NUMBER: Final = "mailbox"
+"""The field of a relayed request that says which mailbox it is for."""
 
 
 def parse_ssh_url(url: str) -> tuple[Address, str]:
@@ -35,6 +41,8 @@ class Route(ABC):
 
     def __init__(self, url: str) -> None:
         self.url = url.rstrip("/")
+        self.address_fields: dict[str, int] = {}
+        """What each request needs to reach the mailbox at the link's far end."""
         self._link: Link | None = None
         self._connecting = threading.Lock()
         self._is_closed = False
@@ -94,10 +102,17 @@ class SshRoute(Route):
 class RelayRoute(Route):
     """Connects to a socket of this machine."""
 
+    def __init__(self, url: str) -> None:
+        super().__init__(url)
+        self._socket = self.url.partition("://")[2]
+        if numbered := re.fullmatch(r"(.+)/(\d+)", self._socket):
+            self._socket = numbered[1]
+            self.address_fields = {MAILBOX_NUMBER: int(numbered[2])}
+
     def _open(self) -> Link:
         connected = socket.socket(socket.AF_UNIX)
         try:
-            connected.connect(self.url.partition("://")[2])
+            connected.connect(self._socket)
         except OSError as error:
             connected.close()
             raise LinkLost(f"The computer that has started this node can't be reached: {error.strerror}.") from error

@@ -40,6 +40,7 @@ from gradientmail_core.script.epoch_loop import EpochLoop, read_epochs
 from gradientmail_core.script.missed_steps import MissedSteps, find_last_periods, find_switches
 from gradientmail_core.script.script_loop import find_consumer
 from gradientmail_core.script.step_condition import find_conditions
+from gradientmail_core.script_hosts.hosts import HostsLike
 from gradientmail_core.session.callback_states import Stateful
 from gradientmail_core.session.deprecated import accept_old_arguments, rename_flags
 from gradientmail_core.session.download_without_joining import CommittedModel, download_remote_checkpoint

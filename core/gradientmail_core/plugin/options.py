@@ -11,11 +11,14 @@ from gradientmail_core.limits import check_limit
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.plugin.stages import TrainerStages
+from gradientmail_core.script_hosts.host_starter import HostStarter
+from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, choose_secret
 from gradientmail_core.session.algorithm_dispatch import with_budget
 from gradientmail_core.session.argument_checks import check_numbers
 from gradientmail_core.session.environment_variables import (
     algorithm_from_env,
     mailbox_from_env,
+    resolve_lease_timeout,
     resolve_role,
     resolve_split_work,
     resolve_switch,
@@ -34,10 +37,12 @@ logger = logging.getLogger("gradientmail")
 class TrainerOptions:
     """The arguments that all integrations have. They become attributes of the callback or the strategy.
 
+    * ``on``: machines that train too, which you reach with ssh: a name, a list, or :class:`Hosts`. They get this
+      script when the training begins, and share its job.
     * ``mailbox``: URL of the bucket or directory that the nodes share, or a mailbox object
-      (default: ``GRADIENTMAIL_MAILBOX`` in the environment).
+      (default: ``GRADIENTMAIL_MAILBOX`` in the environment, else with ``on`` the folder ``.gradientmail/run``).
     * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; the same on every node
-      (default: ``GRADIENTMAIL_SPLIT_WORK``, else every node makes all the steps).
+      (default: ``GRADIENTMAIL_SPLIT_WORK``, else True with ``on``, else every node makes all the steps).
     * ``algorithm``: how the models are merged, the same on every node
       (default: ``DiLoCo()`` with the settings in the environment).
     * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
@@ -93,12 +98,15 @@ class TrainerOptions:
         self.progress_timeout: float = given["progress_timeout"]
         self.close_timeout: float | None = given["close_timeout"]
         check_numbers(self.min_nodes, self.lease_timeout, self.progress_timeout, close_timeout=self.close_timeout)
-        self.mailbox: str | os.PathLike[str] | Mailbox = given["mailbox"] or mailbox_from_env(os.environ)
+        has_hosts = given.get("on") is not None
+        self._hosts = HostStarter(given["on"]) if has_hosts else None
+        mailbox = choose_mailbox(given["mailbox"], has_hosts=has_hosts)
+        self.mailbox: str | os.PathLike[str] | Mailbox = mailbox or mailbox_from_env(os.environ)
         self.algorithm = with_budget(given["algorithm"] or algorithm_from_env(os.environ), given["max_cost"])
         self.fixed_name: str | None = given["node"] or read_variable(ENV_PREFIX + "NODE")
         self.syncer: str | None = given["syncer"] or read_variable(ENV_PREFIX + "SYNCER")
         self.role = resolve_role(given["role"], os.environ)
-        self.split_work = resolve_split_work(given["split_work"], os.environ)
+        self.split_work = resolve_split_work(given["split_work"], os.environ, default=has_hosts)
         if self.split_work:
             check_splitting(self.algorithm, self.role)
         every = given["remote_checkpoint_every"]
@@ -108,9 +116,20 @@ class TrainerOptions:
         self.max_batch_size: int | None = given["max_batch_size"]
         self.follows_run: bool = resolve_switch("follow_run", given.get("follow_run", True), os.environ)
         self.evaluates_committed = self.evaluate == "global"
-        self._secret, self._encrypt, self._callbacks = given["secret"], given["encrypt"], given["callbacks"]
+        self._secret = choose_secret(given["secret"])
+        self._encrypt, self._callbacks = given["encrypt"], given["callbacks"]
         self._has_stopped_saving = False
         self.stages = TrainerStages(self.mailbox, self.fixed_name, self._secret)
+
+    def start_hosts(self) -> None:
+        """Start the machines of ``on``, unless they are running. Only the node's first process calls this."""
+        if self._hosts is not None:
+            self._hosts.start(
+                self.mailbox,
+                secret=self._secret,
+                lease_timeout=resolve_lease_timeout(self.lease_timeout, os.environ),
+                min_nodes=self.min_nodes,
+            )
 
     def make_session(
         self, model: Model, node: str | None, checkpoint: Checkpointable | None, *, is_restorable: bool = True
@@ -155,7 +174,7 @@ class SessionOptions(TrainerOptions):
 
     def __init__(self, session: Session) -> None:
         self._session, self.mailbox, self.split_work = session, session.mailbox_url, session.splits_work
-        self.fixed_name = self.remote_checkpoint_every = self._secret = None
+        self.fixed_name = self.remote_checkpoint_every = self._secret = self._hosts = None
         self.follows_run, self.stages, self.min_nodes = True, TrainerStages(None, None, None), 1
 
     def make_session(self, *_: object, **__: object) -> Session:

@@ -7,9 +7,9 @@ import weakref
 from gradientmail_core.adapters.description.initial_weights import Samples
 from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.launch_environment import is_launched
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.session.download_without_joining import open_read_only, resolve_mailbox
-from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.session.node_session import NodeSession
 from gradientmail_core.session.stages.earlier_trainings import (
     TRAININGS,
@@ -104,7 +104,7 @@ class TrainerStages:
         if own is not None and not earlier.has_ended:  # another node of this process has begun meanwhile
             earlier = own
         # Under gradientmail run, the script has no callback that it could use again.
-        if earlier is own or (earlier.has_ended and LAUNCHED in os.environ):
+        if earlier is own or (earlier.has_ended and is_launched()):
             return earlier, True
         if (earlier.has_ended or earlier.stage.number) and not self._has_run():
             self._remember(_NOTHING)

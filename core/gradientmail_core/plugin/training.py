@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import join_names
+from gradientmail_core.launch_environment import is_launched
 from gradientmail_core.plugin.job_end import JobEnd
 from gradientmail_core.plugin.job_route import JobRoute
 from gradientmail_core.plugin.options import SessionOptions, TrainerOptions
@@ -15,7 +16,7 @@ from gradientmail_core.plugin.trainer_access import JobLoop, TrainerAccess
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.session import once
 from gradientmail_core.session.driver import Driver
-from gradientmail_core.session.environment_variables import LAUNCHED, resolve_min_nodes
+from gradientmail_core.session.environment_variables import resolve_min_nodes
 from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession
 from gradientmail_core.session.session import Session
@@ -117,7 +118,7 @@ class Training:
             self._elders = {}
             job.adopt()
             self._share_evaluations(trainer, job)
-            may_pass = route.destination.may_pass if route else LAUNCHED in os.environ
+            may_pass = route.destination.may_pass if route else is_launched()
             if driver.stop_step is not None or (may_pass and driver.position >= driver.job.steps):
                 if route is not None:
                     route.tell_pass()
@@ -386,6 +387,7 @@ class Training:
     def _join_stage(self, processes: NodeProcesses, arrival: Arrival, saved: object) -> NodeSession:
         assert self._trainer is not None, "join comes first"
         node = self._open(self._trainer, processes, arrival)
+        node.run_on_leader(lambda _: self._options.start_hosts())
         node.join(saved if isinstance(saved, dict) else None)
         return node
 

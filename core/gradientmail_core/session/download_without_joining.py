@@ -29,6 +29,7 @@ from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.model_files import MAX_MODEL_FILES_BYTES, ModelFiles, model_files_key, parse_model_files
 from gradientmail_core.protocol.node_names import name_node
 from gradientmail_core.protocol.saved_state import SavedState
+from gradientmail_core.script_hosts.mailbox_choice import redirect_mailbox
 from gradientmail_core.session.algorithm_dispatch import download_parameters
 from gradientmail_core.session.background_thread import BackgroundLoop
 from gradientmail_core.session.borrowed_mailbox import BorrowedMailbox
@@ -239,6 +240,7 @@ def open_read_only(
 
 def resolve_mailbox(mailbox: str | os.PathLike[str] | Mailbox, *, must_exist: bool = False) -> Mailbox:
     """Return the mailbox that a user's argument names, for the caller to close. Raises if it names none."""
+    mailbox = redirect_mailbox(mailbox)
     if isinstance(mailbox, str | os.PathLike):
         return open_mailbox(mailbox, must_exist=must_exist)
     if not hasattr(mailbox, "create"):

@@ -74,7 +74,7 @@ def mailbox_from_env(environment: Mapping[str, str]) -> str:
     url = environment.get(ENV_PREFIX + "MAILBOX", "")
     if not clean_text(url):
         raise ConfigurationError(
-            "No mailbox was given.", f"Pass mailbox='file:///shared/run', or set {ENV_PREFIX}MAILBOX."
+            "No mailbox was given.", f"Pass on='HOST' or mailbox='file:///shared/run', or set {ENV_PREFIX}MAILBOX."
         )
     return clean_address(url)
 
@@ -93,8 +93,8 @@ def resolve_min_nodes(min_nodes: int, environment: Mapping[str, str]) -> int:
     return parse_count(text, name) if text and min_nodes == DEFAULT_MIN_NODES else min_nodes
 
 
-def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) -> bool:
-    """Return whether the nodes share one job: ``split_work``, or the value in the environment, or False.
+def resolve_split_work(split_work: bool | None, environment: Mapping[str, str], *, default: bool = False) -> bool:
+    """Return whether the nodes share one job: ``split_work``, or the value in the environment, or the ``default``.
 
     Raises :class:`ConfigurationError` for values that are neither true nor false.
     """
@@ -102,7 +102,8 @@ def resolve_split_work(split_work: bool | None, environment: Mapping[str, str]) 
         return split_work
     if split_work is not None:
         raise ConfigurationError(f"split_work is {split_work!r}.", "Use True or False.")
-    return read_switch(ENV_PREFIX + "SPLIT_WORK", environment)
+    name = ENV_PREFIX + "SPLIT_WORK"
+    return read_switch(name, environment) if read_variable(name, environment) else default
 
 
 def read_switch(name: str, environment: Mapping[str, str]) -> bool:

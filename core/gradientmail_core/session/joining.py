@@ -15,11 +15,12 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.same_model import JOIN_ANYWAY, JoiningModel
 from gradientmail_core.errors import ConfigurationError, RunFinished
 from gradientmail_core.events import OldRunContinued, suggest_url
+from gradientmail_core.launch_environment import is_launched
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.keys import HEARTBEATS, HeartbeatKey, parse_live_key
-from gradientmail_core.session.environment_variables import CONTINUE_PREVIOUS, LAUNCHED, read_switch
+from gradientmail_core.session.environment_variables import CONTINUE_PREVIOUS, read_switch
 from gradientmail_core.session.pattern_requests import SessionPatterns
 from gradientmail_core.session.resuming import Resuming
 from gradientmail_core.session.stages.arrival import Arrival
@@ -64,7 +65,7 @@ def join_run(
     getattr(model, "note_joined", bool)()
     resuming.start_saving()
     # Under the launcher, another training gets a run of its own, so an old job is no mistake.
-    is_meant = parts.statistics.has_resumed or (host.splits_work and LAUNCHED in os.environ)
+    is_meant = parts.statistics.has_resumed or (host.splits_work and is_launched())
     if engine.rounds_seen and not earlier.is_training and not is_meant:
         waiting.run(_report_old_run(host, earlier, parts.statistics.joined_at or learner.state.global_step))
     return Joined(learner, waiting, SessionPatterns(host, engine, waiting.loop, pause_and_wait), first_processes)

@@ -1,22 +1,9 @@
-"""Tells a ``gradientmail run`` that watches over this node how far it is.
+"""Tells a launcher that watches over this node how far it is."""
 
-Each report is a line of JSON in a file, with changed fields of ``hosts/agent/node_state.py``. ``steps`` are added.
-"""
-
-import json
-import os
 import sys
-from contextlib import suppress
 
 from gradientmail_core.events import Event, JobSummary, NodeUnneeded, RunJoined, SessionSummary, SnapshotPublished
-from gradientmail_core.sinks.console_messages import REPORT
-
-
-def report(**changes: object) -> None:
-    """Add a line, if a launcher reads them. A full disk loses only the line."""
-    if path := os.environ.get(REPORT):
-        with suppress(OSError), open(path, "ab", buffering=0) as file:
-            file.write(json.dumps(changes).encode() + b"\n")
+from gradientmail_core.script_hosts.reports import report
 
 
 class LauncherReport:

@@ -31,6 +31,7 @@ from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError, RunMismatch, SessionClosed
 from gradientmail_core.events import Callback, Event
 from gradientmail_core.job.checks import SplitWorkHint, check_splitting
+from gradientmail_core.launch_environment import is_launched
 from gradientmail_core.limits import MAX_WHOLE, check_limit
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
@@ -40,13 +41,16 @@ from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
 from gradientmail_core.protocol.node_names import check_node_id, default_node, name_node
 from gradientmail_core.protocol.training_records import Identity
+from gradientmail_core.script_hosts.host_starter import HostStarter, free_hosts
+from gradientmail_core.script_hosts.hosts import HostsLike
+from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, choose_secret, list_user_variables
+from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, with_budget
 from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
 from gradientmail_core.session.background_thread import BackgroundLoop, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
 from gradientmail_core.session.download_without_joining import resolve_mailbox
 from gradientmail_core.session.environment_variables import (
-    LAUNCHED,
     algorithm_from_env,
     find_ignored_variables,
     find_overridden_run,
@@ -59,7 +63,7 @@ from gradientmail_core.session.environment_variables import (
 from gradientmail_core.session.evaluation_weights import hold_merged_model
 from gradientmail_core.session.job_timer import is_on_processor
 from gradientmail_core.session.joining import join_run
-from gradientmail_core.session.launcher_report import LauncherReport, report
+from gradientmail_core.session.launcher_report import LauncherReport
 from gradientmail_core.session.loop_variables import LoopNames
 from gradientmail_core.session.loss_reader import LossReader
 from gradientmail_core.session.metrics import collect_metrics
@@ -95,10 +99,10 @@ _tell = partial(logger.warning, "GradientMail: %s")
 
 
 class Session:
-    """Makes a training loop one node of a run. Start the same program on every machine.
+    """Makes a training loop one node of a run. With ``on=``, it starts the same program on other machines.
 
-        with Session(model, mailbox="s3://bucket/run", algorithm=DiLoCo(sync_every=100)) as session:
-            for batch in data:
+        with Session(model, on="gpu-2") as session:
+            for batch in session.split(data, epochs=1):
                 train(batch)
                 session.step(len(batch))
 
@@ -106,20 +110,24 @@ class Session:
     rounds in progress and loads the merged model. After Ctrl-C, the node publishes its last steps and leaves within
     seconds. If the loop raises another exception, it leaves at once and publishes nothing more.
 
-    In a program that you don't want to change, one line before the loop is enough. The session then counts the steps of
-    the optimizer itself, and closes when the program ends:
+    You can also do without the ``with`` block. The session then counts the steps of the optimizer itself, and closes
+    when the program ends:
 
-        Session(model, mailbox="s3://bucket/run").attach(optimizer)
+        data = Session(model, on="gpu-2").attach(optimizer).split(data, epochs=1)
 
     If several processes train replicas of the model, as under torchrun, Accelerate or Fabric, they are one node:
     write the same program as for one process, see :class:`DistributedSession`.
 
     * ``model``: a PyTorch or MLX module, or an object with the methods of
       :class:`gradientmail_core.tensors.model.Model`.
+    * ``on``: machines that train too, which you reach with ssh: a name, a list, or :class:`Hosts`. They get this
+      script, and share its job.
     * ``mailbox``: the URL or path that all nodes share, such as ``s3://bucket/run``, or a :class:`Mailbox`, which
-      stays open. By default ``GRADIENTMAIL_MAILBOX``, which ``gradientmail run`` sets.
+      stays open. By default ``GRADIENTMAIL_MAILBOX``, which ``gradientmail run`` sets, or with ``on``
+      the folder ``.gradientmail/run``.
     * ``split_work``: the script describes one job, and the nodes share its steps; see :meth:`split`. The same on every
-      node. By default ``GRADIENTMAIL_SPLIT_WORK``, or else False: then every node makes all the steps.
+      node. By default ``GRADIENTMAIL_SPLIT_WORK``, or else True with ``on``. If it is False, every node makes all
+      the steps.
     * ``algorithm``: :class:`DiLoCo` or :class:`FactoredGossip`, with the same settings on every node.
     * ``max_cost``: most dollars for each node, such as ``"20/day"``, see :class:`DiLoCo`.
     * ``node``: this node's name in the run. By default the host name and six random digits.
@@ -171,6 +179,7 @@ class Session:
         self,
         model: object,
         *,
+        on: HostsLike | None = None,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
         split_work: bool | None = None,
         algorithm: Algorithm | None = None,
@@ -193,15 +202,18 @@ class Session:
         encrypt: bool = False,
         start_step: int | None = None,
     ) -> None:
+        self._hosts = None if on is None else HostStarter(on)
+        mailbox = choose_mailbox(mailbox, has_hosts=on is not None)
+        secret = choose_secret(secret)
         if mailbox is None and not (mailbox := read_variable(ENV_PREFIX + "MAILBOX")):
             raise ConfigurationError(
                 "The session has no mailbox.",
-                "Start the script with `gradientmail run --on HOST -- COMMAND`, or alone with `gradientmail run FOLDER "
-                "-- COMMAND`. Or give Session(..., mailbox=URL) a folder or a bucket.",
+                "Pass on='HOST', or start the script with `gradientmail run --on HOST -- COMMAND`, or alone with "
+                "`gradientmail run FOLDER -- COMMAND`. Or give Session(..., mailbox=URL) a folder or a bucket.",
             )
         if start_step is not None and (type(start_step) is not int or not 0 <= start_step <= MAX_WHOLE):
             raise ConfigurationError(f"start_step is {start_step!r}.", "Use your checkpoint's optimizer steps, or 0.")
-        if LAUNCHED in os.environ:  # the command's flags set what the script leaves out
+        if is_launched():  # the command's flags set what the script leaves out
             node = read_variable(ENV_PREFIX + "NODE") if node is None else node
             role = read_variable(ENV_PREFIX + "ROLE") if role is None else role
             syncer = read_variable(ENV_PREFIX + "SYNCER") if syncer is None else syncer
@@ -213,7 +225,7 @@ class Session:
         encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
         open_checkpointer = partial(make_checkpointer, remote_checkpoint, remote_checkpoint_every, node)
         open_checkpointer()  # checks these arguments
-        split_work = resolve_split_work(split_work, os.environ)
+        split_work = resolve_split_work(split_work, os.environ, default=on is not None)
         if split_work:
             check_splitting(algorithm or DiLoCo(), role, ranks)
         arguments = {
@@ -236,7 +248,7 @@ class Session:
         self._arrival = Arrival()
         self._start_step = start_step
         self._route: LoopRoute | None = None
-        if split_work and (LAUNCHED in os.environ or start_step is not None):
+        if split_work and (is_launched() or start_step is not None):
             finder = RunFinder(mailbox, node, secret, lease_timeout, _tell, encrypt=encrypt)
             is_remote = remote_checkpoint is not None
             self._route = LoopRoute(finder, _tell, self, start_step, has_remote_checkpoint=is_remote)
@@ -267,7 +279,7 @@ class Session:
         self._pause_depth = 0
         self._close_timeout = choose_close_timeout(check_limit("close_timeout", close_timeout), lease_timeout)
         self._make_parts()
-        for sentence in find_overridden_run(os.environ, mailbox, secret):
+        for sentence in find_overridden_run(list_user_variables(), mailbox, secret):
             logger.warning("%s", sentence)
             report(warning=sentence)
         self._hint = SplitWorkHint(is_due=not split_work and ranks is None and algorithm.global_batch_size is None)
@@ -314,6 +326,11 @@ class Session:
         if self._state.has_ended or self._state.joined is not None:
             raise SessionClosed("This session was already used.", "Make a new Session.")
         replace_earlier_sessions(self, self._model)
+        if self._hosts is not None:
+            plan = self._plan
+            self._hosts.start(
+                self._mailbox, secret=plan.secret, lease_timeout=plan.timeouts.lease, min_nodes=plan.min_nodes
+            )
         if self._route is None:
             self._enter_stage(Stage(), self._arrival)
         else:
@@ -421,7 +438,10 @@ class Session:
         If this is called because of Ctrl-C or SIGTERM, the node publishes its last steps before.
         """
         self._release_files()
-        self._exit.abort(reason, is_interrupted=isinstance(sys.exception(), KeyboardInterrupt))
+        is_interrupted = isinstance(sys.exception(), KeyboardInterrupt)
+        self._exit.abort(reason, is_interrupted=is_interrupted)
+        if is_interrupted:  # the script may catch it, and go on for long
+            free_hosts()
 
     def _release_files(self) -> None:
         if (loop := self._loop()) is not None:

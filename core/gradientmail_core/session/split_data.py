@@ -1,6 +1,5 @@
 """The data of a plain loop with ``split_work``: what :meth:`Session.split` returns."""
 
-import os
 import sys
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Sized
@@ -11,11 +10,11 @@ from typing import Any, Generic, TypeVar, cast
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.events import logger
 from gradientmail_core.job.position import Interval
+from gradientmail_core.launch_environment import is_launched
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.script.script_loop import find_consumer, read_loop
 from gradientmail_core.session.driver import Driver, JobPlan, Train
 from gradientmail_core.session.earlier_files import EarlierFiles
-from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.session.joining import check_steps_left
 from gradientmail_core.session.loop_evaluator import Evaluate, LoopEvaluator, OnResult
 from gradientmail_core.session.loop_followers import LoopFollowers
@@ -61,7 +60,7 @@ class SplitData(Generic[T]):
         close: Callable[[], None],
     ) -> None:
         caller = _find_caller()
-        self._is_program = LAUNCHED in os.environ or caller.f_globals.get("__name__") == "__main__"
+        self._is_program = is_launched() or caller.f_globals.get("__name__") == "__main__"
         self._names = names
         self._variables = LoopVariables(caller if names.kept or names.counter else None)
         self._counter = LoopCounter(names.counter, self._variables, start[0])

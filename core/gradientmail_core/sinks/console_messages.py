@@ -44,11 +44,9 @@ from gradientmail_core.events import (
     event_level,
     join_names,
 )
+from gradientmail_core.launch_environment import LAUNCHED, REPORT
 from gradientmail_core.sinks.base import Sink
-from gradientmail_core.user_text import LAUNCHED
 
-REPORT = "_GRADIENTMAIL_REPORT"
-"""Set if ``gradientmail run`` watches over this node. It names a file; see ``session/launcher_report.py``."""
 ANOTHER_TRAINING: Final = "this loop is another training"
 """Why a plain loop takes back its join, once it has shown its data. People needn't know of that visit."""
 JOB_MOVED: Final = "the job moves to a checkpoint"

@@ -27,6 +27,7 @@ from gradientmail_core.ssh.link import Message
 
 LOG_BYTES = 1 << 16
 """Of more output between two polls, only the end is passed on, so that it can't crowd out the merges."""
+ASSIGNED_MAILBOXES = "_GRADIENTMAIL_MAILBOXES"
 
 
 def explain_disk_error(error: OSError, folder: Path) -> ConfigurationError:
@@ -148,6 +149,8 @@ class Agent:
                 (self._private / name).write_text(text, "utf-8")
                 self._variables[name] = str(self._private / name)
             variables = {**os.environ, **self._variables, **self._environment.activate(paths)}
+            variables[ASSIGNED_MAILBOXES] = str(self._private / "mailboxes.json")
+            self._do_assign_mailboxes({})
             whole = NodeCommand(**command, variables=variables, log=self._root / "node-0.log", restarts=True)
             gpus = list_gpus(str(self._environment.python), variables) if each_gpu else []
             if self._tools.is_stopped:
@@ -157,6 +160,11 @@ class Agent:
             for one in divide_by_gpu(whole, gpus, self._root):
                 self.nodes.append(Node(one))
         return reply
+
+    def _do_assign_mailboxes(self, urls: dict[str, str | None]) -> None:
+        draft = self._private / "mailboxes.draft"
+        draft.write_text(json.dumps(urls), "utf-8")
+        draft.replace(self._private / "mailboxes.json")
 
     def _do_poll(self, offsets: list[int]) -> Message:
         nodes = []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import signal
@@ -10,13 +9,13 @@ import subprocess
 import tempfile
 import threading
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.hosts.agent.node_state import NodeState, apply_report
+from gradientmail_core.hosts.agent.node_state import NodeState, read_reports
 
 LAUNCHED = "_GRADIENTMAIL_RUN"
 REPORT = "_GRADIENTMAIL_REPORT"
@@ -140,9 +139,4 @@ class Node:
         return True
 
     def _read_reports(self) -> None:
-        for line in self._reports.readlines():
-            if not line.endswith(b"\n"):  # it is being written
-                self._reports.seek(-len(line), os.SEEK_CUR)
-                return
-            with suppress(ValueError, TypeError):
-                self.state = apply_report(self.state, json.loads(line))
+        self.state = read_reports(self._reports, self.state)

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import Any
+import json
+import os
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import IO, Any
 
 KILLED = 128 + 9
 TERMINATED = 128 + 15
+_ADDED = ("steps", "mailboxes", "requested_hosts")
+"""A report adds to these fields, and replaces all others."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +34,10 @@ class NodeState:
     """Those of its first process that has joined."""
     name: str = ""
     """What the other nodes and ``status`` call it, once it has joined."""
+    mailboxes: list[str] = field(default_factory=list)
+    """Those that its script has named, in that order. Each of its processes may name one again."""
+    requested_hosts: list[dict[str, Any]] = field(default_factory=list, repr=False)
+    """The options of each ``on=`` that its script has passed to a running launcher."""
 
     @property
     def is_running(self) -> bool:
@@ -52,11 +61,27 @@ class NodeState:
 
 
 def apply_report(state: NodeState, report: dict[str, Any]) -> NodeState:
-    """Return the state after one line of :mod:`gradientmail_core.session.launcher_report`."""
-    changes = {**report, "steps": state.steps + report.get("steps", 0)}
+    """Return the state after one line of :mod:`gradientmail_core.script_hosts.reports`."""
+    changes = {**report, **{name: getattr(state, name) + report[name] for name in _ADDED if name in report}}
     if state.arguments is not None:
         changes.pop("arguments", None)
     return replace(state, **changes)
+
+
+def read_reports(file: IO[bytes], state: NodeState) -> NodeState:
+    """Return the state after the lines that are new in the ``file``."""
+    for line in file.readlines():
+        if not line.endswith(b"\n"):  # it is being written
+            file.seek(-len(line), os.SEEK_CUR)
+            break
+        with suppress(ValueError, TypeError):
+            state = apply_report(state, json.loads(line))
+    return state
+
+
+def list_mailboxes(states: list[NodeState]) -> list[str]:
+    """Return the mailboxes that a machine's nodes have named, each once."""
+    return list(dict.fromkeys(name for state in states for name in state.mailboxes))
 
 
 def is_machine_done(states: list[NodeState]) -> bool:

@@ -21,8 +21,11 @@ VARIABLE = "_GRADIENTMAIL_RUN"
 """Set for the command only. It names an empty directory, which the first process that joins the run removes."""
 WITHHELD = "_GRADIENTMAIL_WITHHELD"
 """Set on a host: the names of the variables that the user's computer has kept."""
+RANDOM_STATES = "_GRADIENTMAIL_RANDOM_STATES"
+"""Set on a host that a script has started with ``on=``."""
 OLDER_SEEDS = "_GRADIENTMAIL_OLDER_SEEDS"
 """Set if the mailbox holds a job that a version up to 0.8.0 has begun."""
+CHAT_TEMPLATES = "transformers.utils.chat_template_utils"
 
 _LOOP_CHOICES = """
  # Only if your loop has it (the names are those of your variables, in the function that calls split):
@@ -115,7 +118,7 @@ class Hooks(ImportHooks):
             "torch.optim.optimizer": self._guard_torch,
             "mlx.optimizers.optimizers": self._guard_mlx,
             "datasets.iterable_dataset": _seed_stream_shuffle,
-            "transformers.utils.chat_template_utils": self._keep_first_day,
+            CHAT_TEMPLATES: self._keep_first_day,
             "gradientmail_hf.accelerate": self._yield_to_session,
             "gradientmail_core.session.session": lambda module: self._notice_join(module.Session),
             "gradientmail_core.session.node_session": lambda module: self._notice_join(module.NodeSession),
@@ -194,7 +197,7 @@ class Hooks(ImportHooks):
 
         def now() -> object:
             module.datetime = stock
-            if _splits_work():
+            if _splits_work() or RANDOM_STATES in os.environ:
                 with contextlib.suppress(ImportError, SyntaxError):  # the trainer says how to install it
                     first_day = importlib.import_module("gradientmail_core.session.first_day")
                     module.datetime = first_day.make_clock(os.environ["GRADIENTMAIL_MAILBOX"])
@@ -242,10 +245,14 @@ def install() -> None:
     if VARIABLE not in os.environ or any(isinstance(finder, Hooks) for finder in sys.meta_path):
         return
     hooks = Hooks()
-    hooks.install()
-    hooks.seed_generators()
-    if _splits_work() and sys.hexversion >= 0x030B0000 and importlib.util.find_spec("gradientmail_hf"):
-        hooks.edit_loops()
+    if RANDOM_STATES in os.environ:  # the script runs as on the user's computer, which has none of these changes
+        hooks.changes = {name: change for name, change in hooks.changes.items() if name == CHAT_TEMPLATES}
+        hooks.install()
+    else:
+        hooks.install()
+        hooks.seed_generators()
+        if _splits_work() and sys.hexversion >= 0x030B0000 and importlib.util.find_spec("gradientmail_hf"):
+            hooks.edit_loops()
     if WITHHELD in os.environ:
         importlib.import_module("gradientmail_variables").install(os.environ[WITHHELD].split())
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from gradientmail_core.events import logger
+from gradientmail_core.launch_environment import find_command_mark
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.protocol.training_records import Identity, TrainingRecord, parse_training
-from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.session.stages.same_training import COMMAND, Comparison
 
 
@@ -59,7 +59,7 @@ def write_visits(key: str, visits: list[Visit]) -> None:
 
 
 def _find_file(key: str) -> Path | None:
-    mark = os.environ.get(LAUNCHED)
+    mark = find_command_mark()
     return Path(f"{mark}-trainings", digest(socket.gethostname() + key)) if mark else None
 
 

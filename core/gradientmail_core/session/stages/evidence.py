@@ -1,6 +1,5 @@
 """Collects what ``gradientmail run`` compares beyond a trainer's settings."""
 
-import os
 import platform
 import sys
 from dataclasses import replace
@@ -8,9 +7,9 @@ from typing import Final
 
 from gradientmail_core.adapters.description.data_probes import probe_data
 from gradientmail_core.adapters.description.initial_weights import describe_weights
+from gradientmail_core.launch_environment import is_launched
 from gradientmail_core.protocol.records import digest
 from gradientmail_core.protocol.training_records import Evidence, Identity
-from gradientmail_core.session.environment_variables import LAUNCHED
 from gradientmail_core.session.stages.command_line import describe_own_command, digest_command
 from gradientmail_core.session.stages.notebook_reruns import find_module
 
@@ -20,7 +19,7 @@ _LIBRARIES: Final = ("torch", "transformers", "trl", "peft", "diffusers", "light
 def add_evidence(own: Identity, model: object, *, trusts_seed: bool = True) -> Identity:
     """Return ``own`` with its command, and under ``gradientmail run`` with its weights and its kind of machine."""
     own = replace(own, command=digest_command())
-    if LAUNCHED not in os.environ:
+    if not is_launched():
         return own
     adapter = getattr(model, "mirrored", model)
     weights = describe_weights(adapter, find_module(adapter), trusts_seed=trusts_seed)

@@ -16,6 +16,7 @@ from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.engine.same_model import JOIN_ANYWAY, compare_models, has_same_tensors
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import join_names, suggest_url
+from gradientmail_core.launch_environment import LAUNCHED, is_launched
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.base import list_all
 from gradientmail_core.mailbox.urls import parse_file_url
@@ -30,9 +31,9 @@ from gradientmail_core.protocol.training_records import (
     TrainingRecord,
     best_key,
 )
-from gradientmail_core.session.environment_variables import CONTINUE_PREVIOUS, LAUNCHED, read_switch
+from gradientmail_core.script_hosts.reports import report
+from gradientmail_core.session.environment_variables import CONTINUE_PREVIOUS, read_switch
 from gradientmail_core.session.joining import describe_joining
-from gradientmail_core.session.launcher_report import report
 from gradientmail_core.session.stages.command_history import Visit, read_visits, rewind, write_visits
 from gradientmail_core.session.stages.earlier_trainings import Succession, allow_new_model, name_mailbox
 from gradientmail_core.session.stages.same_training import COMMAND, DATA, SIZE, Comparison
@@ -91,7 +92,7 @@ class RunFinder:
     ) -> None:
         encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
         self._open = partial(open_log, mailbox, secret, encrypt, lease)
-        self._key, self._tell, self._is_launched = f"{name_mailbox(mailbox)} {node}", tell, LAUNCHED in os.environ
+        self._key, self._tell, self._is_launched = f"{name_mailbox(mailbox)} {node}", tell, is_launched()
         self._visits: list[Visit] = []
         self._differences = ""
         self._url = ""
@@ -206,7 +207,11 @@ class RunFinder:
         """A user of ``--on`` has never named a mailbox, and so has to see where it goes."""
         url = suggest_url(self._url)
         url = parse_file_url(url) if url.startswith("file:///") else url
-        example = f"`gradientmail run {shlex.quote(url)} ...`" if self._is_launched else url
+        example = url
+        if LAUNCHED in os.environ:
+            example = f"`gradientmail run {shlex.quote(url)} ...`"
+        elif self._is_launched:  # by on=
+            example = f"mailbox={url!r}"
         return f"use another mailbox, for example {example}"
 
     def _visit(self, record: TrainingRecord) -> None:

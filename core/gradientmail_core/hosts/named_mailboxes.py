@@ -1,0 +1,102 @@
+"""The mailboxes that the script names on this computer, in which the hosts must train too."""
+
+import os
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+
+from gradientmail_core.hosts.lines import tell
+from gradientmail_core.hosts.store import Store, find_directory
+from gradientmail_core.mailbox.routes import MAILBOX_NUMBER
+from gradientmail_core.mailbox.urls import find_scheme
+from gradientmail_core.ssh.link import Message, refuse
+
+
+class NotNamedYet(Exception):
+    """This computer's script hasn't come as far as the host's."""
+
+
+class NamedMailboxes:
+    """Finds the mailbox of this computer for one that a host's script names, and serves it to the host.
+
+    The launcher's loop calls :meth:`follow`, and each host's thread the other methods.
+
+    Args:
+        store: The launcher's own mailbox, which scripts use unless they name another.
+        trains_here: Whether the script runs on this computer too.
+    """
+
+    def __init__(self, store: Store, *, trains_here: bool) -> None:
+        self._stores = [store]
+        self._trains_here = trains_here
+        self._named: list[str] = []
+        self._is_complete = False
+        self._lock = threading.Lock()
+
+    def follow(self, named: Sequence[str], *, is_complete: bool) -> None:
+        """Note the mailboxes that the script has ``named`` here so far. It ``is_complete`` after the script's end."""
+        if self._trains_here:
+            self._named = list(named)
+            self._is_complete = is_complete
+
+    def match(self, name: str, position: int) -> Store | None:
+        """Return the mailbox for the host's ``name``, which is at this ``position`` among those that it has named.
+
+        That is the one of the same name. Names can differ, as with a date in them, and then the position decides.
+
+        Returns:
+            None if the host can't train in any.
+
+        Raises:
+            NotNamedYet: If this computer may still name it.
+        """
+        with self._lock:
+            if not self._trains_here:
+                return self._match_among_hosts(name, position)
+            is_complete = self._is_complete  # read first, because the launcher's loop sets it last
+            named = self._named
+            if name in named or position < len(named):
+                return self._open(name if name in named else named[position])
+            if not is_complete:
+                raise NotNamedYet
+            return None
+
+    def make_relay_url(self, store: Store, relay: str) -> str:
+        """Return the URL at which a host reaches ``store`` through this computer."""
+        number = self._stores.index(store)
+        return f"{relay}/{number}" if number else relay
+
+    def answer(self, call: Message) -> Message | Future[Message]:
+        """Reply to a host's request for an object. This is all that it can ask of this computer."""
+        number = call.head.get(MAILBOX_NUMBER, 0)
+        if type(number) is not int or not 0 <= number < len(self._stores):
+            return refuse(call)
+        return self._stores[number].answer(call)
+
+    def close(self) -> None:
+        """Close all mailboxes."""
+        for store in self._stores:
+            store.close()
+
+    def _match_among_hosts(self, name: str, position: int) -> Store | None:
+        """With ``--no-local``, the first host chooses a bucket. It must not choose what this computer opens."""
+        if not Store(name).is_bucket or find_scheme(name) in ("memory", "relay"):
+            return self._stores[0]
+        self._named += [self._stores[0].url] * (position - len(self._named)) + [name] * (position >= len(self._named))
+        return self._open(self._named[position])
+
+    def _open(self, url: str) -> Store | None:
+        if find_scheme(url) == "memory":
+            return None
+        for store in self._stores:
+            if (find_directory(store.url) or store.url) == url:
+                return store
+        store = Store(url, must_exist=False)
+        self._stores.append(store)
+        shown = url.partition("?")[0]
+        with suppress(ValueError):
+            shown = os.path.relpath(url) if find_directory(url) else shown
+        advice = " They get its key only if you pass it with --env." if store.is_bucket else ""
+        tell(f"The script names the mailbox {shown}, so the hosts train there too.{advice}")
+        return store

@@ -1,0 +1,99 @@
+"""The process that a script with ``on=`` starts. It does what ``gradientmail run --on`` does, except start the script.
+
+It reads the request of ``script_hosts/host_starter.py`` from its input, and replies with one line on its output.
+"""
+
+import json
+import os
+import shlex
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from gradientmail_core.errors import ConfigurationError, GradientMailError
+from gradientmail_core.hosts import lines
+from gradientmail_core.hosts.host_request import parse_script_request
+from gradientmail_core.hosts.launch import prepare_launch
+from gradientmail_core.hosts.script_hints import add_script_hints
+from gradientmail_core.hosts.script_machine import ScriptMachine
+from gradientmail_core.hosts.settings import Settings, make_own_folder
+from gradientmail_core.hosts.store import find_directory
+from gradientmail_core.launch_environment import DEFAULT_MAILBOX
+from gradientmail_core.launcher.next_machine import hide_secrets
+from gradientmail_core.mailbox.urls import find_scheme
+from gradientmail_core.script_hosts.host_starter import HANDED_OVER, STARTED
+from gradientmail_core.script_hosts.launcher_folder import LauncherFolder
+from gradientmail_core.script_hosts.script_start import ScriptStart
+
+
+def main() -> None:
+    """See the hosts through the script's trainings."""
+    folder = LauncherFolder(Path(sys.argv[1]))
+    folder.hold("launcher")
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the launcher needs it, even if the script ignores it
+    try:
+        _launch(json.loads(sys.stdin.readline()), ScriptMachine(folder))
+    finally:
+        if not folder.is_alive("script"):
+            folder.remove()
+
+
+def _launch(request: dict[str, Any], script: ScriptMachine) -> None:
+    start = ScriptStart(**request["script"])
+    try:
+        settings = _make_settings(start, request)
+        command = _write_command(settings)
+        lines.reword_with(lambda text: add_script_hints(text, command))
+        launch = prepare_launch(settings, lambda _: script)
+    except GradientMailError as error:
+        _reply([error.cause, add_script_hints(error.remedy, "", about=error.cause)])
+        return
+    if launch is None:
+        _reply(HANDED_OVER)
+        return
+    random_file = make_own_folder("random") / Path(start.random_file).name
+    random_file.write_text(start.random_states)
+    _reply(STARTED)
+    launch.run()
+    if script.states[0].has_result:
+        random_file.unlink(missing_ok=True)
+
+
+def _make_settings(start: ScriptStart, request: dict[str, Any]) -> Settings:
+    hosts = parse_script_request(request["hosts"], os.environ)
+    settings = Settings(
+        start.words,
+        dict(os.environ),
+        hosts.machine,
+        hosts.names,
+        include=hosts.include,
+        exclude=hosts.exclude,
+        script=start,
+        script_min_nodes=request["min_nodes"],
+    )
+    if find_scheme(settings.mailbox) == "memory":
+        raise ConfigurationError(
+            f"{settings.mailbox} exists in one process only, so no host could join.", "Leave out mailbox=."
+        )
+    return settings
+
+
+def _write_command(settings: Settings) -> str:
+    """Return the command that adds a host from a second terminal."""
+    url = settings.mailbox
+    is_default = find_directory(url) == os.path.abspath(DEFAULT_MAILBOX)
+    program = "python" if settings.words[0] == sys.executable else os.path.basename(settings.words[0])
+    words = ["gradientmail", "run", *([] if is_default else [url]), "--on", "HOST", "--", program, *settings.words[1:]]
+    return shlex.join(hide_secrets(words, settings.variables))
+
+
+def _reply(value: object) -> None:
+    with suppress(OSError):  # the script may have been killed meanwhile
+        os.write(sys.stdout.fileno(), json.dumps(value).encode() + b"\n")
+    os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # the script closes its end of the pipe
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,116 @@
+"""Makes sure that a host trains in the mailbox of the user's computer, whatever the script names.
+
+``mailbox="runs/1"`` is another folder on each machine. So the script reports each mailbox that it names. On a host, it
+then waits until the launcher says how to reach the one that the user's computer has named in its place.
+"""
+
+import json
+import os
+import time
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.launch_environment import ASSIGNED_MAILBOXES, DEFAULT_MAILBOX, LAUNCHED, RANDOM_STATES, REPORT
+from gradientmail_core.mailbox import Mailbox
+from gradientmail_core.mailbox.nested import NestedMailbox
+from gradientmail_core.mailbox.urls import clean_address, find_scheme, parse_file_url
+from gradientmail_core.script_hosts.reports import report
+from gradientmail_core.script_hosts.script_start import get_start_folder
+from gradientmail_core.user_text import ENV_PREFIX, read_variable
+
+MAILBOX: Final = ENV_PREFIX + "MAILBOX"
+POLL_SECONDS: Final = 0.05
+"""The answer comes with the launcher's next poll, within a quarter of a second."""
+
+Location: TypeAlias = str | os.PathLike[str] | Mailbox
+
+_chosen: dict[str, str] = {}
+"""The mailbox that this process uses for each one that the script has named."""
+
+
+def is_on_host() -> bool:
+    """Return whether another computer has started this script, with ``on=`` or ``--on``."""
+    return ASSIGNED_MAILBOXES in os.environ
+
+
+def choose_mailbox(given: Location | None, *, has_hosts: bool) -> Location | None:
+    """Return the mailbox to train in, for the argument ``mailbox`` of a session or a plugin.
+
+    Args:
+        given: The argument.
+        has_hosts: Whether there is an ``on=`` too. Then the default is a folder of the project.
+
+    Returns:
+        None if the default of the environment applies.
+
+    Raises:
+        ConfigurationError: On a host, if the user's computer has no such mailbox.
+    """
+    if not given and has_hosts and LAUNCHED not in os.environ:
+        given = read_variable(MAILBOX) or _find_default()
+        os.environ[MAILBOX] = given  # as under `gradientmail run`, for is_first() and the like
+    elif not given and has_hosts and _is_host_of_script():
+        given = _find_default()
+    if not given or REPORT not in os.environ or not _is_named_by_script(given):
+        return given
+    name = describe_mailbox(given)
+    if name not in _chosen and name not in _chosen.values():  # a plugin passes its choice on to a session
+        report(mailboxes=[name])
+        is_known = not is_on_host() or name == os.environ[MAILBOX]
+        _chosen[name] = name if is_known else _wait_for_assignment(name)
+    return redirect_mailbox(given)
+
+
+def redirect_mailbox(given: Location) -> Location:
+    """Return what :func:`choose_mailbox` has put in the place of a mailbox; otherwise that mailbox itself."""
+    if not _chosen or not _is_named_by_script(given):
+        return given
+    name = describe_mailbox(given)
+    return given if _chosen.get(name, name) == name else _chosen[name]
+
+
+def choose_secret(given: str | os.PathLike[str] | None) -> str | os.PathLike[str] | None:
+    """Return the argument ``secret``, or None if this host has got it from the launcher: its file isn't sent."""
+    return None if _is_host_of_script() and ENV_PREFIX + "SECRET" in os.environ else given
+
+
+def list_user_variables() -> dict[str, str]:
+    """Return the environment, without a mailbox that only stands for the script's own choice."""
+    is_ours = is_on_host() or (LAUNCHED not in os.environ and os.environ.get(MAILBOX) == _find_default())
+    return {name: value for name, value in os.environ.items() if not (is_ours and name == MAILBOX)}
+
+
+def describe_mailbox(mailbox: Location) -> str:
+    """Return the absolute path of a directory, and the URL of any other mailbox."""
+    address = clean_address(mailbox) if isinstance(mailbox, str | os.PathLike) else mailbox.url
+    scheme = find_scheme(address)
+    if scheme not in (None, "file"):
+        return address
+    return os.path.abspath(parse_file_url(address) if scheme else os.path.expanduser(address))
+
+
+def _is_named_by_script(given: object) -> bool:
+    """A nested one is a later training's folder in a mailbox that was chosen. The session rejects other objects."""
+    return isinstance(given, str | os.PathLike) or (hasattr(given, "url") and not isinstance(given, NestedMailbox))
+
+
+def _find_default() -> str:
+    return os.path.join(get_start_folder(), DEFAULT_MAILBOX)
+
+
+def _is_host_of_script() -> bool:
+    return RANDOM_STATES in os.environ
+
+
+def _wait_for_assignment(name: str) -> str:
+    path = Path(os.environ[ASSIGNED_MAILBOXES])
+    while name not in (assigned := json.loads(path.read_text("utf-8"))):
+        time.sleep(POLL_SECONDS)
+    url: str | None = assigned[name]
+    if url is None:
+        raise ConfigurationError(
+            f"The script names the mailbox {name}, but your computer trains in none that this host could use instead.",
+            "Leave out mailbox=, or name the same directory or bucket on every machine.",
+        )
+    return url

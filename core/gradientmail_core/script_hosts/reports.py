@@ -1,0 +1,17 @@
+"""Reports from a script to the launcher that watches over it.
+
+Each report is a line of JSON in a file, with changes to the fields of ``hosts/agent/node_state.py``.
+"""
+
+import json
+import os
+from contextlib import suppress
+
+from gradientmail_core.launch_environment import REPORT
+
+
+def report(**changes: object) -> None:
+    """Add a line, if a launcher reads them. A full disk loses only the line."""
+    if path := os.environ.get(REPORT):
+        with suppress(OSError), open(path, "ab", buffering=0) as file:
+            file.write(json.dumps(changes).encode() + b"\n")
