@@ -156,3 +156,54 @@ def test_given_environment_gets_only_what_this_library_lacks():
     for extra in ("", "obstore"):
         chosen = packages.choose_missing({}, {"numpy": "1.26", "rich": "12"}, (), extra)
         assert {one.name for one in chosen} == {LIBRARY, "rich", "pygments", extra} - {""}
+
+
+def test_host_chooses_the_backend_of_mlx():
+    on_mac = f"; sys_platform == '{sys.platform}'"  # this computer stands for the Mac
+    packages = [
+        Package("mlx-lm", "1", (f"mlx{on_mac}",)),
+        Package("mlx", "1", (f"mlx-metal{on_mac}",)),
+        Package("mlx-metal", "1"),
+        Package("mlx-cuda-12", "1", ("nvidia-cublas-cu12",)),
+        Package("nvidia-cublas-cu12", "1"),
+    ]
+    chosen = Packages("3.11", {package.name: package for package in packages}).choose_all(ELSEWHERE, ())
+    assert [package.requirement for package in chosen] == ["mlx-lm==1", "mlx==1"]
+
+
+@needs_uv
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has several builds of MLX")
+@pytest.mark.parametrize(
+    ("driver", "working", "others", "expected"),
+    [
+        (None, ["cpu"], [], "cpu"),
+        ("13.0", ["cpu", "cuda12", "cuda13"], [], "cuda13"),
+        ("13.0", ["cpu", "cuda12"], [], "cuda12"),
+        ("12.4", ["cpu", "cuda13"], [], "MLX can't use the host's GPU"),
+        ("12.4", ["cpu"], ["torch==1.0"], "No module named 'mlx'"),
+    ],
+)
+def test_linux_host_gets_an_mlx_that_works_there(tmp_path, offline, driver, working, others, expected):
+    (offline / "uv").symlink_to(UV)
+    if driver:
+        write_program(offline / "nvidia-smi", f"echo 'GPU 0: A card (UUID)'; echo 'CUDA Version: {driver}'")
+    anything = "from unittest.mock import MagicMock\ndef __getattr__(name): return MagicMock()\n"
+    extras = ("cpu", "cuda12", "cuda13")
+    for extra in extras:
+        write_wheel(offline, f"mlx_{extra}", "1.0", f"NAME = {extra!r}\nassert {extra in working}")
+    backends = [f"mlx_{extra}" for extra in extras]
+    load = f"import sys, importlib.util as u\nbackend = __import__(next(filter(u.find_spec, {backends})))"
+    needs = [f"Provides-Extra: {extra}\nRequires-Dist: mlx-{extra}; extra == '{extra}'" for extra in extras]
+    source = f"{load}\nfrom unittest.mock import MagicMock\n__path__ = []\ncore = sys.modules['mlx.core'] = MagicMock()"
+    write_wheel(offline, "mlx", "1.0", source, *needs)
+    write_wheel(offline, "torch", "1.0", anything)
+    environment = Environment(tmp_path, tmp_path, None, Tools())
+
+    try:
+        environment.install("{}.{}".format(*sys.version_info), ["mlx==1.0", *others])
+        words = [environment.python, "-c", "import mlx; print(mlx.backend.NAME)"]
+        outcome = subprocess.run(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True).stdout
+    except ConfigurationError as error:
+        outcome = str(error)
+
+    assert expected in outcome.splitlines()[0 if "GPU" in expected else -1]

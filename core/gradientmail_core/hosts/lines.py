@@ -28,6 +28,8 @@ _REMEDIES: Final = {
     "reads the variable": "Send it with --env NAME, so that all machines train alike.",
     "activate: No such|open .*activate|conda: (command )?not found": "Remove the line that activates an environment, "
     "and activate that before `gradientmail run`.",
+    "No module named 'mlx'": "MLX couldn't be installed there beside PyTorch. Add --skip-package torch, or name an "
+    "environment with MLX with --python PATH.",
     "No module named": "If the module is yours, add --include PATH. With --python, install it in that environment.",
     "FileNotFoundError|No such file": "If the file is outside of this folder, add --include PATH, and give the script "
     "a relative path or an argument.",

@@ -23,6 +23,9 @@ LIBRARY: Final = "gradientmail-trainers"
 TORCH: Final = ("torch", "torchvision", "torchaudio")
 _FOR_DEVICE: Final = re.compile(r"nvidia-|cuda-|(pytorch-)?triton|intel-|onemkl-|rocm")
 """What PyTorch needs of these depends on its build, which the host chooses."""
+MLX: Final = "mlx"
+_MLX_BACKEND: Final = re.compile(r"mlx-(metal|cpu|cuda(-\d+)?)$")
+"""MLX runs only with one of these, which the host chooses."""
 _DESCRIBE: Final = "import json, sys; print(json.dumps([sys.version_info[:2], sys.path[1:]]))"
 
 
@@ -84,10 +87,12 @@ class Packages:
     def choose_all(self, platform: Mapping[str, str], skipped: Collection[str]) -> list[Package]:
         """Return those for a new environment: all but the ones that only this computer's system or GPU needs."""
         dropped = {canonicalize_name(name) for name in skipped} | self._find_device_packages()
+        dropped |= set(filter(_MLX_BACKEND.match, self.by_name))
         needed_here = _name_needs(self.by_name.values(), {})
         while True:
             kept = [one for one in self.by_name.values() if one.name not in dropped]
-            unneeded = needed_here - _name_needs(kept, platform) - dropped - {LIBRARY}
+            # mlx-lm asks for MLX only on a Mac, and needs it everywhere.
+            unneeded = needed_here - _name_needs(kept, platform) - dropped - {LIBRARY, MLX}
             # The user may have installed a skipped package's requirement for its own sake.
             unneeded -= _name_needs((self.by_name[one] for one in skipped if one in self.by_name), platform)
             if not unneeded:

@@ -30,6 +30,7 @@ if sys.version_info >= (3, 8):
 print(json.dumps({"python": sys.version_info[:2], "packages": [one for one in packages if all(one)]}))
 """
 _USE_GPU = "import torch; (torch.ones(1, device='cuda') + 1).item()"
+_USE_GPU_WITH_MLX = "import mlx.core as mx; mx.set_default_device(mx.gpu); (mx.ones(1) + 1).item()"
 
 
 class Environment:
@@ -62,9 +63,9 @@ class Environment:
         if not (stamp.exists() and stamp.read_text() == wanted and self.python.exists()):
             # An interrupted installation can't be trusted, and uv's cache makes a new one quick.
             shutil.rmtree(self._folder, ignore_errors=True)
-            (self._root / "requirements.txt").write_text("\n".join(requirements) + "\n")
+            self._write_requirements(requirements)
             if not self._is_given:
-                self._build(version, any(one.startswith("torch==") for one in requirements), has_gpu)
+                self._build_with_mlx(version, requirements, has_gpu)
             elif requirements:
                 self._install("--no-deps", "--target", self._folder)
             self._folder.mkdir(exist_ok=True)
@@ -90,6 +91,35 @@ class Environment:
                 self._tools.run(self.python, "-B", "-m", "compileall", "-qq", self._root / "packages", self._folder)
         return {**variables, "PYTHONPATH": os.pathsep.join(paths), PATHS: os.pathsep.join(paths)}
 
+    def _write_requirements(self, requirements: list[str]) -> None:
+        (self._root / "requirements.txt").write_text("\n".join(requirements) + "\n")
+
+    def _build_with_mlx(self, version: str, requirements: list[str], has_gpu: bool) -> None:
+        """On Linux, MLX needs the extra for the host's processor or GPU. Without MLX, this is a plain build."""
+        has_torch = any(line.startswith("torch==") for line in requirements)
+        mlx = next((line for line in requirements if line.startswith("mlx==")), None)
+        if mlx is None or sys.platform != "linux":
+            return self._build(version, has_torch, has_gpu)
+        others = [line for line in requirements if line != mlx]
+        errors = []
+        for extra in self._list_cuda_extras() if has_gpu else ["cpu"]:
+            self._write_requirements([*others, mlx.replace("==", f"[{extra}]==")])
+            try:
+                self._build(version, has_torch, has_gpu)
+                return self._check_gpu("MLX", _USE_GPU_WITH_MLX) if has_gpu else None
+            except ConfigurationError as error:
+                errors.append(error)
+        if not has_torch:
+            raise errors[0]
+        # The script may well use PyTorch only. If it imports MLX, that fails, and the terminal has the remedy.
+        self._write_requirements(others)
+        return self._build(version, has_torch, has_gpu)
+
+    def _list_cuda_extras(self) -> list[str]:
+        """Return MLX's builds that the driver supports. The newest comes first: PyTorch's shares its libraries."""
+        supported = re.search(r"CUDA Version: (\d+)", self._run_nvidia_smi())
+        return ["cuda13", "cuda12"] if supported and int(supported[1]) >= 13 else ["cuda12"]
+
     def _build(self, version: str, has_torch: bool, has_gpu: bool) -> None:
         """Only PyTorch's own index has a build for each driver, but a host with its own sources may not reach it."""
         builds = [["--torch-backend=auto"], []] if has_torch else [[]]
@@ -102,7 +132,7 @@ class Environment:
                 # The user's versions hold even if they contradict what a package asks for.
                 self._install("--override", (self._root / "requirements.txt").as_uri(), *options)
                 if has_torch and has_gpu:
-                    self._check_gpu()
+                    self._check_gpu("PyTorch", _USE_GPU)
                 return
             except ConfigurationError as error:
                 errors.append(error)
@@ -148,18 +178,21 @@ class Environment:
 
     def name_gpus(self) -> list[str]:
         """Return the model of each NVIDIA GPU."""
+        return [name.strip() for name in re.findall(r"GPU \d+: ([^(\n]*)", self._run_nvidia_smi("-L"))]
+
+    def _run_nvidia_smi(self, *options: str) -> str:
         program = shutil.which("nvidia-smi") or "/usr/lib/wsl/lib/nvidia-smi"  # a login to WSL lacks that folder
         try:
-            return [name.strip() for name in re.findall(r"GPU \d+: ([^(\n]*)", self._tools.run(program, "-L"))]
+            return self._tools.run(program, *options)
         except ToolFailed:
-            return []
+            return ""
 
-    def _check_gpu(self) -> None:
+    def _check_gpu(self, framework: str, program: str) -> None:
         try:
-            self._tools.run(self.python, "-c", _USE_GPU)
+            self._tools.run(self.python, "-c", program)
         except ToolFailed as error:
             raise ConfigurationError(
-                f"Your version of PyTorch can't use the host's GPU:{quote_end(error.cause, 4)}",
+                f"Your version of {framework} can't use the host's GPU:{quote_end(error.cause, 4)}",
                 "Update the host's driver, or name an environment that works there with --python PATH.",
             ) from error
 
