@@ -16,7 +16,7 @@ from typing import NoReturn
 from torch import Tensor
 
 from demo.corpus import Corpus, read_corpus
-from demo.experiments import ExperimentRunner, check_unused, join_url
+from demo.experiments import ExperimentRunner, check_unused, join_url, node_names
 from demo.model import held_out_loss
 from demo.plot import draw
 from demo.pretrained import ModelUnavailable, download
@@ -132,7 +132,7 @@ def _make_setup(settings: Settings, nodes: int, mailbox: str) -> Setup:
 def _provide_mailbox(url: str | None) -> Iterator[str]:
     """``url``, or a temporary directory that is deleted afterwards."""
     if url is not None:
-        yield url
+        yield url if "://" in url else Path(url).expanduser().absolute().as_uri()  # nodes start in other folders
         return
     with tempfile.TemporaryDirectory(prefix="gradientmail-demo-", ignore_cleanup_errors=True) as folder:
         yield Path(folder).as_uri()
@@ -154,7 +154,9 @@ def _run_experiments(runner: ExperimentRunner, seeds: Sequence[int], mailbox: st
     for seed in seeds:
         terminal.print_text(f"\nOne node alone, seed {seed}")
         alone.append(runner.run_alone(seed))
-        terminal.print_text(f"\n{runner.nodes} nodes with split_work=True, seed {seed}. They share only {mailbox}")
+        hosts = ",".join(node_names(runner.nodes)[1:])
+        terminal.print_text(f'\n{runner.nodes} nodes, seed {seed}: strategy=GradientMailStrategy(on="{hosts}")')
+        terminal.print_text("Here, a stand-in for ssh runs the hosts on this computer.")
         merged.append(runner.run_merged(seed, join_url(mailbox, f"seed-{seed}")))
     if with_churn:
         terminal.print_text(f"\n{runner.nodes} nodes, one more joins late, one is killed, seed {seeds[0]}")

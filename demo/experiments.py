@@ -16,6 +16,7 @@ from demo.model import held_out_loss
 from demo.node_processes import Arrival, NodeProcesses
 from demo.results import ChurnEvent, Outcome, Point
 from demo.settings import Settings
+from demo.stand_in_hosts import open_stand_in_hosts
 from demo.terminal import Terminal
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.mailbox import open_mailbox
@@ -60,7 +61,7 @@ def add_message(reports: NodeReports, node: str, message: Message) -> NodeReport
 
 @dataclass(frozen=True, slots=True)
 class ExperimentRunner:
-    """Runs experiments in which ``nodes`` nodes start together, and shows their progress."""
+    """Runs experiments with ``nodes`` nodes, and shows their progress."""
 
     settings: Settings
     nodes: int
@@ -75,15 +76,24 @@ class ExperimentRunner:
         return self._make_outcome(reports, seed, None)
 
     def run_merged(self, seed: int, mailbox: str) -> Outcome:
-        """Train ``nodes`` nodes that start together and share ``mailbox``."""
-        with NodeProcesses(self.logs / f"merged-{seed}") as processes:
-            for name in node_names(self.nodes):
-                self._start_node(processes, name, seed, mailbox)
-            reports = self._follow_nodes(processes)
+        """Start one script, whose ``on=`` starts the other nodes. They join when they have loaded the model."""
+        _, *host_names = node_names(self.nodes)
+        logs = self.logs / f"merged-{seed}"
+        arguments = [f"--seed={seed}", f"--mailbox={mailbox}", f"--on={','.join(host_names)}", "--curve"]
+        with open_stand_in_hosts(logs) as hosts:
+            with NodeProcesses(logs) as processes:
+                pid = processes.start(EVALUATED_NODE, [*arguments, *self.settings.arguments()], hosts)
+                self.terminal.log_event(f"started {EVALUATED_NODE}, pid {pid}, which starts {', '.join(host_names)}")
+                reports = self._follow_nodes(processes)
+            for name in host_names:
+                for message in hosts.read_messages(name):
+                    reports = add_message(reports, name, message)
+                    if isinstance(message, Ended):
+                        self._show_message(reports, name, message)
         return self._make_outcome(reports, seed, mailbox)
 
     def run_churn(self, seed: int, mailbox: str) -> Outcome:
-        """Like :meth:`run_merged`, but one more node joins during the run, and then one of the first is killed."""
+        """Start each node by hand. One more joins during the run, and then one of the first is killed."""
         *names, late = node_names(self.nodes + 1)
         victim = names[-1]
         pids: dict[str, int] = {}

@@ -1,13 +1,14 @@
 """One node of the demo: trains the model and prints :mod:`demo.messages`.
 
-    python -m demo.node --name a --mailbox file:///tmp/run --nodes 2
+    python -m demo.node --name a --on b
 
 The only difference between training alone and training with others is the strategy passed to the trainer. Without
-``--mailbox``, the same model trains on the same data in plain Lightning.
+``--on`` and ``--mailbox``, the same model trains on the same data in plain Lightning.
 """
 
 import argparse
 import logging
+import os
 import sys
 import time
 import warnings
@@ -24,9 +25,10 @@ from demo.corpus import Windows
 from demo.messages import Ended, Evaluated, Message, Notice, Started, Stepped, to_line
 from demo.model import LanguageModel, held_out_loss
 from demo.settings import LEASE_TIMEOUT_SECONDS, Settings, add_settings, settings_from
+from demo.stand_in_hosts import HOST_FOLDER
 from gradientmail_core.errors import GradientMailError
 from gradientmail_core.events import NodeAppeared, NodeGone
-from gradientmail_lightning import GradientMailStrategy
+from gradientmail_lightning import GradientMailStrategy, Hosts
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +37,7 @@ class NodeOptions:
 
     name: str
     seed: int
+    on: str | None
     mailbox: str | None
     nodes: int
     late: bool
@@ -48,7 +51,7 @@ def train(settings: Settings, options: NodeOptions) -> None:
     reporter = ProgressReporter(model, settings.evaluate_every if options.curve else None)
     trainer = Trainer(
         max_steps=settings.steps,
-        strategy="auto" if options.mailbox is None else make_strategy(settings, options, options.mailbox),
+        strategy=make_strategy(settings, options),
         callbacks=[reporter],
         accelerator="cpu",
         devices=1,
@@ -64,14 +67,22 @@ def train(settings: Settings, options: NodeOptions) -> None:
     reporter.start_clock()
     trainer.fit(model, DataLoader(windows, settings.batch, shuffle=True))
     reporter.report_end(settings.steps)
-    if options.curve:
+    is_host = getattr(trainer.strategy, "node", options.name) != options.name
+    if options.curve and not is_host:
         reporter.report_curve(settings.sample_held_out())
 
 
-def make_strategy(settings: Settings, options: NodeOptions, mailbox: str) -> Strategy:
-    """The strategy that connects a trainer to the run in ``mailbox``."""
+def make_strategy(settings: Settings, options: NodeOptions) -> Strategy | str:
+    """Return the strategy that starts the hosts, or that joins the run in the mailbox, or Lightning's own."""
+    if options.on is not None:
+        os.environ.setdefault("GRADIENTMAIL_NODE", options.name)  # the launcher has named each host
+        # These hosts are this computer, so they needn't install anything. For a real one, on="gpu-2" is enough.
+        hosts = Hosts(options.on, python=sys.executable, host_folder=os.path.abspath(HOST_FOLDER))
+        return GradientMailStrategy(on=hosts, mailbox=options.mailbox, algorithm=settings.algorithm())
+    if options.mailbox is None:
+        return "auto"
     return GradientMailStrategy(
-        mailbox=mailbox,
+        mailbox=options.mailbox,
         split_work=True,
         algorithm=settings.algorithm(),
         node=options.name,
@@ -160,6 +171,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run one node and return the exit code. Errors are printed to standard error."""
     parser = argparse.ArgumentParser(prog="python -m demo.node", description="Train one node of the demo.")
     parser.add_argument("--name", required=True, help="the node's name")
+    parser.add_argument("--on", help="comma-separated hosts that this node starts")
     parser.add_argument("--mailbox", help="URL of the run's mailbox (default: train alone)")
     parser.add_argument("--nodes", type=int, default=1, help="number of nodes that start together")
     parser.add_argument("--seed", type=int, default=0, help="(default: %(default)s)")

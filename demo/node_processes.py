@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Self, TextIO
 
 from demo.messages import Message, from_line
+from demo.stand_in_hosts import StandInHosts
 from gradientmail_core.errors import GradientMailError
 
 REPOSITORY = Path(__file__).resolve().parent.parent
@@ -62,8 +63,8 @@ class NodeProcesses:
         for reader in self._readers:
             reader.join()
 
-    def start(self, node: str, arguments: Sequence[str]) -> int:
-        """Start a node and return its pid."""
+    def start(self, node: str, arguments: Sequence[str], hosts: StandInHosts | None = None) -> int:
+        """Start a node and return its pid. A node that starts further ones needs their ``hosts``."""
         # The demo isn't installed, so the node has to find it in the repository, wherever the demo was started.
         path = os.pathsep.join(filter(None, (str(REPOSITORY), os.environ.get("PYTHONPATH"))))
         command = [sys.executable, "-m", "demo.node", f"--name={node}", *arguments]
@@ -75,7 +76,8 @@ class NodeProcesses:
                 stderr=log,
                 text=True,
                 encoding="utf-8",
-                env={**os.environ, "PYTHONPATH": path},
+                cwd=hosts.project if hosts else None,
+                env={**os.environ, "PYTHONPATH": path, **(hosts.variables if hosts else {})},
                 start_new_session=True,  # Ctrl-C reaches the demo only, which then ends its nodes
             )
         assert process.stdout is not None

@@ -59,7 +59,10 @@ def as_table(setup: Setup, results: Results) -> str:
         _format_means(setup, results),
         _format_seeds(setup, results) if len(results.alone) > 1 else [],
         [_format_churn_event(event) for event in results.churn.events] if results.churn else [],
-        [summarize(setup, results), "Times include joining and leaving, but not loading and evaluating the model."],
+        [
+            summarize(setup, results),
+            "Times include the hosts' start, but not the first node's loading and evaluating.",
+        ],
     )
     return "\n\n".join("\n".join(lines) for lines in sections if lines)
 

@@ -1,6 +1,7 @@
 """The demo's settings: model, optimizer and merging, with a command-line flag for each field."""
 
 import argparse
+import os
 from dataclasses import dataclass, fields, replace
 
 from torch import Tensor
@@ -41,16 +42,16 @@ class Settings:
     """
 
     model: str = "distilbert/distilgpt2"
-    steps: int = 280
+    steps: int = 200
     batch: int = 1
-    context: int = 128
+    context: int = 48
     width: int = 160
     layers: int = 4
     lr: float = 2e-3
-    lr_warmup: int = 28
+    lr_warmup: int = 20
     sync_every: int = 0
     fragments: int = 0
-    evaluate_every: int = 70
+    evaluate_every: int = 50
     evaluation_windows: int = 32
 
     def __post_init__(self) -> None:
@@ -84,7 +85,8 @@ class Settings:
 
     def arguments(self) -> list[str]:
         """Command-line flags for these settings; :func:`settings_from` reads them."""
-        return [f"{_flag(field.name)}={getattr(self, field.name)}" for field in fields(self)]
+        settings = replace(self, model=os.path.abspath(self.model)) if os.path.isdir(self.model) else self
+        return [f"{_flag(field.name)}={getattr(settings, field.name)}" for field in fields(self)]
 
     def _tokenize(self, text: Tensor) -> Tensor:
         return tokenize(self.model, text[:TOKENIZED_BYTES]) if self.is_pretrained else text
