@@ -6,13 +6,16 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import lightning
 import pytest
 import torch
 from lightning.pytorch import LightningModule
 from torch.utils.data import DataLoader, TensorDataset
+from transformers import Trainer
 
 from docs.update_figures import list_documents
 from gradientmail_core import DiLoCo, Session
+from gradientmail_core.launch_environment import ASSIGNED_MAILBOXES, LAUNCHED
 from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.session import download_without_joining
 from tests.hf.nodes import arguments, llama, rows
@@ -46,7 +49,7 @@ class Model(LightningModule):
 
 def lightning_names(folder: Path) -> dict[str, Any]:
     data = TensorDataset(torch.rand(64, 3))
-    return {"model": Model(), "data": DataLoader(data, batch_size=4), "DataLoader": DataLoader}
+    return {"model": Model(), "data": DataLoader(data, batch_size=4), "DataLoader": DataLoader, "L": lightning}
 
 
 def dataset_names(folder: Path) -> dict[str, Any]:
@@ -54,7 +57,7 @@ def dataset_names(folder: Path) -> dict[str, Any]:
 
 
 def hf_names(folder: Path) -> dict[str, Any]:
-    return {"model": llama(), "args": arguments(folder / "out"), "data": rows()}
+    return {"model": llama(), "args": arguments(folder / "out"), "data": rows(), "Trainer": Trainer}
 
 
 def loop_names(folder: Path) -> dict[str, Any]:
@@ -137,6 +140,11 @@ def test_example_runs(example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(download_without_joining, "open_mailbox", open_local)
     monkeypatch.chdir(tmp_path)
     names = choose_names(example)(tmp_path)
+    # tests/hosts starts real ones. Here, on= finds itself on a host, which has the run already.
+    if re.search(r"\bon=", example):
+        monkeypatch.setenv(LAUNCHED, "")
+        monkeypatch.setenv(ASSIGNED_MAILBOXES, "")
+        monkeypatch.setenv("GRADIENTMAIL_MAILBOX", str(tmp_path / "run-1"))
     if "gradientmail_lightning" not in example and "GradientMailStrategy" in example:
         example = f"from gradientmail_lightning import GradientMailStrategy\n{example}"
     exec(compile(example.replace("/mnt/shared", str(tmp_path)), "example", "exec"), names)
