@@ -75,10 +75,11 @@ def train(settings: Settings, options: NodeOptions) -> None:
 def make_strategy(settings: Settings, options: NodeOptions) -> Strategy | str:
     """Return the strategy that starts the hosts, or that joins the run in the mailbox, or Lightning's own."""
     if options.on is not None:
-        os.environ.setdefault("GRADIENTMAIL_NODE", options.name)  # the launcher has named each host
         # These hosts are this computer, so they needn't install anything. For a real one, on="gpu-2" is enough.
         hosts = Hosts(options.on, python=sys.executable, host_folder=os.path.abspath(HOST_FOLDER))
-        return GradientMailStrategy(on=hosts, mailbox=options.mailbox, algorithm=settings.algorithm())
+        return GradientMailStrategy(
+            on=hosts, node=options.name, mailbox=options.mailbox, algorithm=settings.algorithm()
+        )
     if options.mailbox is None:
         return "auto"
     return GradientMailStrategy(

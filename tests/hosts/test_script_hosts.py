@@ -39,7 +39,7 @@ def test_trainings_of_a_script_share_its_hosts(lab, user):
     user.write("old.ckpt", "")
     user.write("keys/run.secret", "correct horse battery staple")
     common = {"on": on("gpu", exclude="*.ckpt", env="NAMED", when_done="touch done"), "min_nodes": 2}
-    common["secret"] = "keys/run.secret"
+    common |= {"secret": "keys/run.secret", "node": "laptop"}
     trainings = [common, common | {"mailbox": "runs/2"}, common]
 
     output = user.start(*command(*trainings), NAMED="value").finish()

@@ -31,10 +31,14 @@ from gradientmail_core.script_hosts.script_start import ScriptStart
 def main() -> None:
     """See the hosts through the script's trainings."""
     folder = LauncherFolder(Path(sys.argv[1]))
-    folder.hold("launcher")
+    try:
+        folder.hold("launcher")
+        script = ScriptMachine(folder)
+    except FileNotFoundError:  # the script has ended while Python started this process
+        return
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # the launcher needs it, even if the script ignores it
     try:
-        _launch(json.loads(sys.stdin.readline()), ScriptMachine(folder))
+        _launch(json.loads(sys.stdin.readline()), script)
     finally:
         if not folder.is_alive("script"):
             folder.remove()

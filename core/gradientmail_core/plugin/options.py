@@ -11,8 +11,9 @@ from gradientmail_core.limits import check_limit
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.plugin.stages import TrainerStages
+from gradientmail_core.script_hosts.host_arguments import choose_node_name, choose_secret
 from gradientmail_core.script_hosts.host_starter import HostStarter
-from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, choose_secret
+from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox
 from gradientmail_core.session.algorithm_dispatch import with_budget
 from gradientmail_core.session.argument_checks import check_numbers
 from gradientmail_core.session.environment_variables import (
@@ -103,7 +104,7 @@ class TrainerOptions:
         mailbox = choose_mailbox(given["mailbox"], has_hosts=has_hosts)
         self.mailbox: str | os.PathLike[str] | Mailbox = mailbox or mailbox_from_env(os.environ)
         self.algorithm = with_budget(given["algorithm"] or algorithm_from_env(os.environ), given["max_cost"])
-        self.fixed_name: str | None = given["node"] or read_variable(ENV_PREFIX + "NODE")
+        self.fixed_name: str | None = choose_node_name(given["node"]) or read_variable(ENV_PREFIX + "NODE")
         self.syncer: str | None = given["syncer"] or read_variable(ENV_PREFIX + "SYNCER")
         self.role = resolve_role(given["role"], os.environ)
         self.split_work = resolve_split_work(given["split_work"], os.environ, default=has_hosts)

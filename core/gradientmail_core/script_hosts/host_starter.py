@@ -14,9 +14,10 @@ from gradientmail_core.events import join_names, logger
 from gradientmail_core.launch_environment import LAUNCHED, REPORT, SCRIPT_FOLDER
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.secret import read_literal_secret
+from gradientmail_core.script_hosts.host_arguments import is_on_host
 from gradientmail_core.script_hosts.hosts import HostsLike, parse_hosts_option
 from gradientmail_core.script_hosts.launcher_folder import LauncherFolder
-from gradientmail_core.script_hosts.mailbox_choice import describe_mailbox, is_on_host
+from gradientmail_core.script_hosts.mailbox_choice import describe_mailbox
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.script_hosts.script_start import ScriptStart, describe_start
 from gradientmail_core.user_text import ENV_PREFIX

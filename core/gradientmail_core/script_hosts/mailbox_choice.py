@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Final, TypeAlias
 
 from gradientmail_core.errors import ConfigurationError
-from gradientmail_core.launch_environment import ASSIGNED_MAILBOXES, DEFAULT_MAILBOX, LAUNCHED, RANDOM_STATES, REPORT
+from gradientmail_core.launch_environment import ASSIGNED_MAILBOXES, DEFAULT_MAILBOX, LAUNCHED, REPORT
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.urls import clean_address, find_scheme, parse_file_url
+from gradientmail_core.script_hosts.host_arguments import is_host_of_script, is_on_host
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.script_hosts.script_start import get_start_folder
 from gradientmail_core.user_text import ENV_PREFIX, read_variable
@@ -27,11 +28,6 @@ Location: TypeAlias = str | os.PathLike[str] | Mailbox
 
 _chosen: dict[str, str] = {}
 """The mailbox that this process uses for each one that the script has named."""
-
-
-def is_on_host() -> bool:
-    """Return whether another computer has started this script, with ``on=`` or ``--on``."""
-    return ASSIGNED_MAILBOXES in os.environ
 
 
 def choose_mailbox(given: Location | None, *, has_hosts: bool) -> Location | None:
@@ -50,7 +46,7 @@ def choose_mailbox(given: Location | None, *, has_hosts: bool) -> Location | Non
     if not given and has_hosts and LAUNCHED not in os.environ:
         given = read_variable(MAILBOX) or _find_default()
         os.environ[MAILBOX] = given  # as under `gradientmail run`, for is_first() and the like
-    elif not given and has_hosts and _is_host_of_script():
+    elif not given and has_hosts and is_host_of_script():
         given = _find_default()
     if not given or REPORT not in os.environ or not _is_named_by_script(given):
         return given
@@ -68,11 +64,6 @@ def redirect_mailbox(given: Location) -> Location:
         return given
     name = describe_mailbox(given)
     return given if _chosen.get(name, name) == name else _chosen[name]
-
-
-def choose_secret(given: str | os.PathLike[str] | None) -> str | os.PathLike[str] | None:
-    """Return the argument ``secret``, or None if this host has got it from the launcher: its file isn't sent."""
-    return None if _is_host_of_script() and ENV_PREFIX + "SECRET" in os.environ else given
 
 
 def list_user_variables() -> dict[str, str]:
@@ -97,10 +88,6 @@ def _is_named_by_script(given: object) -> bool:
 
 def _find_default() -> str:
     return os.path.join(get_start_folder(), DEFAULT_MAILBOX)
-
-
-def _is_host_of_script() -> bool:
-    return RANDOM_STATES in os.environ
 
 
 def _wait_for_assignment(name: str) -> str:

@@ -41,9 +41,10 @@ from gradientmail_core.patterns.shared_queue import SharedQueue
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT, PROGRESS_TIMEOUT, Timeouts
 from gradientmail_core.protocol.node_names import check_node_id, default_node, name_node
 from gradientmail_core.protocol.training_records import Identity
+from gradientmail_core.script_hosts.host_arguments import choose_node_name, choose_secret
 from gradientmail_core.script_hosts.host_starter import HostStarter, free_hosts
 from gradientmail_core.script_hosts.hosts import HostsLike
-from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, choose_secret, list_user_variables
+from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, list_user_variables
 from gradientmail_core.script_hosts.reports import report
 from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, with_budget
 from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
@@ -205,6 +206,7 @@ class Session:
         self._hosts = None if on is None else HostStarter(on)
         mailbox = choose_mailbox(mailbox, has_hosts=on is not None)
         secret = choose_secret(secret)
+        node = choose_node_name(node)
         if mailbox is None and not (mailbox := read_variable(ENV_PREFIX + "MAILBOX")):
             raise ConfigurationError(
                 "The session has no mailbox.",
