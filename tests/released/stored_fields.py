@@ -285,7 +285,7 @@ def write_format_11():
     from tests.stored import update_checks  # it imports this module
 
     yield from update_checks.list_stored_failures()
-    yield from ("fence.fence_11", f"assignment has format {records.JOB_FORMAT}", f"key {model_files_key('RUN')}")
+    yield from ("fence.fence_11", "assignment has format 11", f"key {model_files_key('RUN')}")
     yield f"key {state_key('topic', 1)}"
     evidence = training_records.Evidence(data=training_records.Data())
     yield from list_fields("training.identity.evidence", json.loads(canonical_json(evidence)))
@@ -296,6 +296,11 @@ def write_format_11():
     yield from list_fields("model", json.loads(zlib.decompress(files.encode())))
     yield from (f"snapshot.{name}" for name in json.loads(replace(SNAPSHOT, unmoved=0.5).encode()))
     yield f"held out {describe_held_out([{'text': 'some words', 'score': 0.5}], is_exact=False)}"
+    yield from _list_content(keys.MANIFEST, replace(records.parse_manifest(_write_job_manifest()), format=11).encode())
+
+
+def write_format_12():
+    yield from ("fence.fence_12", f"assignment has format {records.JOB_FORMAT}")
     yield from _list_content(keys.MANIFEST, _write_job_manifest())
 
 
@@ -317,6 +322,7 @@ WRITERS = {
     9: write_format_9,
     10: write_format_10,
     11: write_format_11,
+    12: write_format_12,
 }
 SINCE_FORMAT_10 = "measures.overlap", "measures.redundant", "rate.momentum"
 

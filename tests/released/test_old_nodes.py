@@ -75,7 +75,7 @@ def test_old_node_is_kept_out(commit, kind, tmp_path):
     gm.Session(torch.nn.Linear(1, 1), mailbox=tmp_path / "new", split_work=True, **OPTIONS).join().close()
     for run in (mailbox, tmp_path / "new"):
         again = subprocess.run([sys.executable, __file__, run, "old", kind], check=False, **options)
-        assert again.returncode and "has format 11" in again.stdout and "0.9.0 or newer" in again.stdout
+        assert again.returncode and "has format 12" in again.stdout and "0.10.0 or newer" in again.stdout
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from gradientmail_core.protocol.copy_records import record_copy
 from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.kept_records import KeptList, kept_key
 from gradientmail_core.protocol.keys import base_key, blob_key
-from gradientmail_core.protocol.records import JOB_FORMAT, Section
+from gradientmail_core.protocol.records import COMPACT_FORMAT, Section
 from gradientmail_core.protocol.strict_json import Rejected
 from gradientmail_core.tensors.model import FlatArray
 
@@ -47,7 +47,7 @@ class CompactionFailed(Exception):
 def count_idle_seconds(contents: MailboxContents, lease_timeout: float) -> float | None:
     """Return the age of a job's last commit. None if a node is up, or if older versions must be able to read it."""
     run = contents.run
-    if run is None or contents.kept is None or run.definition.manifest.format < JOB_FORMAT:
+    if run is None or contents.kept is None or run.definition.manifest.format < COMPACT_FORMAT:
         return None
     ages = [chain.age for chain in run.chains if chain.age is not None]
     if len(ages) < run.fragment_count or any(node.is_alive(lease_timeout) for node in contents.nodes.values()):

@@ -24,6 +24,7 @@ FORMATS: Final[Mapping[int, str]] = {
     9: "0.7.0",
     10: "0.8.0",
     11: "0.9.0",
+    12: "0.10.0",
 }
 """The formats that this version reads, each with the first version of the library that does."""
 

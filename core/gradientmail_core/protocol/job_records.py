@@ -112,7 +112,7 @@ def parse_assignment(body: bytes, run: str) -> Assignment | Rejected:
         fields = parse_object(body, MAX_RECORD_BYTES)
         if not STEPS_FORMAT <= fields.count("format") <= JOB_FORMAT or fields.text("run", HEX) != run:
             raise InvalidField("it belongs to another run")
-        if any(mark in fields for mark in ("fence", "fence_8", "fence_9", "fence_10", "fence_11")):
+        if any(mark in fields for mark in ("fence", "fence_8", "fence_9", "fence_10", "fence_11", "fence_12")):
             raise InvalidField("it only stops nodes of earlier versions")
         job = fields.object("job")
         assignment = Assignment(

@@ -46,7 +46,9 @@ MEASURES_FORMAT = 5
 """The format of a commit that also has measures."""
 FILES_FORMAT = 11
 """The format in the manifest of any run that has its model's files."""
-JOB_FORMAT = 11
+COMPACT_FORMAT = 11
+"""The first format whose readers know a job that ``gc`` has compacted."""
+JOB_FORMAT = 12
 """The format of a shared job's manifest and assignments. :mod:`gradientmail_core.job.upgrade` converts older jobs."""
 
 MAX_MANIFEST_BYTES = 64 * 2**20
