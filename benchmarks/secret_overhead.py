@@ -104,7 +104,7 @@ def run_node(name: str, mailbox: MemoryMailbox, mode: str, clock: ProtectionCloc
 
     options: dict[str, Any] = {
         **MODES[mode],
-        "algorithm": gm.DiLoCo.standard(sync_every=1, compression="zstd"),
+        "algorithm": gm.DiLoCo.standard(sync_every=1, compression="zstd", delta_codec="BF16", momentum_dtype="auto"),
         "callbacks": [remember],
     }
     with gm.Session(model, mailbox=mailbox, node=name, min_nodes=2, **options) as session:

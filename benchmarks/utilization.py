@@ -156,9 +156,10 @@ def variants(rounds: int) -> dict[str, DiLoCo | FactoredGossip]:
         delta_codec="BF16", commit_codec="BF16", full_every=rounds, compression=None,
     )  # fmt: skip
     wide = FactoredGossip(sync_every=STEPS, fragments=NODES, timeout=600.0)
-    peers = FactoredGossip.global_m1_local_m2(STEPS, fragments=NODES, timeout=600.0, mix2_on=SENSITIVE)
+    in_bf16 = {"fragments": NODES, "timeout": 600.0, "delta_codec": "BF16", "mean_codec": "BF16"}
+    peers = FactoredGossip.global_m1_local_m2(STEPS, mix2_on=SENSITIVE, **in_bf16)
     pairs = replace(peers, mix2=Pair())
-    noloco = FactoredGossip.noloco(STEPS, fragments=NODES, timeout=600.0)
+    noloco = FactoredGossip.noloco(STEPS, **in_bf16)
     return {
         "DiLoCo with a barrier, BF16": replace(overlapped, overlap_steps=0),
         "DiLoCo overlapped, BF16": overlapped,

@@ -25,12 +25,11 @@ from benchmarks.finetune.rows import Result, Trial
 from benchmarks.finetune.signals import Signals
 from benchmarks.finetune.tasks import TASKS
 from benchmarks.finetune.trainers import Script
-from gradientmail_core import DiLoCo, FactoredGossip
+from gradientmail_core import DiLoCo, FactoredGossip, WeightedMean
 from gradientmail_core.adapters.torch import TorchModel
 from gradientmail_core.adapters.torch_optimizers import ModelOptimizers
 from gradientmail_core.adapters.torch_step_scaling import ScaledOptimizers
 from gradientmail_core.algorithms.job_rules import RULES, WITHOUT
-from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.mailbox import prices
 from gradientmail_core.mailbox.base import Body
 from gradientmail_core.mailbox.memory import MemoryMailbox
@@ -151,8 +150,9 @@ def _describe_link(trial: Trial, parameters: int) -> NetworkConditions:
 def _choose_settings(trial: Trial) -> DiLoCo:
     """Return what a model of the real size would get. zstd takes real time, so it is off."""
     if trial.method == "diloco":
-        outer = Nesterov(warmup=0, inner_memory=0)
-        return DiLoCo.standard(sync_every=_choose_published_interval(trial), outer=outer, compression=None)
+        # In fp32, as in the paper, its transfers would take twice as long.
+        rounded = {"delta_codec": "BF16", "momentum_dtype": "auto", "residual_dtype": "auto", "merge": WeightedMean()}
+        return DiLoCo.standard(sync_every=_choose_published_interval(trial), compression=None, **rounded)
     settings = DiLoCo(
         prefer="speed" if trial.method == "speed" else "quality", compression=None, max_cost=BUDGETS.get(trial.like)
     )

@@ -22,7 +22,13 @@ from benchmarks.quality.rows import DILOCO, SYNC_DP
 from demo.corpus import sample_windows
 from demo.model import ByteGPT, held_out_loss
 from gradientmail_core.adapters.torch import TorchModel
-from gradientmail_core.algorithms.gossip import FactoredGossip, parse_gossip, select_pieces, select_tensors
+from gradientmail_core.algorithms.gossip import (
+    DEFAULT_OUTER,
+    FactoredGossip,
+    parse_gossip,
+    select_pieces,
+    select_tensors,
+)
 from gradientmail_core.algorithms.gossip_partners import (
     All,
     Decode,
@@ -43,14 +49,14 @@ PROBED_WINDOWS = 8
 
 
 def variants(sync_every: int = SYNC_EVERY) -> dict[str, FactoredGossip | None]:
-    """The compared algorithms: the presets, and variants of them.
+    """The compared algorithms: the presets with a momentum that warms up, and variants of them.
 
     DiLoCo is gossip in which every node mixes with all others.
     """
-    exact: dict[str, object] = {"fragments": 1, "follow": False, "delta_codec": "F32"}
-    alone = FactoredGossip.global_m1(sync_every, **exact)
+    exact: dict[str, object] = {"fragments": 1, "follow": False, "delta_codec": "F32", "mean_codec": "BF16"}
+    alone = FactoredGossip.global_m1(sync_every, outer=DEFAULT_OUTER, **exact)
     everything = replace(alone, mix2=All(), outer=Nesterov())
-    sensitive = FactoredGossip.global_m1_local_m2(sync_every, **exact)
+    sensitive = FactoredGossip.global_m1_local_m2(sync_every, outer=Nesterov(), **exact)
     on_all = replace(sensitive, mix2_on=())
     return {
         SYNC_DP: None,

@@ -6,7 +6,7 @@ from gradientmail_core.algorithms.alignment import Adaptive, Blend, Carry, Eager
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.algorithms.gossip_partners import All, Nothing, Pair, Peers
-from gradientmail_core.algorithms.merge import Median, Rda, TrimmedMean, WeightedMean
+from gradientmail_core.algorithms.merge import Mean, Median, Rda, TrimmedMean, WeightedMean
 from gradientmail_core.algorithms.outer_optimizers import SGD, Adam, HeavyBall, Isotropic, Nesterov
 from gradientmail_core.algorithms.partition import ByBytes, Strided
 from gradientmail_core.engine.token_accounting import TokenAccounting
@@ -59,6 +59,7 @@ __all__ = [
     "MailboxDenied",
     "MailboxError",
     "MailboxUnavailable",
+    "Mean",
     "Median",
     "MemoryMailbox",
     "MeteredMailbox",

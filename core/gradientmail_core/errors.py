@@ -33,6 +33,14 @@ class RunMismatch(GradientMailError):
     """The mailbox holds a run with other settings or of another version, or something that is not a run."""
 
 
+class OtherAlgorithm(RunMismatch):
+    """The run uses gossip and the node DiLoCo, or the other way around. ``stored`` are the run's settings."""
+
+    def __init__(self, cause: str, remedy: str = "", stored: dict[str, object] | None = None) -> None:
+        super().__init__(cause, remedy)
+        self.stored = stored or {}
+
+
 class RunNotFound(RunMismatch):
     """There is no run in the mailbox yet."""
 

@@ -1042,7 +1042,7 @@ class GossipRoundFinished:
     ``step`` is the run's step and ``steps`` the number of steps trained in the round. ``partners`` are the nodes whose
     outer gradients were used, and ``mixed_fragments`` counts the fragments that started from averaged parameters.
     ``wait_seconds`` is how long the node waited for its partners, and ``others_training`` how many other nodes are
-    training now.
+    training now. The averaged parameters contain the training of the nodes in ``averaged_with``.
     """
 
     round: int
@@ -1052,6 +1052,12 @@ class GossipRoundFinished:
     mixed_fragments: int
     wait_seconds: float
     others_training: int = 0
+    averaged_with: tuple[str, ...] = ()
+
+    @property
+    def participants(self) -> int:
+        """How many nodes' training the outer step has combined."""
+        return len({*self.partners, *self.averaged_with}) + 1
 
     def __str__(self) -> str:
         partners = f"gradients from {', '.join(self.partners)}" if self.partners else "no gradients from other nodes"
@@ -1059,6 +1065,16 @@ class GossipRoundFinished:
             f"finished gossip round {self.round} at step {self.step}: "
             f"{self.mixed_fragments} fragments averaged, {partners}"
         )
+
+
+@dataclass(frozen=True, slots=True)
+class GossipMeanLoaded:
+    """This node has left a gossip run with the mean of its own parameters and those of the ``others``."""
+
+    others: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"ended with the mean of {count_of(len(self.others) + 1, 'node')}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -1148,6 +1164,7 @@ Event: TypeAlias = (
     | PayloadRestored
     | StoreStalled
     | GossipRoundFinished
+    | GossipMeanLoaded
     | GossipRejoined
     | DisagreementMeasured
 )

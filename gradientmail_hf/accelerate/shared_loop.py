@@ -61,7 +61,9 @@ class SharedLoop:
     ) -> None:
         if names := sorted(options.keys() & _UNSUPPORTED):
             raise ConfigurationError(f"SharedLoop doesn't support {plugin.join_names(names)}.", "Leave that out.")
-        given = inspect.signature(GradientMailCallback).bind(**options, split_work=True)
+        signature = inspect.signature(GradientMailCallback)
+        plugin.check_misplaced_settings("SharedLoop", options.keys() - signature.parameters.keys())
+        given = signature.bind(**options, split_work=True)
         given.apply_defaults()
         run = plugin.TrainerOptions()
         run.set_options(given.arguments)

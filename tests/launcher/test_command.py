@@ -205,7 +205,7 @@ def test_secret_is_checked_and_not_shown(started, tmp_path, monkeypatch, capsys)
 
 
 def test_bucket_of_hugging_face_gets_a_warning(started, monkeypatch, capsys):
-    monkeypatch.setattr(command, "check_store", lambda *_, **__: None)
+    monkeypatch.setattr(command, "check_store", lambda *_, **__: store_check.StoredRun())
     run_command(["run", "hf://buckets/name/bucket/run", "--", "sh"])
     assert "public by default" in capsys.readouterr().err
 

@@ -124,6 +124,6 @@ def test_workers_and_further_starts_draw_other_numbers(tmp_path):
 
 def test_job_of_a_released_version_keeps_its_splits(tmp_path):
     options = {"secret": None, "encrypt": False, "splits_work": True}
-    assert not check_store(str(tmp_path / "new"), **options)
-    assert check_store(str(unpack("c0d830a7", "job-hf", tmp_path) / "run"), **options)
+    assert not check_store(str(tmp_path / "new"), **options).has_older_seeds
+    assert check_store(str(unpack("c0d830a7", "job-hf", tmp_path) / "run"), **options).has_older_seeds
     assert run(tmp_path, **{OLDER_SEEDS: "1"})["splits"][1] == RELEASED_SPLITS

@@ -301,6 +301,8 @@ def write_format_11():
 
 def write_format_12():
     yield from ("fence.fence_12", f"assignment has format {records.JOB_FORMAT}")
+    yield from list_fields("algorithm.preset", gm.DiLoCo.streaming().shared_settings()["preset"])
+    yield from list_fields("Mean", gm.Mean().settings())
     yield from _list_content(keys.MANIFEST, _write_job_manifest())
 
 

@@ -21,15 +21,16 @@ as merged.
 """
 
 import enum
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import Literal, TypeAlias, assert_never
+from typing import Literal, TypeAlias, assert_never, get_args
 
 import numpy as np
 
 from gradientmail_core.algorithms.outer_optimizers import (
     OuterOptimizer,
 )
-from gradientmail_core.algorithms.settings_json import NamedAlgorithm, check_range
+from gradientmail_core.algorithms.settings_json import NamedAlgorithm, check_range, parse_algorithm
 from gradientmail_core.tensors.kernels import for_blocks
 from gradientmail_core.tensors.model import FlatArray
 
@@ -82,10 +83,11 @@ class Adaptive(NamedAlgorithm):
 
 @dataclass(frozen=True)
 class Eager(NamedAlgorithm):
-    """Continue from a guess of the commit, and correct it when the commit arrives (arXiv 2502.12996).
+    """Continue at once with the node's own delta, and with those of the others one round late (arXiv 2502.12996).
 
-    When a node publishes a snapshot, it takes the outer step itself, with its new delta and the other nodes' previous
-    ones, and continues to train from there. See :func:`guess_commit`.
+    When a node publishes a snapshot, it takes its own share of the outer step: see :func:`guess_commit`. It loads the
+    commit, which has the others' shares, at the end of the next round. In a run without a fixed ``sync_every``, with a
+    budget or with ``split_work``, it loads the commit as soon as that arrives.
     """
 
 
@@ -181,47 +183,33 @@ def align(
             assert_never(alignment)
 
 
-@dataclass(frozen=True, slots=True)
-class LastRound:
-    """What a node needs to know of the previous round to guess the next one.
-
-    * ``delta``: the merged delta.
-    * ``own``: this node's delta in that round.
-    * ``weight``: its weight in the merge, from 0 to 1.
-    """
-
-    delta: FlatArray
-    own: FlatArray
-    weight: float
-
-
 def guess_commit(
-    outer: OuterOptimizer,
-    base: FlatArray,
-    state: tuple[FlatArray, ...],
-    version: int,
-    delta: FlatArray,
-    last: LastRound,
-    participants: int = 1,
+    outer: OuterOptimizer, base: FlatArray, state: tuple[FlatArray, ...], version: int, delta: FlatArray, nodes: int
 ) -> FlatArray:
-    """Return a guess of the commit ``version``.
+    """Return the commit ``base`` plus one node's share of the next outer step.
 
-    It assumes that the other nodes' deltas are the same as in the last round, and only this node's ``delta`` is new:
-    the outer optimizer's step from ``base`` with ``last.delta + last.weight * (delta - last.own)``.
+    The paper gives each node its own outer optimizer, and feeds it ``mean(t-1) + (delta(t) - delta(t-1)) / nodes``.
+    Momentum is linear, so that leads to the same parameters: the commit has all deltas up to the last round, and only
+    this node's newest one is added.
+
+    Args:
+        outer: The run's outer optimizer.
+        base: The parameters of the last commit.
+        state: The optimizer's state for this node's deltas alone. It is updated.
+        version: The number of the next commit.
+        delta: This node's newest delta. It is overwritten.
+        nodes: How many nodes train.
     """
-    merged = np.empty_like(delta)
-    weight = np.float32(last.weight)
-
-    def block(start: int, stop: int) -> None:
-        part = merged[start:stop]
-        np.subtract(delta[start:stop], last.own[start:stop], out=part)
-        np.multiply(part, weight, out=part)
-        np.add(part, last.delta[start:stop], out=part)
-
-    for_blocks(merged.size, block)
+    np.divide(delta, np.float32(nodes), out=delta)
     parameters = base.copy()
-    outer.step(parameters, merged, tuple(part.copy() for part in state), version, participants)
+    outer.step(parameters, delta, state, version, nodes)
     return parameters
+
+
+def parse_alignment(settings: Mapping[str, object]) -> Alignment:
+    """Return the alignment with these settings, or raise :class:`ConfigurationError`."""
+    classes: tuple[type[Alignment], ...] = get_args(Alignment)
+    return parse_algorithm(settings, classes, "alignment")
 
 
 def _overwrite(arrival: ArrivedCommit, out: FlatArray) -> KeptWork:

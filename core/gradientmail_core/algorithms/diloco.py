@@ -6,7 +6,7 @@ Defaults are imported from the modules with the rules that use them.
 import math
 from collections.abc import Mapping
 from dataclasses import InitVar, dataclass, fields, replace
-from typing import Final, Literal, Self, TypeAlias, get_args
+from typing import Any, Final, Literal, Self, TypeAlias, cast, get_args
 
 from gradientmail_core.algorithms.alignment import (
     DEFAULT_ALIGNMENT,
@@ -22,7 +22,7 @@ from gradientmail_core.algorithms.fragment_count import MIN_IN_FLIGHT, choose_fr
 from gradientmail_core.algorithms.full_copy_interval import COPY_EVERY, FULL_EVERY
 from gradientmail_core.algorithms.global_batch import DEFAULT_SHARE, ShareRule
 from gradientmail_core.algorithms.max_cost import LONGEST_AFFORDABLE_INTERVAL, choose_budget
-from gradientmail_core.algorithms.merge import DEFAULT_MERGE, Merge, Rda, WeightedMean, parse_merge
+from gradientmail_core.algorithms.merge import DEFAULT_MERGE, Mean, Merge, Rda, WeightedMean, parse_merge
 from gradientmail_core.algorithms.merge_interval import SHORTEST_INTERVAL, choose_interval
 from gradientmail_core.algorithms.merge_memory import DEFAULT_MERGE_MEMORY
 from gradientmail_core.algorithms.outer_optimizers import (
@@ -30,9 +30,11 @@ from gradientmail_core.algorithms.outer_optimizers import (
     SGD,
     Nesterov,
     OuterOptimizer,
+    make_published_nesterov,
     parse_outer_optimizer,
 )
 from gradientmail_core.algorithms.partition import DEFAULT_PARTITION, Partition, Strided, parse_partition
+from gradientmail_core.algorithms.preset import NODE_FIELDS, Preset, parse_preset
 from gradientmail_core.algorithms.quorum import ALL_LEARNERS, DEFAULT_QUORUM_SIZE
 from gradientmail_core.algorithms.setting_conflicts import (
     NODE_SETTINGS,
@@ -67,6 +69,22 @@ MAX_JOINER_RAMP = 100
 
 _ALIASES = {"delta_dtype": "delta_codec", "commit_dtype": "commit_codec", "mixing": "alignment"}
 _PARSERS = {"outer": parse_outer_optimizer, "merge": parse_merge, "partition": parse_partition}
+_ALL_NODES: Final[Mapping[str, Any]] = {
+    "quorum_size": ALL_LEARNERS,
+    "grace_seconds": 0.0,
+    "follow": False,
+    "stale": "reject",
+    "merge": Mean(),
+}
+"""Every round has a whole delta of every node, and all count alike."""
+_BARRIER: Final[Mapping[str, Any]] = {
+    **_ALL_NODES,
+    "fragments": 1,
+    "in_flight": 1,
+    "overlap_steps": 0,
+    "alignment": Overwrite(),
+}
+"""Also, all nodes wait for each round's result, and continue from it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -85,8 +103,13 @@ class DiLoCo(RemembersArguments):
     node itself. It is refused only if its script names another value.
 
     The presets ``DiLoCo.standard()``, ``.streaming()``, ``.decoupled()``, ``.eager()``, ``.sparse()`` and
-    ``.local_sgd()`` have the values of published methods, except that the outer momentum warms up and is lower in short
-    rounds. You can override any setting: ``DiLoCo.streaming(sync_every=50)``.
+    ``.local_sgd()`` compute what their papers do. You can override any setting: ``DiLoCo.streaming(sync_every=50)``.
+    All of them differ from the papers in these cases:
+
+    * A round with only one node's delta takes no outer step, so a node alone trains as one machine does.
+    * The steps after the last whole round are averaged, without an outer step.
+    * A delta that is over ten times as large as usual counts less, or is refused.
+    * Buffers, such as the statistics of BatchNorm, are only averaged.
 
     When to merge:
 
@@ -192,6 +215,11 @@ class DiLoCo(RemembersArguments):
     outer_lr: InitVar[float | None] = None
     outer_momentum: InitVar[float | None] = None
 
+    # These have no annotations, which would make them settings.
+    _used_preset = cast("Preset | None", None)
+    _is_fallback = False
+    """True if the script has named no algorithm. Then its node also joins a run with another one."""
+
     def __post_init__(
         self,
         delta_dtype: str | None,
@@ -230,8 +258,13 @@ class DiLoCo(RemembersArguments):
     def _choose(self, **values: object) -> Self:
         """Return the settings with values that the library or the run has chosen, and not the script."""
         settings = replace(self, **values)  # type: ignore[arg-type]  # __post_init__ checks the values
-        settings._set_named(self._named)
+        settings._copy_origin(self)
         return settings
+
+    def _copy_origin(self, original: Self) -> None:
+        super()._copy_origin(original)
+        object.__setattr__(self, "_used_preset", original._used_preset)
+        object.__setattr__(self, "_is_fallback", original._is_fallback)
 
     def _set_from_alias(self, name: str, value: object, default: object, alias: str) -> None:
         if value is None:
@@ -353,7 +386,7 @@ class DiLoCo(RemembersArguments):
         """Return the settings for a model with so many trained parameters."""
         is_large, residual_dtype = is_large_model(parameters), choose_residual_dtype(parameters)
         commit_codec = self.commit_codec
-        # Eager needs the outer state of every round, and few bits of change would be lost in a rounded master.
+        # Eager builds on the exact commit of every round, and few bits of change would be lost in a rounded master.
         if commit_codec == AUTOMATIC and (self.master_dtype != "F32" or isinstance(self.alignment, Eager)):
             commit_codec = "INT8" if is_large else None
         momentum_dtype = choose_momentum_dtype(parameters, self.outer)
@@ -424,95 +457,137 @@ class DiLoCo(RemembersArguments):
         start = step if published_step is None else published_step
         return max(choose_due_step(start, fragment, self.fragments, interval), step + 1)
 
-    # -- presets: the values of published methods ----------------------------------------------------------
+    # -- presets: published methods -----------------------------------------------------------------------
 
     @classmethod
     def standard(cls, **settings: object) -> Self:
         """DiLoCo (Douillard et al., arXiv 2311.08105).
 
-        Every 500 steps, all nodes wait for each other and average the whole model. The outer optimizer is Nesterov with
-        a learning rate of 0.7 and a momentum of 0.9. For models below 150M parameters, 50 to 100 steps work better.
+        Every 500 steps, all nodes wait for each other and average the whole model, in fp32. The outer optimizer is
+        Nesterov with a learning rate of 0.7 and a momentum of 0.9. For models below 150M parameters, 50 to 100 steps
+        work better.
         """
-        return cls._preset(
-            settings, sync_every=500, fragments=1, in_flight=1, overlap_steps=0, follow=False, quorum_size=ALL_LEARNERS,
-            grace_seconds=0.0, merge=WeightedMean(), outer=Nesterov(lr=0.7, momentum=0.9), delta_codec="BF16",
-            alignment=Overwrite(), stale="reject",
+        return cls._make_preset(
+            "standard", settings, **_BARRIER, sync_every=500, outer=make_published_nesterov(lr=0.7, momentum=0.9),
+            delta_codec="F32", revised=("merge", "delta_codec"),
         )  # fmt: skip
 
     @classmethod
     def streaming(cls, **settings: object) -> Self:
         """Streaming DiLoCo (arXiv 2501.18512).
 
-        Every 100 steps, in eight fragments of three layers for a model with 24 layers. Nodes train up to five steps
-        while a round is in progress, and mix the result half and half with their own parameters. Deltas have four bits
-        (E3M0), and the outer learning rate is 0.4.
+        Every 100 steps, in eight fragments. Nodes train one step while a fragment is merged, as in the paper's main
+        runs, and mix the result half and half with their own parameters. Deltas have four bits (E3M0), and the outer
+        learning rate is 0.4.
+
+        The paper has three layers in a fragment, so set ``fragments`` if your model hasn't 24. The scale of the four
+        bits, one for each 32 values, is our choice. With a larger ``overlap_steps``, a node loads a result when it
+        arrives, which may be sooner than in the paper.
         """
-        return cls._preset(
-            settings, sync_every=100, fragments=8, in_flight=2, overlap_steps=5, follow=False, quorum_size=ALL_LEARNERS,
-            grace_seconds=0.0, alignment=Blend(0.5), merge=WeightedMean(), outer=Nesterov(lr=0.4, momentum=0.9),
-            partition=Strided(), delta_codec="F4_E3M0", stale="reject",
+        return cls._make_preset(
+            "streaming", settings, **_ALL_NODES, sync_every=100, fragments=8, in_flight=2, overlap_steps=1,
+            alignment=Blend(0.5), outer=make_published_nesterov(lr=0.4, momentum=0.9), partition=Strided(),
+            delta_codec="F4_E3M0", revised=("merge",),
         )  # fmt: skip
 
     @classmethod
     def decoupled(cls, **settings: object) -> Self:
         """Decoupled DiLoCo (arXiv 2604.21428), in which no node ever waits for another one.
 
-        Deltas are averaged by direction and length (RDA). Steps trained while a round is in progress are dropped. The
-        paper merges 24 fragments in 24 steps and doesn't name the outer learning rate. Here it is four fragments in 100
-        steps, with the outer optimizer of DiLoCo.
+        Deltas have the weight tokens² / steps. They are averaged by direction and length (RDA) for each tensor, except
+        for embeddings. Steps trained while a round is in progress are dropped.
+
+        The paper merges 24 fragments in 24 steps. A store needs too long for that, so it is four fragments in 100 steps
+        here. The paper also merges a delta that has missed its round, which this drops. It doesn't name the outer
+        optimizer's values, so these are DiLoCo's.
         """
-        return cls._preset(
-            settings, sync_every=100, fragments=4, merge=Rda(), outer=Nesterov(), alignment=Overwrite(), stale="reject",
-            overlap_steps=None,
+        merge = Rda(mean_roles=("embedding",))
+        merge._unname(("mean_roles",))  # earlier releases also had heads and vectors here
+        return cls._make_preset(
+            "decoupled", settings, sync_every=100, fragments=4, merge=merge, outer=make_published_nesterov(),
+            alignment=Overwrite(), stale="reject", overlap_steps=None, delta_codec="BF16", revised=("delta_codec",),
         )  # fmt: skip
 
     @classmethod
     def eager(cls, **settings: object) -> Self:
         """Eager updates (arXiv 2502.12996).
 
-        Every 30 steps, for the whole model. Nodes train for a whole round while the previous one is merged. Meanwhile
-        they continue from their own guess of the result, and correct it when the result arrives. For that they also
-        download the outer optimizer's state. Deltas have four bits, and the outer learning rate is 0.4.
+        Every 30 steps, for the whole model. Nodes train for a whole round while the previous one is merged. Each takes
+        its outer step with its own newest delta, and with those of the others from the round before. Deltas have four
+        bits, and the outer learning rate is 0.4.
+
+        Unlike in the paper, all nodes end with the same merged model. With ``split_work`` or ``max_cost``, a node loads
+        the others' deltas as soon as they arrive.
         """
-        return cls._preset(
-            settings, sync_every=30, fragments=1, in_flight=1, overlap_steps=30, follow=False, quorum_size=ALL_LEARNERS,
-            grace_seconds=0.0, alignment=Eager(), merge=WeightedMean(), outer=Nesterov(lr=0.4, momentum=0.9),
-            delta_codec="F4_E3M0", stale="reject",
+        sync_every = settings.get("sync_every") or 30
+        return cls._make_preset(
+            "eager", settings, **_ALL_NODES, sync_every=sync_every, fragments=1, in_flight=1, overlap_steps=sync_every,
+            alignment=Eager(), outer=make_published_nesterov(lr=0.4, momentum=0.9), delta_codec="F4_E3M0",
+            revised=("merge",),
         )  # fmt: skip
 
     @classmethod
     def sparse(cls, **settings: object) -> Self:
-        """SparseLoCo (arXiv 2508.15706), with uploads 146 times smaller than fp32.
+        """SparseLoCo (arXiv 2508.15706), with uploads about 140 times smaller than fp32.
 
         Every 30 steps, all nodes wait for each other. A delta contains only 64 of 4096 values, with two bits each, and
-        an error feedback of 0.95. Deltas are clipped to their median norm, and the outer optimizer is SGD without
-        momentum.
+        an error feedback of 0.95. The outer optimizer is SGD without momentum.
+
+        The 4096 values are consecutive ones, where the authors take a square of a matrix. The levels of the two bits
+        are our choice.
         """
-        return cls._preset(
-            settings, sync_every=30, fragments=1, in_flight=1, overlap_steps=0, follow=False, quorum_size=ALL_LEARNERS,
-            grace_seconds=0.0, merge=WeightedMean(clip=1.0), outer=SGD(lr=1.0), delta_codec="TOPK(64/4096,INT2)",
-            error_feedback=0.95, alignment=Overwrite(), stale="reject",
+        return cls._make_preset(
+            "sparse", settings, **_BARRIER, sync_every=30, outer=SGD(lr=1.0), delta_codec="TOPK(64/4096,INT2)",
+            error_feedback=0.95, revised=("merge",),
         )  # fmt: skip
 
     @classmethod
     def local_sgd(cls, **settings: object) -> Self:
-        """Local SGD (Stich, arXiv 1805.09767), or FedAvg with all clients: average all models every 100 steps.
+        """Local SGD (Stich, arXiv 1805.09767), or FedAvg with equal clients: average all models every 100 steps.
 
         ``docs/other-modes/presets.md`` says what to expect of it.
         """
-        return cls._preset(
-            settings, sync_every=100, fragments=1, in_flight=1, overlap_steps=0, follow=False, quorum_size=ALL_LEARNERS,
-            grace_seconds=0.0, merge=WeightedMean(), outer=SGD(lr=1.0), delta_codec="F32", alignment=Overwrite(),
-            stale="reject",
-        )  # fmt: skip
+        return cls._make_preset(
+            "local_sgd", settings, **_BARRIER, sync_every=100, outer=SGD(lr=1.0), delta_codec="F32", revised=("merge",)
+        )
 
     @classmethod
-    def _preset(cls, overrides: Mapping[str, object], **values: object) -> Self:
+    def _make_preset(
+        cls, name: str, overrides: Mapping[str, object], *, revised: tuple[str, ...], **values: Any
+    ) -> Self:
+        """Return a preset with the script's ``overrides``.
+
+        Earlier releases had other values for the ``revised`` settings, and stored the outer state with fewer bits.
+        Their runs keep these, so they don't count as named.
+        """
+        exact_state = {"momentum_dtype": "F32", "residual_dtype": "F32"}
+        settings = cls._override(overrides, **values, **exact_state)
+        settings._unname({*revised, *exact_state} - {_ALIASES.get(given, given) for given in overrides})
+        preset = Preset(name, {field: getattr(settings, field) for field in NODE_FIELDS})
+        object.__setattr__(settings, "_used_preset", preset)
+        return settings
+
+    @classmethod
+    def _override(cls, overrides: Mapping[str, object], **values: object) -> Self:
         replaced = {_ALIASES.get(name, name) for name in overrides}
         settings = {name: value for name, value in values.items() if name not in replaced} | dict(overrides)
         if "commit_codec" not in settings and "commit_dtype" not in settings:
             settings["commit_codec"] = None
         return cls(**settings)  # type: ignore[arg-type]  # __post_init__ checks the values
+
+    @property
+    def _imitates_standard(self) -> bool:
+        """Whether these are the settings that give standard DiLoCo in the package gradientmail, but not here."""
+        has_recipe = self._named.get("fragments") == 1 and self.overlap_steps == 0 and "merge" in self._named
+        has_default_outer = "outer" not in self._named
+        return has_recipe and type(self.merge) is WeightedMean and has_default_outer
+
+    @classmethod
+    def _make_fallback(cls, **settings: object) -> Self:
+        """Return the algorithm of a script that names none."""
+        fallback = cls(**settings)  # type: ignore[arg-type]  # __post_init__ checks the values
+        object.__setattr__(fallback, "_is_fallback", True)
+        return fallback
 
     # -- the manifest --------------------------------------------------------------------------------------
 
@@ -527,13 +602,20 @@ class DiLoCo(RemembersArguments):
         }
         if stored.get("commit_codec") is None:  # then it has no effect, and is stored as 1
             named.pop("full_every", None)
+        own, theirs = self._used_preset, stored.get("preset")
+        if own is not None and isinstance(theirs, dict) and theirs.get("name") != own.name:
+            return describe_conflicts({"preset": own.name}, {"preset": theirs.get("name")})
         return describe_conflicts(named, stored)
 
     def for_run(self, stored: Mapping[str, object]) -> Self:
         """Return these settings with the ``stored`` ones of a run. Raises :class:`ConfigurationError` if invalid."""
-        own = {name: getattr(self, name) for name in self.shared_settings() if name != "name"}
+        own = {name: getattr(self, name) for name in self.shared_settings() if name not in ("name", "preset")}
+        preset = parse_preset(stored)
+        of_preset = preset.node_settings if preset is not None else {}
+        unnamed = {name: value for name, value in of_preset.items() if name not in self._named}
         try:
-            settings = self._choose(**adopt_settings(own, stored, _PARSERS))
+            settings = self._choose(**adopt_settings(own, stored, _PARSERS), **unnamed)
+            object.__setattr__(settings, "_used_preset", preset)
         except (TypeError, AttributeError) as problem:
             raise ConfigurationError(f"The run's settings are invalid: {problem}", "Start a new run.") from problem
         return settings._choose(overlap_steps=settings.overlap_limit) if settings.fragments > 1 else settings
@@ -560,6 +642,7 @@ class DiLoCo(RemembersArguments):
             "global_batch_size": self.global_batch_size,
             "share": self.share,
             "joiner_ramp": self.joiner_ramp,
+            **({} if self._used_preset is None else {"preset": self._used_preset.settings()}),
         }
 
 
@@ -569,7 +652,7 @@ def parse_diloco(shared: Mapping[str, object]) -> DiLoCo:
     Raises :class:`ConfigurationError` if they are not valid settings of DiLoCo.
     """
     expected = {setting.name for setting in fields(DiLoCo)} - NODE_SETTINGS
-    values = {name: value for name, value in shared.items() if name != "name"}
+    values = {name: value for name, value in shared.items() if name not in ("name", "preset")}
     if shared.get("name") != "diloco" or values.keys() != expected:
         raise ConfigurationError(
             "The run was created with another algorithm or another version of this library.",
@@ -580,7 +663,8 @@ def parse_diloco(shared: Mapping[str, object]) -> DiLoCo:
             name: _PARSERS[name](value) if name in _PARSERS else value  # type: ignore[arg-type]  # parsers check the type
             for name, value in values.items()
         }
-        return DiLoCo(**settings)  # type: ignore[arg-type]  # __post_init__ checks the values
+        parsed = DiLoCo(**settings)  # type: ignore[arg-type]  # __post_init__ checks the values
+        return parsed.for_run(shared) if "preset" in shared else parsed
     except (TypeError, ValueError, AttributeError) as problem:
         raise ConfigurationError(f"The run's settings are invalid: {problem}", "Start a new run.") from problem
 

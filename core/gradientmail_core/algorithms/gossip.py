@@ -43,13 +43,13 @@ that answered, and each round draws new partners.
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
-from typing import ClassVar, Literal, Self, TypeAlias, cast
+from typing import Any, ClassVar, Literal, Self, TypeAlias, cast
 
 from gradientmail_core.algorithms.gossip_partners import All, Mix, Nothing, Pair, Peers, parse_mix
 from gradientmail_core.algorithms.outer_optimizers import (
     HeavyBall,
-    Nesterov,
     OuterOptimizer,
+    make_published_nesterov,
     parse_outer_optimizer,
 )
 from gradientmail_core.algorithms.partition import ByBytes, Partition, block_number
@@ -70,7 +70,15 @@ Pull: TypeAlias = Literal["base", "gradient"]
 class FactoredGossip(RemembersArguments):
     """Gossip: every node keeps its own parameters and averages them with other nodes.
 
-    Use one of the presets: :meth:`global_m1`, :meth:`global_m1_local_m2`, :meth:`local_m1_local_m2` or :meth:`noloco`.
+    ``FactoredGossip()`` is the paper's GlobalM1 with a momentum that is stable, and with uploads in BF16. The presets
+    :meth:`global_m1`, :meth:`global_m1_local_m2`, :meth:`local_m1_local_m2` and :meth:`noloco` follow the published
+    equations, in fp32. Those of the first three are reconstructed from the paper's captions and bounds. All differ from
+    the papers in these cases:
+
+    * A node alone takes no outer step, so it trains as one machine does.
+    * A slow node ends its round early (``follow``), and an average that comes too late is left out.
+    * A last round that is cut short gets only that part of an outer step.
+
     A node that joins takes over the settings of the run. It is refused only if its script names another value.
 
     * ``sync_every``: optimizer steps in a round.
@@ -178,9 +186,12 @@ class FactoredGossip(RemembersArguments):
 
         The fastest variant of the paper (100 % compute utilization where DiLoCo has 53 %, at 200 Mbit/s and 1.5B
         parameters), and the one with the highest loss: a perplexity of 19.42 after 10B tokens, where DiLoCo has 18.65.
-        ``docs/performance/gossip.md`` compares both.
+
+        Its Nesterov momentum can drive the nodes apart, and the paper too reports unstable runs. ``FactoredGossip()``
+        is the same with a stable momentum. ``docs/performance/gossip.md`` compares that with DiLoCo.
         """
-        return _make_preset(changes, sync_every=sync_every, mix1=All(), mix2=Nothing())
+        values = {"mix1": All(), "mix2": Nothing(), "outer": make_published_nesterov()}
+        return _make_preset(changes, sync_every=sync_every, **values, revised=("outer",))
 
     @staticmethod
     def global_m1_local_m2(sync_every: int = 100, **changes: object) -> "FactoredGossip":
@@ -192,32 +203,42 @@ class FactoredGossip(RemembersArguments):
         of the downloads. ``mix2_on=()`` covers every tensor, and ``mixes_per_round=2`` averages twice; both reduce the
         loss in our study (``docs/performance/gossip.md``).
         """
+        outer = make_published_nesterov()
         return _make_preset(
-            changes, sync_every=sync_every, mix1=All(), mix2=Peers(3), mix2_on=SENSITIVE_TENSORS, outer=Nesterov()
+            changes, sync_every=sync_every, mix1=All(), mix2=Peers(3), mix2_on=SENSITIVE_TENSORS, outer=outer
         )
 
     @staticmethod
     def local_m1_local_m2(sync_every: int = 100, **changes: object) -> "FactoredGossip":
         """LocalM1LocalM2: average parameters and gradients in pairs, with the least traffic.
 
-        The paper names this variant without results. A pair's average leaves more noise in the parameters than one over
-        all nodes, and momentum amplifies it. So the momentum is 0.5, as in NoLoCo, and warms up over ten rounds.
+        The paper names this variant without values or results. A pair's average leaves more noise in the parameters
+        than one over all nodes, and momentum amplifies it. So the momentum is 0.5, as in NoLoCo.
         """
-        outer = Nesterov(momentum=0.5, warmup=10.0)
+        outer = make_published_nesterov(momentum=0.5)
         return _make_preset(changes, sync_every=sync_every, mix1=Pair(), mix2=Pair(), outer=outer)
 
     @staticmethod
     def noloco(sync_every: int = 50, **changes: object) -> "FactoredGossip":
         """NoLoCo (arXiv 2506.10911): average parameters and gradients in pairs, and let momentum follow both.
 
-        With the settings of the authors' code: a rate of 0.7, a momentum of 0.5, and 50 steps in a round.
+        With the settings of the authors' code: a rate of 0.7, a momentum of 0.5, and 50 steps in a round. Each node has
+        the whole model, so the paper's random routes between the stages of a pipeline are left out.
         """
         outer = HeavyBall(lr=0.7, momentum=0.5, warmup=0.0)
         return _make_preset(changes, sync_every=sync_every, mix1=Pair(), mix2=Pair(), outer=outer, pull="gradient")
 
 
-def _make_preset(changes: Mapping[str, object], **values: object) -> FactoredGossip:
-    return FactoredGossip(**{**values, **changes})  # type: ignore[arg-type]  # __post_init__ checks the values
+def _make_preset(changes: Mapping[str, object], *, revised: tuple[str, ...] = (), **values: Any) -> FactoredGossip:
+    """Return a preset with the script's ``changes``.
+
+    Earlier releases had other values for the ``revised`` settings, and rounded what they sent. Their runs keep these,
+    so they don't count as named.
+    """
+    exact_codecs = {"delta_codec": "F32", "mean_codec": "F32"}
+    settings = FactoredGossip(**{**exact_codecs, **values, **changes})
+    settings._unname({*revised, *exact_codecs} - changes.keys())
+    return settings
 
 
 def parse_gossip(settings: Mapping[str, object]) -> FactoredGossip:

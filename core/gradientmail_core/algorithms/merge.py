@@ -39,6 +39,7 @@ from gradientmail_core.tensors.schema import ROLES, FragmentLayout, Role
 
 __all__ = [
     "Contribution",
+    "Mean",
     "Median",
     "Merge",
     "MergeResult",
@@ -74,7 +75,7 @@ class Merge(Protocol):
 
 @dataclass(frozen=True)
 class WeightedMean(NamedAlgorithm):
-    """The weighted mean of all deltas (federated averaging)."""
+    """The weighted mean of all deltas. A run gives each the weight tokens² / steps, as Decoupled DiLoCo does."""
 
     clip: float | None = None
 
@@ -92,6 +93,14 @@ class WeightedMean(NamedAlgorithm):
         cosine = CosineAccumulator(measured)
         delta, squares = weighted_sum(measured, coefficients, out, cosine)
         return MergeResult(delta, cosine.mean(), norms, squares)
+
+
+@dataclass(frozen=True)
+class Mean(WeightedMean):
+    """The mean in which every node counts alike, whatever the size of its batches, as in the DiLoCo papers.
+
+    A run weights each delta by its steps only. So a node that leaves in the middle of a round counts for that part.
+    """
 
 
 @dataclass(frozen=True)
@@ -182,7 +191,7 @@ class Median(NamedAlgorithm):
         return _merge_sorted(contributions, layout, self.clip, (len(contributions) - 1) // 2, out)
 
 
-_CLASSES: tuple[type[Merge], ...] = (WeightedMean, Rda, TrimmedMean, Median)
+_CLASSES: tuple[type[Merge], ...] = (WeightedMean, Mean, Rda, TrimmedMean, Median)
 
 
 def parse_merge(settings: Mapping[str, object]) -> Merge:

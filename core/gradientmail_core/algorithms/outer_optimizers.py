@@ -494,6 +494,14 @@ def parse_outer_optimizer(settings: Mapping[str, object]) -> OuterOptimizer:
     return parse_algorithm(settings, _CLASSES, "outer optimizer")
 
 
+def make_published_nesterov(**values: float) -> Nesterov:
+    """Return :class:`Nesterov` with the same momentum and rate in every round, as the papers have it."""
+    outer = Nesterov(**values, warmup=0.0, inner_memory=0.0)
+    # Runs that earlier releases created with a preset have other values of these two, and keep them.
+    outer._unname(("warmup", "inner_memory"))
+    return outer
+
+
 def choose_boost(run_step: int, last_step: int | None, share: float = COOLDOWN_SHARE) -> float:
     """Return 1, or less near the end of a training, where the steps of :class:`Isotropic` approach averaging."""
     # If the run continues long after the expected end, that was not the end.

@@ -55,6 +55,15 @@ class RemembersArguments:
     def _set_named(self, named: Mapping[str, object]) -> None:
         object.__setattr__(self, "_named", named)
 
+    def _copy_origin(self, original: Self) -> None:
+        """Take over what ``dataclasses.replace`` drops: how the ``original`` was made."""
+        self._set_named(original._named)
+
+    def _unname(self, names: Iterable[str]) -> None:
+        """Treat these fields as defaults from now on, so that a stored run's values win over them."""
+        dropped = set(names)
+        self._set_named({name: value for name, value in self._named.items() if name not in dropped})
+
     def _find_named(self) -> dict[str, object]:
         """Return the fields that were arguments, without other arguments."""
         fields = {field.name: field for field in dataclasses.fields(self)}  # type: ignore[arg-type]  # a dataclass
@@ -97,6 +106,7 @@ def change_setting(algorithm: T, name: str, value: object) -> T:
     """Return the algorithm with one more named setting."""
     changed = dataclasses.replace(algorithm, **{name: value})  # type: ignore[type-var]  # a dataclass
     if isinstance(algorithm, RemembersArguments) and isinstance(changed, RemembersArguments):
+        changed._copy_origin(algorithm)
         changed._set_named({**algorithm._named, name: getattr(changed, name)})
     return changed
 

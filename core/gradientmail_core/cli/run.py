@@ -17,12 +17,14 @@ from gradientmail_core.job.checks import check_splitting
 from gradientmail_core.launch_environment import DEFAULT_MAILBOX
 from gradientmail_core.launcher.next_machine import check_filled_in, describe_next_machine
 from gradientmail_core.launcher.process import WITHOUT_ENVIRONMENT, become, find_program
+from gradientmail_core.launcher.sharing import choose_sharing
 from gradientmail_core.launcher.startup.gradientmail_hooks import OLDER_SEEDS
 from gradientmail_core.launcher.store_check import check_store
 from gradientmail_core.limits import check_limit
 from gradientmail_core.mailbox.urls import clean_address, find_profile_variables, find_scheme, warn_of_bucket_name
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
 from gradientmail_core.protocol.node_names import check_node_id
+from gradientmail_core.session.algorithm_dispatch import GOSSIP_NOTICE
 from gradientmail_core.session.environment_variables import (
     CONTINUE_PREVIOUS,
     algorithm_from_env,
@@ -30,7 +32,6 @@ from gradientmail_core.session.environment_variables import (
     resolve_lease_timeout,
     resolve_min_nodes,
     resolve_role,
-    resolve_split_work,
 )
 from gradientmail_core.session.stopping.sigterm import read_grace
 from gradientmail_core.user_text import ENV_PREFIX, read_variable
@@ -59,6 +60,7 @@ def share_command(
     leave_if_spare: bool = False,
     when_done: Annotated[str | None, Parameter(metavar="COMMAND")] = None,
     continue_previous: bool = False,
+    algorithm: Annotated[str | None, Parameter(metavar="NAME")] = None,
     min_nodes: Positive | None = None,
     node: Annotated[str | None, Parameter(metavar="NAME")] = None,
     max_cost: Annotated[str | None, Parameter(metavar="DOLLARS")] = None,
@@ -103,6 +105,8 @@ def share_command(
         when_done: Run this, such as 'sudo poweroff', when the machine is no longer needed and the result is safe.
             With --on, it runs on the hosts only.
         continue_previous: Continue the stored training, although the model, the data or the settings differ.
+        algorithm: For research: standard, streaming, decoupled, eager, sparse or local-sgd. With gossip, global-m1,
+            global-m1-local-m2, local-m1-local-m2 or noloco, each machine makes all steps. By default that of the run.
         min_nodes: Wait for so many machines before the first step. Others can join at any time.
         node: This machine's name in the run. By default the host name and a random suffix.
         max_cost: Most dollars for each machine's traffic and requests, such as 20/day.
@@ -133,10 +137,11 @@ def share_command(
     # The command may change its directory.
     secret = os.environ.get(ENV_PREFIX + "SECRET") if secret is None else secret
     secret = os.path.abspath(secret) if secret and os.path.isfile(secret) else secret
-    split_work = resolve_split_work(split_work, {ENV_PREFIX + "SPLIT_WORK": "1", **_drop_empty(os.environ)})
+    sharing = choose_sharing(split_work, algorithm, os.environ)
+    split_work = sharing.splits_work
     encrypt = encrypt or read_switch(ENV_PREFIX + "ENCRYPT", os.environ)
     shared = {"min_nodes": min_nodes, "max_cost": max_cost, "prefer": prefer, "evaluate": evaluate}
-    shared |= {"buffers": buffers, "syncer": syncer, "lease_timeout": lease_timeout}
+    shared |= {"algorithm": algorithm, "buffers": buffers, "syncer": syncer, "lease_timeout": lease_timeout}
     own = {"mailbox": mailbox, "node": node, "role": role, "grace": grace, "secret": secret}
     settings = {**shared, **own, "split_work": int(split_work), "encrypt": 1 if encrypt else None}
     settings |= {
@@ -156,14 +161,18 @@ def share_command(
     launched = Settings(words, environment, machine, hosts, not no_local, include or (), exclude or ())
     if hosts:
         check_project(launched)
-    if check_store(mailbox, secret=secret, encrypt=encrypt, splits_work=split_work):
+    stored = check_store(mailbox, secret=secret, encrypt=encrypt, splits_work=split_work)
+    if stored.has_older_seeds:
         environment[OLDER_SEEDS] = "1"
+    if sharing.follows_gossip(stored):
+        environment[ENV_PREFIX + "SPLIT_WORK"] = "0"
+        _tell(GOSSIP_NOTICE)
     if hosts or each_gpu:
         return _supervise(launched)
 
     given = {name: str(one) for name, one in shared.items() if one is not None}
     flags = [word for name, one in given.items() for word in (f"--{name.replace('_', '-')}", one)]
-    flags += ["--encrypt"] * encrypt + ["--no-split-work"] * (not split_work)
+    flags += ["--encrypt"] * encrypt + ["--no-split-work"] * (not split_work and sharing.is_named)
     others = {name: one for name, one in environment.items() if name.removeprefix(ENV_PREFIX).lower() not in given}
     if continue_previous:
         flags.append("--continue-previous")
@@ -222,10 +231,6 @@ def _check_settings(environment: Mapping[str, str], *, splits_work: bool) -> Non
     read_grace(environment)
     resolve_lease_timeout(LEASE_TIMEOUT, environment)
     check_limit("min_nodes", resolve_min_nodes(1, environment))
-
-
-def _drop_empty(environment: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in environment.items() if read_variable(name, environment)}
 
 
 def _tell(text: str) -> None:

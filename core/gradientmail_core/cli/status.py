@@ -1,7 +1,7 @@
 """``gradientmail status URL``: shows how a run is doing, without writing to its mailbox."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +11,8 @@ from cyclopts import Parameter
 from rich.live import Live
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
+from gradientmail_core.algorithms.quorum import ALL_LEARNERS
 from gradientmail_core.cli.live_view import render_report
 from gradientmail_core.cli.report_page import render_page
 from gradientmail_core.cli.report_server import ReportServer
@@ -179,12 +181,7 @@ def format_status(status: RunStatus) -> Iterator[str]:
     yield from filter(None, (status.check, *status.warnings))
     yield ""
     yield f"Run {status.run[:8]} at {status.url}"
-    usual = DiLoCo().shared_settings()
-    chosen = {name: one for name in SHOWN_SETTINGS if (one := status.settings.get(name)) and one != usual[name]}
-    settings = [f"{name}={one}" for name, one in chosen.items()]
-    if status.settings.get("sync_every") == 0:
-        settings.insert(0, "merged as often as it pays")
-    yield f"  settings: {', '.join([str(status.settings.get('name', 'DiLoCo')), *settings])}"
+    yield f"  settings: {', '.join(_format_settings(status.settings))}"
     yield f"  {format_count(status.parameters)} parameters, {format_count(status.tokens)} {status.data_unit} merged"
     if status.dollars:
         bought = f"{format_count(status.tokens / status.dollars)} {status.data_unit} per dollar"
@@ -199,8 +196,24 @@ def format_status(status: RunStatus) -> Iterator[str]:
         f"Newest {status.unit} of each fragment",
         [f"fragment {index}: {each.version}, {format_age(each.age)}" for index, each in enumerate(status.fragments)],
     )
-    yield from _format_section("Recent merges", [_format_round(round) for round in status.rounds])
+    is_gossip = status.settings.get("name") == GOSSIP
+    yield from _format_section("Recent merges", [_format_round(round, is_gossip) for round in status.rounds])
     yield from _format_section("Stored", [f"{kind}: {format_bytes(size)}" for kind, size in status.stored.items()])
+
+
+def _format_settings(settings: Mapping[str, object]) -> Iterator[str]:
+    yield str(settings.get("name", "DiLoCo"))
+    if isinstance(preset := settings.get("preset"), dict):
+        yield f"preset {preset.get('name')}"
+    if settings.get("sync_every") == 0:
+        yield "merged as often as it pays"
+    usual = DiLoCo().shared_settings()
+    for name in SHOWN_SETTINGS:
+        if (value := settings.get(name)) and value != usual[name]:
+            yield f"{name}={'all' if value == ALL_LEARNERS else value}"
+    for name in ("mix1", "mix2", "outer") if settings.get("name") == GOSSIP else ():
+        if isinstance(part := settings.get(name), dict):
+            yield f"{name}={part.get('name')}"
 
 
 def _format_section(title: str, lines: Sequence[str]) -> Iterator[str]:
@@ -252,7 +265,9 @@ def _format_node(node: NodeStatus, status: RunStatus) -> str:
     return f"{node.name}: {', '.join(filter(None, details))}"
 
 
-def _format_round(round: RoundStatus) -> str:
+def _format_round(round: RoundStatus, is_gossip: bool) -> str:
     merged = ", ".join(f"{node} ({count_of(steps, 'step')})" if steps else node for node, steps in round.participants)
     refused = "".join(f"; refused {node} ({reason})" for node, reason in round.refusals)
-    return f"step {round.step:,}, fragment {round.fragment}: {merged or 'nothing merged'}{refused}"
+    # Gossip doesn't store its steps, and a round may have ended early.
+    when = f"round {round.round:,}" if is_gossip else f"step {round.step:,}"
+    return f"{when}, fragment {round.fragment}: {merged or 'nothing merged'}{refused}"

@@ -20,7 +20,6 @@ from gradientmail_core.algorithms.alignment import (
     Carry,
     Eager,
     KeptWork,
-    LastRound,
     Overwrite,
     align,
     guess_commit,
@@ -35,7 +34,7 @@ from gradientmail_core.tensors import compiled_loops
 from gradientmail_core.tensors.batchnorm_buffers import limit_buffer, make_buffer_layout
 from gradientmail_core.tensors.codec_buffers import buffer_spans
 from gradientmail_core.tensors.codec_float import round_to_bf16
-from gradientmail_core.tensors.kernels import for_blocks, scratch
+from gradientmail_core.tensors.kernels import for_blocks, is_finite, scratch
 from gradientmail_core.tensors.model import FlatArray, Model
 from gradientmail_core.tensors.model_formats import (
     AddableModel,
@@ -57,12 +56,16 @@ INITIAL_ADAPTIVE_STATE = AdaptiveState()
 
 @dataclass(frozen=True, slots=True)
 class AlignmentPolicy:
-    """A node's alignment, whether it keeps work that was not merged (``rebase``), and the run's outer optimizer."""
+    """A node's alignment, whether it keeps work that was not merged (``rebase``), and the run's outer optimizer.
+
+    With ``round_steps``, a commit is loaded exactly so many steps after the node's snapshot, as :class:`Eager` needs.
+    """
 
     alignment: Alignment = field(default_factory=Overwrite)
     rebase: bool = False
     outer: OuterOptimizer = field(default_factory=Nesterov)
     max_rebases: float = MAX_REBASES
+    round_steps: int = 0
 
     @classmethod
     def from_settings(cls, settings: DiLoCo, *, splits_work: bool = False) -> "AlignmentPolicy":
@@ -70,25 +73,9 @@ class AlignmentPolicy:
         outer = settings.outer.for_round(settings.first_interval)
         if splits_work:  # dropped steps would be trained again, and could miss their merges again and again
             return cls(settings.alignment, True, outer, math.inf)
-        return cls(settings.alignment, settings.stale == "rebase", outer)
-
-    @property
-    def needs_outer_state(self) -> bool:
-        """Whether commits must come with the outer optimizer's state."""
-        return isinstance(self.alignment, Eager)
-
-
-@dataclass(frozen=True, slots=True)
-class MergeOutcome:
-    """What :class:`Eager` needs to know of a merge in order to predict the next one.
-
-    ``weight`` is that of this node's snapshot.
-    """
-
-    outer_state: tuple[FlatArray, ...]
-    delta: FlatArray
-    weight: float
-    participant_count: int
+        has_fixed_rounds = isinstance(settings.alignment, Eager) and settings.budget is None
+        round_steps = settings.sync_every if has_fixed_rounds else 0
+        return cls(settings.alignment, settings.stale == "rebase", outer, round_steps=round_steps)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -140,8 +127,7 @@ class Aligner:
         self._policy = policy
         self._snapshot: ModelArray | None = None
         self._anchor: ModelArray | None = None  # the snapshot, or what the model was set to after it
-        self._delta: FlatArray | None = None
-        self._last_round: tuple[LastRound, MergeOutcome] | None = None
+        self._own_outer_state: tuple[FlatArray, ...] = ()  # of Eager, from its first guess on
         self.continues_snapshot = False
         """Whether the model has been trained on from the last snapshot, and not from an older commit."""
         self.pullback: Pullback | None = None
@@ -159,19 +145,18 @@ class Aligner:
         """What a checkpoint keeps."""
         return AlignmentState(self._mode, self._rebases)
 
-    def record_snapshot(self, values: ModelArray, version: int) -> None:
+    def record_snapshot(self, values: ModelArray, version: int, nodes: int = 1) -> None:
         """Remember a snapshot of the model's current parameters, which were trained from ``version``.
 
-        ``values`` must not be changed any more.
+        ``values`` must not be changed any more. So many ``nodes`` train.
         """
         self.continues_snapshot = True
         if isinstance(self._policy.alignment, Overwrite):
             return
         self._snapshot = self._anchor = values
-        if isinstance(self._policy.alignment, Eager):
+        if isinstance(self._policy.alignment, Eager) and nodes > 1:  # a node alone gets back what it has trained
             with large_arrays.requiring_disk(self.base):
-                self._delta = compute_delta(self.base, values, self.rounded_spans)
-                self._predict_commit(self._delta, version)
+                self._guess_commit(values, version, nodes)
 
     def pull_back(self, pullback: Pullback) -> bool:
         """Add a pullback to the model if that still trains on from its snapshot; return whether it does."""
@@ -231,7 +216,6 @@ class Aligner:
         *,
         merged: bool,
         cosine: float | None,
-        outcome: MergeOutcome | None = None,
         drop_work: bool = False,
         change: PreparedChange | None = None,
         passed: int = 0,
@@ -269,7 +253,7 @@ class Aligner:
                     kept = self._align_model(parameters, merged, rebase, pullback)
         self.base = parameters
         self._rebases = self._rebases + 1 if kept is KeptWork.EVERYTHING else 0
-        self._remember_round(outcome if merged else None)
+        self._snapshot = self._anchor = None
         return kept
 
     def _add_change(self, change: PreparedChange) -> None:
@@ -335,13 +319,14 @@ class Aligner:
             edit_model(self._model, self._layout, self._return_to_snapshot)
         self.base = parameters
         self._rebases = 0
-        self._remember_round(None)
+        self._snapshot = self._anchor = None
         return KeptWork.SINCE_SNAPSHOT
 
     def roll_back(self) -> None:
         """Set the model to the last commit, and forget everything since."""
         self.continues_snapshot = False
-        self._snapshot = self._anchor = self._delta = self._last_round = None
+        self._snapshot = self._anchor = None
+        self._own_outer_state = ()
         self.load_commit()
 
     def load_commit(self) -> None:
@@ -350,15 +335,14 @@ class Aligner:
         with large_arrays.requiring_disk(self.base):
             self._model.write(self._layout, self.base)
 
-    def _predict_commit(self, delta: FlatArray, version: int) -> None:
-        """Set the model to the predicted commit, if this node took part in the last round."""
-        if self._last_round is None or self._snapshot is None:
-            return
-        last, outcome = self._last_round
-        prediction = guess_commit(
-            self._policy.outer, self.base, outcome.outer_state, version + 1, delta, last, outcome.participant_count
-        )
-        self._continue_from(prediction)
+    def _guess_commit(self, snapshot: ModelArray, version: int, nodes: int) -> None:
+        """Set the model to the last commit plus this node's share of the next outer step."""
+        outer = self._policy.outer
+        if not self._own_outer_state:
+            self._own_outer_state = tuple(np.zeros(self._layout.size, np.float32) for _ in outer.state_names())
+        delta = compute_delta(self.base, snapshot, self.rounded_spans)
+        if is_finite(delta):  # otherwise the snapshot is refused, and the model is rolled back
+            self._continue_from(guess_commit(outer, self.base, self._own_outer_state, version + 1, delta, nodes))
 
     def _continue_from(self, parameters: FlatArray) -> None:
         """Set the model to other parameters than those of the snapshot, but keep its statistics."""
@@ -377,12 +361,6 @@ class Aligner:
         anchor = widen(self._anchor, start, stop, scratch("alignment anchor", trained.size, np.float32))
         snapshot = widen(self._snapshot, start, stop, scratch("alignment snapshot", trained.size, np.float32))
         shift(trained, anchor, snapshot, trained)
-
-    def _remember_round(self, outcome: MergeOutcome | None) -> None:
-        own_delta, self._last_round = self._delta, None
-        self._snapshot = self._anchor = self._delta = None
-        if outcome is not None and own_delta is not None:
-            self._last_round = LastRound(outcome.delta, own_delta, outcome.weight), outcome
 
     def _read(self) -> FlatArray:
         values = large_arrays.empty(self._layout.size)

@@ -20,7 +20,7 @@ from gradientmail_core.algorithms.band_steps import StepArrays
 from gradientmail_core.algorithms.default_codec import find_change_codec
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
 from gradientmail_core.algorithms.global_batch import update_shares
-from gradientmail_core.algorithms.merge import Contribution, MergeResult, Rda, WeightedMean
+from gradientmail_core.algorithms.merge import Contribution, Mean, MergeResult, Rda, WeightedMean
 from gradientmail_core.algorithms.merge_interval import avoid_the_end
 from gradientmail_core.algorithms.outer_optimizers import (
     CommittedState,
@@ -431,6 +431,7 @@ def _compute_weights(run: Run, latest: LatestCommit, accepted: Sequence[Accepted
         usual_norm,
         adds_steps=run.scales_steps,
         keeps_steps=run.splits_work,
+        ignores_tokens=isinstance(run.settings.merge, Mean),
     )
 
 

@@ -196,6 +196,11 @@ def mark_aligned(
     return replace(replace_counters(state, latest.fragment, aligned), step_offset=step_offset)
 
 
+def set_due_step(state: LearnerState, fragment: int, local_step: int) -> LearnerState:
+    """Make a fragment due after so many steps of this node."""
+    return replace_counters(state, fragment, replace(state.counters[fragment], due_step=local_step + state.step_offset))
+
+
 def count_pending_tokens(state: LearnerState, fragment: int) -> PendingTokens:
     """Return the fragment's tokens that no round has merged or dropped yet."""
     counters, snapshot = state.counters[fragment], state.counters[fragment].outstanding

@@ -10,17 +10,12 @@ import contextlib
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
-from statistics import median_low
 from typing import Final
 
 from gradientmail_core.algorithms.alignment import Carry
 from gradientmail_core.algorithms.default_codec import EXACT
-from gradientmail_core.algorithms.diloco import AUTOMATIC
-from gradientmail_core.algorithms.outer_optimizers import CommittedState
 from gradientmail_core.clock import DeadlineExceeded, smooth
 from gradientmail_core.diloco.aggregator import Aggregator, RoundOutcome
-from gradientmail_core.diloco.aligner import AlignmentPolicy, MergeOutcome
-from gradientmail_core.diloco.commit_builder import OuterState
 from gradientmail_core.diloco.commit_reader import HeldVersion, load_commit, needs_initial_parameters
 from gradientmail_core.diloco.counters import is_poison
 from gradientmail_core.diloco.early_uploads import PublishPrompter
@@ -251,7 +246,7 @@ class Fragment:
         commit, has_participants = await self._read_participants(outcome.commit)
         record, is_own = commit.record, outcome.parameters is not None
         state.merges.record_commit(record.node, self._host.clock.now(), self._host.clock.busy_seconds)
-        previous, previous_parameters, previous_outer_state = state.latest, state.parameters, state.outer_state
+        previous = state.latest
         latest, parameters = previous.advance(commit, outcome.committed_at), outcome.parameters
         skipped_version = None
         if parameters is None:
@@ -278,11 +273,6 @@ class Fragment:
         run_view.rollbacks += is_poison(refusal)
 
         self._learner.set_publish_early(latest.fragment, False)
-        merge_outcome = None
-        if AlignmentPolicy.from_settings(self._run.settings).needs_outer_state:
-            merge_outcome = await self._compute_merge_outcome(
-                previous_parameters, previous_outer_state, previous.newest_step, is_own
-            )
         own_tokens = next((one.tokens for one in record.participants if one.node == self._host.node), None)
         suspect = latest.checks.find_suspect(self._host.node) if is_poison(refusal) else None
         if suspect is not None and suspect.merges:  # an earlier refusal: this time, the merge itself wasn't finite
@@ -293,7 +283,6 @@ class Fragment:
                 parameters,
                 merged,
                 refusal,
-                merge_outcome,
                 own_tokens,
                 is_own_training=is_own_training,
                 suspect=suspect,
@@ -359,32 +348,6 @@ class Fragment:
 
     def _report_refusal(self, round: RoundState, reason: str) -> None:
         self._host.emit(SnapshotRefused(self._host.node, self.state.latest.fragment, round.number, reason))
-
-    async def _compute_merge_outcome(
-        self, previous_parameters: FlatArray, previous_outer_state: OuterState | None, previous_step: int, is_own: bool
-    ) -> MergeOutcome | None:
-        """Return what :class:`Eager` needs to know of the latest merge in order to predict the next one."""
-        state = self.state
-        if self._run.settings.commit_codec == AUTOMATIC and state.latest.section("parameters") is None:
-            return None  # such a commit has no outer state of its own
-        if state.outer_state is None:
-            outer_state = await state.repeat_after_faults(self._aggregator.read_outer_state)
-            if isinstance(outer_state, Rejected):
-                return None
-            state.outer_state = outer_state
-        record, outer = state.latest.record, self._run.settings.outer
-        if previous_outer_state is None or is_own or record is None or record.final or len(record.participants) == 1:
-            return None
-        own_weight = next((one.weight for one in record.participants if one.node == self._host.node), None)
-        if own_weight is None:
-            return None
-        before = CommittedState(previous_parameters, previous_outer_state.arrays)
-        after = CommittedState(state.parameters, state.outer_state.arrays)
-        version, count = state.latest.version, len(record.participants)
-        steps = median_low(participant.steps for participant in record.participants)
-        outer = outer.for_round(steps, previous_step)
-        delta = await self._host.clock.compute(lambda: outer.delta_between(before, after, version, count))
-        return MergeOutcome(state.outer_state.arrays, delta, own_weight, count)
 
     # -- upkeep --------------------------------------------------------------------------------------------
 

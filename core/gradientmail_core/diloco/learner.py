@@ -39,6 +39,7 @@ from gradientmail_core.diloco.counters import (
     mark_aligned,
     mark_overdue,
     mark_published,
+    set_due_step,
 )
 from gradientmail_core.diloco.inbox import Inbox
 from gradientmail_core.diloco.job_ledger import FragmentSteps, JobLedger
@@ -145,6 +146,7 @@ class Learner:
         self.state = resumed_state or make_initial_state([commit.latest for commit in commits])
         self._next_due_step = find_next_due_step(self.state)
         self._carries = isinstance(policy.alignment, Carry)
+        self._round_steps = policy.round_steps
         self._merged_at_start = [job_ledger.read_merged_steps(commit.latest) for commit in commits]
         self.job: JobLedger | None = None
         """Where the steps of a shared job are."""
@@ -188,7 +190,7 @@ class Learner:
         if self.defers_merges:
             self.defers_merges = False
             return False
-        changed = self.align() if self._inbox else False
+        changed = self._align(holds_commits=True) if self._inbox else False
         while self._pullbacks:
             fragment, pullback = self._pullbacks.popitem()
             changed |= self._aligners[fragment].pull_back(pullback)
@@ -200,8 +202,14 @@ class Learner:
         return changed
 
     def align(self) -> bool:
+        changed = self._align(holds_commits=False)
+        if changed and self._round_steps and not self._leaving:  # the round's end has waited for this commit
+            self._publish_due()
+        return changed
+
+    def _align(self, *, holds_commits: bool) -> bool:
         versions = self.versions
-        while self._inbox:
+        while self._inbox and not (holds_commits and self._is_commit_held()):
             self._handle(self._inbox.take())
             if self._leaving and not self._has_left:
                 self._publish_all()  # here nothing refers to the message, so a snapshot can use its memory
@@ -211,6 +219,16 @@ class Learner:
             if not is_blocked(self.state, 1):
                 self._step_waits = keeping_in_step.end_wait(self._step_waits, self._now())
         return versions != self.versions
+
+    def _is_commit_held(self) -> bool:
+        """Return whether the oldest message is a commit that stays out of the model until its round ends."""
+        if not self._round_steps:
+            return False
+        commit = next(iter(self._inbox))
+        if not isinstance(commit, LoadedCommit) or not commit.merged or commit.fragment in self._early_fragments:
+            return False
+        snapshot = self.state.counters[commit.fragment].outstanding
+        return snapshot is not None and self.state.local_step < snapshot.local_step + self._round_steps
 
     def _handle(self, message: Message) -> None:
         match message:
@@ -273,7 +291,6 @@ class Learner:
                 commit.parameters,
                 merged=commit.merged,
                 cosine=record.cosine if record is not None else None,
-                outcome=commit.outcome,
                 drop_work=is_uncertain or repeats or is_poison(commit.refusal),
                 passed=commit.passed,
                 change=commit.change,
@@ -291,6 +308,8 @@ class Learner:
             if not self._leaving:
                 self._lags.append(before.local_step - outstanding.local_step)
         after = mark_aligned(before, commit.latest, kept, steps_since_commit)
+        if self._round_steps and commit.merged and outstanding is not None:
+            after = set_due_step(after, fragment, outstanding.local_step + self._round_steps)
         self.state, event = account_for_commit(before, after, commit)
         self._must_leave |= commit.suspect is not None and commit.suspect.must_leave
         # A commit with checks counts the refusals itself. Here, one bad step would count once for each fragment.
@@ -357,7 +376,7 @@ class Learner:
                 snapshot, job_steps=self.job.fragments[fragment].unpublished, skipped_steps=self.job.skipped or None
             )
             self.job = job_ledger.add_snapshot(self.job, fragment)
-        self._aligners[fragment].record_snapshot(snapshot.values, snapshot.version)
+        self._aligners[fragment].record_snapshot(snapshot.values, snapshot.version, self._count_live_learners())
         if may_wait and is_worth_waiting(snapshot.steps, snapshot.step_seconds, self._slowest_step_seconds):
             now = self._now()
             self._waiting = start_wait(self._waiting, now)

@@ -57,12 +57,13 @@ def compute_merge_weights(
     *,
     adds_steps: bool = False,
     keeps_steps: bool = False,
+    ignores_tokens: bool = False,
 ) -> tuple[float, ...]:
     """Return the weight of each snapshot, tokens² / steps, as a share of the sum.
 
     Both count only as far as :func:`limit_training` allows; ``planned_steps`` lie between this round and the one
-    before. If nodes count in different units, their steps are the weights. In its first ``joiner_ramp`` rounds a new
-    node counts for 1, 2, ... of ``joiner_ramp + 1`` parts of its weight.
+    before. If the merge ``ignores_tokens``, or nodes count in different units, their steps are the weights. In its
+    first ``joiner_ramp`` rounds a new node counts for 1, 2, ... of ``joiner_ramp + 1`` parts of its weight.
 
     If the merge ``adds_steps``, all snapshots have the same weight. A delta is the sum of its steps, so each step then
     counts alike, as on one machine.
@@ -72,10 +73,10 @@ def compute_merge_weights(
     merge ``keeps_steps``, such a delta still moves the result as far as a usual one, because its steps count as done.
     """
     records = [snapshot.record for snapshot in accepted]
-    has_mixed_units = find_mixed_units(records) is not None
+    counts_steps = ignores_tokens or find_mixed_units(records) is not None
     training = limit_training([(record.tokens, record.steps) for record in records], planned_steps)
     weights = [
-        (1 if adds_steps else steps if has_mixed_units else max(tokens, 1) ** 2 / steps)
+        (1 if adds_steps else steps if counts_steps else max(tokens, 1) ** 2 / steps)
         * (min(record.commits_since_join, joiner_ramp) + 1)
         / (joiner_ramp + 1)
         * _limit_influence(snapshot, usual_norm, keeps_steps)

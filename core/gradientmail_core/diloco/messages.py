@@ -4,10 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from gradientmail_core.diloco.aligner import (
-    MergeOutcome,
-    PreparedChange,
-)
+from gradientmail_core.diloco.aligner import PreparedChange
 from gradientmail_core.diloco.latest_commit import LatestCommit
 from gradientmail_core.diloco.pullback import Pullback
 from gradientmail_core.protocol.step_sets import StepSet
@@ -58,7 +55,7 @@ class LoadedCommit:
     ``merged`` is True if it contains this node's snapshot. ``refusal`` is the reason if the record refuses it.
     ``tokens`` is what the record counts for this node, possibly for an earlier process of it; None if it names no
     snapshot of this node. If the parameters were lost, ``skipped_version`` is the commit's version and ``parameters``
-    are older ones. ``outcome`` is set if the alignment predicts the next commit (``Eager``). ``is_own_training`` is
+    are older ones. ``is_own_training`` is
     True if the parameters are those that this node's snapshot was taken from, perhaps rounded. ``change`` is what the
     engine has prepared for the training thread. While that was away, so many commits have ``passed`` without reaching
     the model, with so many ``passed_tokens``. ``suspect`` is this node, if the commit counts a refusal against it.
@@ -70,7 +67,6 @@ class LoadedCommit:
     parameters: FlatArray
     merged: bool
     refusal: str | None = None
-    outcome: MergeOutcome | None = None
     tokens: int | None = None
     skipped_version: int | None = None
     is_own_training: bool = False

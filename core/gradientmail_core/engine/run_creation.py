@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.preset import PRESET_FORMAT, needs_preset_format
 from gradientmail_core.algorithms.settings_json import AlgorithmSettings
 from gradientmail_core.engine.initial_model_transfer import HeldPart, delete_unused_base, store_initial_parameters
 from gradientmail_core.engine.lost_objects import read_until_lost
@@ -167,7 +168,9 @@ def _choose_format(host: Host, settings: AlgorithmSettings) -> int:
     """Return the oldest format that has what the run needs, so that older versions can join where possible."""
     if not isinstance(settings, DiLoCo):
         return DESCRIBED_FORMAT
-    return JOB_FORMAT if host.splits_work else LEAN_FORMAT
+    if host.splits_work:
+        return JOB_FORMAT
+    return PRESET_FORMAT if needs_preset_format(settings.shared_settings()) else LEAN_FORMAT
 
 
 async def _wait_for_syncer(host: Host, syncer: str) -> FoundRun:

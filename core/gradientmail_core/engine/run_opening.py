@@ -4,6 +4,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from gradientmail_core.algorithms.diloco import DiLoCo
+from gradientmail_core.algorithms.preset import parse_preset
 from gradientmail_core.algorithms.setting_conflicts import settings_difference
 from gradientmail_core.algorithms.settings_json import AlgorithmSettings
 from gradientmail_core.engine.run import Host, Run
@@ -15,7 +16,7 @@ from gradientmail_core.engine.same_model import (
     check_same_tensors,
     has_same_tensors,
 )
-from gradientmail_core.errors import ConfigurationError, RunMismatch
+from gradientmail_core.errors import ConfigurationError, OtherAlgorithm, RunMismatch
 from gradientmail_core.events import SettingsAdopted
 from gradientmail_core.tensors.schema import Schema
 
@@ -63,10 +64,11 @@ def has_frozen_base(schema: Schema, frozen: str | None, model: JoiningModel | No
 def _adopt_settings(found: FoundRun, settings: S, url: str) -> S:
     stored = found.manifest.algorithm
     if conflicts := settings.find_conflicts(stored):
-        raise RunMismatch(
-            f"These settings differ from those of the run at {url}:\n  " + "\n  ".join(conflicts) + "\n",
-            "Leave them out, or use the run's values. For a new run, use another mailbox.",
-        )
+        cause = f"These settings differ from those of the run at {url}:\n  " + "\n  ".join(conflicts) + "\n"
+        remedy = "Leave them out, or use the run's values. For a new run, use another mailbox."
+        if stored.get("name") != settings.shared_settings()["name"]:
+            raise OtherAlgorithm(cause, f"{remedy} A node that names no algorithm takes the run's.", dict(stored))
+        raise RunMismatch(cause, remedy)
     try:
         settings = settings.for_run(stored)
         problems = settings_difference(settings.shared_settings(), stored)
@@ -87,7 +89,9 @@ def report_adopted(
 ) -> None:
     """Emit an event if this node uses other settings than in a run of its ``own``."""
     before, after = own.shared_settings(), used.shared_settings()
-    adopted = [f"{name}={getattr(used, name)!r}" for name in after if before[name] != after[name]]
+    adopted = [f"{name}={getattr(used, name)!r}" for name in after if name != "preset" and before[name] != after[name]]
+    if "preset" not in before and (preset := parse_preset(after)) is not None:
+        adopted.insert(0, f"the preset DiLoCo.{preset.name}()")
     if len(schema.tensors) != len(found.manifest.schema):
         adopted.append("buffers='local'")
     if adopted:

@@ -6,7 +6,7 @@ any wait. With Mix2 the node answers within a bounded time, and leaves out every
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias, assert_never
 
@@ -67,6 +67,8 @@ class OuterStep:
     waited: float
     """Seconds waited for gradients."""
     rejoined: bool = False
+    averaged_with: tuple[str, ...] = ()
+    """Other nodes whose training is in the mixed start."""
 
 
 # -- messages from the node --------------------------------------------------------------------------------
@@ -74,20 +76,22 @@ class OuterStep:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class MixedStart:
-    """The result of Mix1 for a fragment."""
+    """The result of Mix1 for a fragment, with the ``others`` whose parameters are in it."""
 
     round: int
     fragment: int
     parameters: FlatArray
+    others: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class GlobalMean:
-    """The mean of a fragment's starts over all nodes."""
+    """The mean of a fragment's starts over all nodes, with the ``others`` whose parameters are in it."""
 
     round: int
     fragment: int
     parameters: FlatArray
+    others: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -137,7 +141,7 @@ class GossipState:
     round_start_step: int = 0
     round_start_tokens: int = 0
     outer_steps: int = 0
-    """Outer steps since the momentum was zero."""
+    """Rounds that were finished since this node joined the others."""
     previous_steps: int = 0
     """Steps of the round before, if its outer step led to this one. The same goes for ``previous_tokens``."""
     previous_tokens: int = 0
@@ -211,11 +215,16 @@ def start_next_round(state: GossipState, round: int, sync_every: int, outer_step
     )
 
 
+def _list_others(mixes: Iterable[MixedStart | GlobalMean]) -> tuple[str, ...]:
+    return tuple(sorted({node for mix in mixes for node in mix.others}))
+
+
 class GossipLearner:
     """A model in training. Its methods run on the training thread, except :meth:`deliver` and :meth:`hurry`.
 
     The callbacks tell the node about the start and the end of each round and about outer steps. ``on_delivery`` is
-    called on any thread when there is a message for :meth:`align`.
+    called on any thread when there is a message for :meth:`align`. ``on_last_mean`` gets the other nodes in the mean
+    that the model ends with. ``is_alone`` says whether no other node takes part in the rounds.
     """
 
     def __init__(
@@ -229,6 +238,8 @@ class GossipLearner:
         on_round_end: Callable[[RoundEnd], None],
         on_outer_step: Callable[[OuterStep], None],
         on_delivery: Callable[[], None] = lambda: None,
+        on_last_mean: Callable[[tuple[str, ...]], None] = lambda others: None,
+        is_alone: Callable[[], bool] = lambda: False,
     ) -> None:
         self._model = model
         self._layouts = layouts
@@ -237,13 +248,16 @@ class GossipLearner:
         self._on_round_end = on_round_end
         self._on_outer_step = on_outer_step
         self._on_delivery = on_delivery
+        self._on_last_mean = on_last_mean
+        self._is_alone = is_alone
         self._inbox: deque[Message] = deque()
         self._hurried_round = -1
-        self._mixed_starts: dict[int, FlatArray] = {}
+        self._mixed_starts: dict[int, MixedStart] = {}
         self._means: dict[int, GlobalMean] = {}
         self._gradients = [np.empty(layout.size, np.float32) for layout in layouts]
         self._starts: list[FlatArray] = []
         self._outer_state: list[tuple[FlatArray, ...]] = []
+        self._momentum_steps = 0  # outer steps since the momentum was zero
         self._reset_to(joined.parameters)
         self.state = start_next_round(GossipState(), joined.round, settings.sync_every, 0)
 
@@ -311,6 +325,8 @@ class GossipLearner:
         if len(self._means) == len(self._layouts) and all(is_recent(self.state, one) for one in self._means.values()):
             for layout in self._layouts:
                 self._model.write(layout, self._means[layout.fragment].parameters)
+            if self.state.local_step:
+                self._on_last_mean(_list_others(self._means.values()))
         elif self.state.local_step:
             logger.warning(
                 "GradientMail: The last averages didn't arrive, so the model keeps this machine's own parameters. "
@@ -383,7 +399,7 @@ class GossipLearner:
         match message:
             case MixedStart():
                 if message.round == self.state.round:
-                    self._mixed_starts[message.fragment] = message.parameters
+                    self._mixed_starts[message.fragment] = message
             case GlobalMean():
                 newest = self._means.get(message.fragment)
                 if newest is None or message.round >= newest.round:
@@ -423,6 +439,7 @@ class GossipLearner:
             tuple(np.zeros(layout.size, np.float32) for _ in self._settings.outer.state_names())
             for layout in self._layouts
         ]
+        self._momentum_steps = 0
         self._mixed_starts.clear()
         for layout, start in zip(self._layouts, self._starts, strict=True):
             self._model.write(layout, start)
@@ -467,18 +484,33 @@ class GossipLearner:
 
     def _take_outer_step(self, mixed: MixedGradients) -> None:
         """End the round: move each fragment from its mixed start along the mixed gradient, and start the next round."""
-        for layout, gradient in zip(self._layouts, mixed.gradients, strict=True):
-            self._step_fragment(layout, gradient, participants=len(mixed.partners) + 1)
+        # The first round starts from the initial parameters, so its mix contains no training.
+        averaged_with = _list_others(self._mixed_starts.values()) if self.state.round else ()
+        if mixed.partners or averaged_with or not self._is_alone():
+            self._momentum_steps += 1
+            for layout, gradient in zip(self._layouts, mixed.gradients, strict=True):
+                self._step_fragment(layout, gradient, participants=len(mixed.partners) + 1)
+        else:
+            self._keep_training()
         state, mixed_fragments = self.state, len(self._mixed_starts)
         self._mixed_starts.clear()
         self.state = start_next_round(
             count_round_tokens(state), state.round + 1, self._settings.sync_every, state.outer_steps + 1
         )
-        self._on_outer_step(OuterStep(state.round, state.steps, mixed.partners, mixed_fragments, mixed.waited))
+        step = OuterStep(state.round, state.steps, mixed.partners, mixed_fragments, mixed.waited)
+        self._on_outer_step(replace(step, averaged_with=averaged_with))
         self._start_round()
 
+    def _keep_training(self) -> None:
+        """Start the next round from the model as it is, so that a node alone trains as one machine does."""
+        self._starts = [np.empty(layout.size, np.float32) for layout in self._layouts]
+        for layout, start in zip(self._layouts, self._starts, strict=True):
+            self._model.read(layout, start)
+
     def _step_fragment(self, layout: FragmentLayout, gradient: FlatArray, participants: int) -> None:
-        start, mixed_start = self._starts[layout.fragment], self._mixed_starts.get(layout.fragment)
+        start = self._starts[layout.fragment]
+        mix = self._mixed_starts.get(layout.fragment)
+        mixed_start = None if mix is None else mix.parameters
         outer_state, step_fraction = self._outer_state[layout.fragment], self._outer_step_fraction
         parameters = np.empty(layout.size, np.float32)
         if mixed_start is not None and self._settings.pull == "gradient":
@@ -494,7 +526,7 @@ class GossipLearner:
         if step_fraction < 1.0:
             trained = np.empty(layout.size, np.float32)
             kernels.subtract(parameters, gradient, trained)
-        self._settings.outer.step(parameters, gradient, outer_state, self.state.outer_steps + 1, participants)
+        self._settings.outer.step(parameters, gradient, outer_state, self._momentum_steps, participants)
         for span, values in buffers:
             parameters[span] = values
             for state in outer_state:

@@ -28,7 +28,15 @@ from gradientmail_core.engine.run_view import RunView
 from gradientmail_core.engine.same_model import JoiningModel
 from gradientmail_core.engine.store_capabilities import adapt_mailbox, capabilities_from, check_conditional_create
 from gradientmail_core.errors import ConfigurationError, RunMismatch
-from gradientmail_core.events import GossipRejoined, GossipRoundFinished, RunJoined, SessionEnded, logger
+from gradientmail_core.events import (
+    GossipMeanLoaded,
+    GossipRejoined,
+    GossipRoundFinished,
+    RunJoined,
+    SessionEnded,
+    join_names,
+    logger,
+)
 from gradientmail_core.gossip.context import GossipContext, GossipRun, MeanValues
 from gradientmail_core.gossip.garbage_collection import collect_garbage
 from gradientmail_core.gossip.learner import (
@@ -88,6 +96,8 @@ class GossipNode(NodeBase[GossipLearner]):
         self._context: GossipContext | None = None
         self._joined = Rejoin(0, ())
         self._rounds: list[tuple[GossipRound, asyncio.Task[None]]] = []
+        self.is_alone = False
+        """Whether this node expects no other one in its newest round. Any thread may read it."""
         self._unmixed_rounds, self._has_warned = 0, False
         self._round_start: RoundStart | None = None
         self._round_started_at: float | None = None
@@ -141,6 +151,8 @@ class GossipNode(NodeBase[GossipLearner]):
             on_round_end=lambda end: loop.call_soon(lambda: self.exchange_gradients(end)),
             on_outer_step=self.report_outer_step,
             on_delivery=wake,
+            on_last_mean=self.report_last_mean,
+            is_alone=lambda: self.is_alone,
         )
         loop.call(lambda: self.start(learner, lambda failure: wake()))
         learner.start_first_round()
@@ -155,6 +167,7 @@ class GossipNode(NodeBase[GossipLearner]):
         self._start_task(self._heartbeats.keep_sending())
         self._start_task(self._keep_listing())
         others = self.run_view.nodes.other_active_nodes()
+        self.is_alone = not others
         state = learner.state
         url = self._host.mailbox.url
         self._host.emit(RunJoined(self.run_id, self._host.node, state.global_step, state.round, others, url))
@@ -193,6 +206,7 @@ class GossipNode(NodeBase[GossipLearner]):
                 self.run_view.report_ignored(f"round {start.round}", reason)
             case RosterFound(roster=roster, listing=listing):
                 gossip_round = GossipRound(context, roster, start, learner.deliver, learner.hurry)
+                self.is_alone = gossip_round.is_alone
                 self._rounds.append((gossip_round, self._start_task(gossip_round.run())))
                 if listing is not None:
                     self._start_task(self._collect_garbage(listing, start.round))
@@ -230,13 +244,19 @@ class GossipNode(NodeBase[GossipLearner]):
                     step.partners,
                     step.mixed_fragments,
                     step.waited,
-                    len(self.run_view.nodes.other_active_nodes()),
+                    0 if self.is_alone else len(self.run_view.nodes.other_active_nodes()),
+                    step.averaged_with,
                 )
             )
             self._warn_if_unmixed(step)
 
+    def report_last_mean(self, others: tuple[str, ...]) -> None:
+        """Emit an event for the mean that the model ends with. Called on the training thread."""
+        self._host.emit(GossipMeanLoaded(others))
+
     def _warn_if_unmixed(self, step: OuterStep) -> None:
-        should_mix = self.run_view.nodes.other_active_nodes() and not isinstance(self._settings.mix1, Nothing)
+        has_company = not self.is_alone and self.run_view.nodes.other_active_nodes()
+        should_mix = has_company and not isinstance(self._settings.mix1, Nothing)
         is_unmixed = should_mix and 2 * step.mixed_fragments < len(self.layouts)
         self._unmixed_rounds = self._unmixed_rounds + 1 if is_unmixed else 0
         if self._unmixed_rounds == UNMIXED_ROUNDS and not self._has_warned:
@@ -253,6 +273,11 @@ class GossipNode(NodeBase[GossipLearner]):
         # Momentum and the start of the round are not kept, because the run has moved on when a checkpoint is loaded. A
         # restored node joins like a new one: only its inner optimizer and its position in the data are as they were.
         return {"version": 1, "algorithm": ALGORITHM_NAME, "run": self.run_id, "round": self.rounds_seen}
+
+    @property
+    def settings(self) -> FactoredGossip:
+        """The run's settings, from :meth:`join` on."""
+        return self._settings
 
     @property
     def run_id(self) -> str:
@@ -315,9 +340,25 @@ class GossipNode(NodeBase[GossipLearner]):
         if self._rounds and self._learner is not None and not self._learner.outstanding:
             with contextlib.suppress(DeadlineExceeded):
                 await self._host.clock.within(patience, self._rounds[-1][0].wait_for_own_means())
+            self._note_silent_nodes()
         await self.stop()
         await self._heartbeats.send("x")
         self._host.emit(SessionEnded(self._host.node, self.rounds_seen, ""))
+
+    def _note_silent_nodes(self) -> None:
+        """Stop counting on the nodes that have missed the last mean, long before their leases expire."""
+        if len(self._rounds) < 2:
+            return
+        (previous, _), (last, _) = self._rounds[-2:]
+        nodes = self.run_view.nodes
+        # No round waits for a node that has just joined, so it may have had no chance to answer.
+        known_before = {member.node for member in previous.roster.members}
+        nodes.silent = frozenset(last.find_silent_members() & known_before & {*nodes.other_active_nodes()})
+        if nodes.silent:
+            logger.warning(
+                "GradientMail: The last average is without %s, from which nothing has come since the round began.",
+                join_names(sorted(nodes.silent)),
+            )
 
 
 # -- the newest means --------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ last start, so it computes every mean that its averager doesn't. The record is c
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -102,6 +102,8 @@ class GossipRound:
         """False if the roster doesn't name this process. Then it receives means and publishes nothing."""
         self.all_mixed = asyncio.Event()
         """Set once the mixed starts of all fragments were delivered."""
+        self.is_alone = self.is_member and roster.active == (self._me,)
+        """True if this node expects no other one in the round."""
         self._unmixed_fragments = {layout.fragment for layout in context.run.layouts}
         self._own_shares: dict[ShareKey, DecodedShare | None] = {}
         self._share_encoded = asyncio.Event()
@@ -150,8 +152,9 @@ class GossipRound:
         async def publish_remaining() -> None:
             while remaining:
                 layout = remaining.pop()
-                values, base = self._start.starts[layout.fragment], self._context.means.newest(layout.fragment)
-                await self._publish_share("start", 0, layout, values, base)
+                # Only a difference is rounded, and the run must hold exactly what a node has trained alone.
+                base = None if self.is_alone else self._context.means.newest(layout.fragment)
+                await self._publish_share("start", 0, layout, self._start.starts[layout.fragment], base)
 
         await asyncio.gather(*(publish_remaining() for _ in range(MAX_PARALLEL_UPLOADS)))
 
@@ -218,10 +221,14 @@ class GossipRound:
         assert base is not None, "a node joins with a mean of every fragment"
         tokens = sum(share.tokens for share in shares.values()) + base.tokens
 
+        # A change would be rounded. So such a mean is its own base, and other nodes read it in full.
+        is_own_training = self.is_alone and nodes == (self._me,)
+
         def compute() -> tuple[EncodedMean, float]:
             values = np.empty(layout.size, np.float32)
             compute_mean(decoders, values)
-            encoded = encode_mean(self._context, self.number, fragment, values, base, tokens)
+            origin = replace(base, values=values.copy()) if is_own_training else base
+            encoded = encode_mean(self._context, self.number, fragment, values, origin, tokens)
             return encoded, mean_squared_distance(decoders, encoded.mean.values)
 
         encoded, spread = await self._host.clock.compute(compute)
@@ -235,7 +242,7 @@ class GossipRound:
             participants=nodes,
             name=encoded.mean.name,
             payload=encoded.change,
-            base=base.name,
+            base=encoded.mean.name if is_own_training else base.name,
             spread=spread,
             tokens=tokens,
         )
@@ -312,20 +319,33 @@ class GossipRound:
             return False
         means.add(mean)
         view.nodes.mark_active(record.participants)
-        self._deliver(GlobalMean(self.number, record.fragment, mean.values))
+        others = self._list_others(record.participants)
+        self._deliver(GlobalMean(self.number, record.fragment, mean.values, others))
         if isinstance(self._settings.mix1, All):
-            self._deliver_mixed_start(record.fragment, mean.values)
+            self._deliver_mixed_start(record.fragment, mean.values, others)
         self._spreads[record.fragment] = record.spread
         if len(self._spreads) == len(self._run.layouts):
             distance = math.sqrt(sum(self._spreads.values()) / self._run.parameter_count)
             self._host.emit(DisagreementMeasured(self.number, distance))
         return True
 
-    def _deliver_mixed_start(self, fragment: int, parameters: FlatArray) -> None:
-        self._deliver(MixedStart(self.number, fragment, parameters))
+    def _list_others(self, nodes: Iterable[str]) -> tuple[str, ...]:
+        return tuple(sorted(node for node in nodes if node != self._me))
+
+    def _deliver_mixed_start(self, fragment: int, parameters: FlatArray, others: tuple[str, ...]) -> None:
+        self._deliver(MixedStart(self.number, fragment, parameters, others))
         self._unmixed_fragments.discard(fragment)
         if not self._unmixed_fragments:
             self.all_mixed.set()
+
+    def find_silent_members(self) -> set[str]:
+        """Return the other members from which nothing has come in this round: no share, and no heartbeat."""
+        nodes = self._context.run_view.nodes
+        return {
+            node
+            for node in self._list_others(self._incarnations)
+            if nodes.known.seen_at.get(node, -math.inf) <= self._started_at
+        }
 
     async def wait_for_own_means(self) -> None:
         """Wait until all means that this node computes are published, and all that it received exist in full."""
@@ -349,13 +369,15 @@ class GossipRound:
         """Average a fragment's start with partners, once for each stage, and deliver the result."""
         layout, mix = self._run.layouts[fragment], self._settings.mix1
         seconds = self._settings.timeout if self._timings.round is None else self._timings.round
+        others: tuple[str, ...] = ()
         for stage in range(1, self._stage_count(mix) + 1):
             shares = await self._collect("start", stage - 1, layout, self._partners(mix, stage - 1), seconds)
             mixed = await self._average(layout, shares)
+            others = self._list_others({*others, *shares})
             if stage == self._stage_count(mix):
-                self._deliver_mixed_start(fragment, mixed)
+                self._deliver_mixed_start(fragment, mixed, others)
             else:
-                self._deliver(MixedStart(self.number, fragment, mixed))  # in case the round ends before the last stage
+                self._deliver(MixedStart(self.number, fragment, mixed, others))  # the round may end before the last one
                 await self._publish_share("start", stage, layout, mixed, self._context.means.newest(fragment))
 
     # -- following the others ------------------------------------------------------------------------------

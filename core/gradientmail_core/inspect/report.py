@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass
 from itertools import accumulate
 
 from gradientmail_core.algorithms.default_codec import count_bytes
+from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
 from gradientmail_core.diloco.merge_cost import guess_delta_codec
 from gradientmail_core.events import DATA_UNIT, REFUSAL_EXPLANATIONS, join_names
 from gradientmail_core.inspect.faulty_nodes import find_faulty_nodes
@@ -123,6 +124,8 @@ class RunReport:
         last = self.merges[-1] if self.merges else None
         age = None if last is None or last.time is None else format_age(max(self.now - last.time, 0.0))
         when = f", {age}" if age else ""
+        if self.settings.get("name") == GOSSIP:
+            return f"{nodes}. A gossip run keeps no log of its merges; `gradientmail status URL` shows the newest."
         if self.job is None:
             return f"{nodes}. Last merge: step {last.step:,}{when}." if last else f"{nodes}. Nothing was merged yet."
         progress, (merged, steps) = self.outcome.describe_progress(*self.job), self.job

@@ -42,7 +42,7 @@ def check_splitting(algorithm: DiLoCo | FactoredGossip, role: str, ranks: int | 
     if not isinstance(algorithm, DiLoCo):
         raise ConfigurationError(
             "split_work needs commits that say which steps are done, and gossip has none.",
-            "Use DiLoCo, or leave split_work out.",
+            "Use DiLoCo, or leave split_work out. `gradientmail run --algorithm gossip` leaves it out.",
         )
     for name, value in (("global_batch_size", algorithm.global_batch_size), ("ranks", ranks)):
         if value is not None:

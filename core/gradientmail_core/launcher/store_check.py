@@ -2,8 +2,10 @@
 
 import asyncio
 import random
+from dataclasses import dataclass
 from typing import Final
 
+from gradientmail_core.algorithms.gossip import ALGORITHM_NAME as GOSSIP
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.engine.run_lookup import find_run
 from gradientmail_core.errors import MailboxUnsupported
@@ -22,13 +24,21 @@ SEEDS_FORMAT: Final = 11
 """Jobs that began in an earlier format have other unseeded splits."""
 
 
-def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: bool) -> bool:
-    """Return whether the store holds a job with the launcher's older seeds.
+@dataclass(frozen=True, slots=True)
+class StoredRun:
+    """What the launcher must know of the run in a store. Without a run, both are False."""
+
+    has_older_seeds: bool = False
+    uses_gossip: bool = False
+
+
+def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: bool) -> StoredRun:
+    """Return what kind of run the store holds.
 
     Raises :class:`GradientMailError` if the store can't be written, or holds something that can't be joined.
     """
 
-    async def check() -> bool:
+    async def check() -> StoredRun:
         store, clock, report = open_mailbox(url), SystemClock(), Reporter()
         policy = RetryPolicy(deadline=CONNECT_SECONDS, max_wait=2.0, connect_timeout=CONNECT_SECONDS)
         mailbox = RetryingMailbox(store, clock, random.Random(), report, policy)
@@ -44,7 +54,9 @@ def check_store(url: str, *, secret: str | None, encrypt: bool, splits_work: boo
         finally:
             await mailbox.close()
             clock.close()
-        return found is not None and _has_older_seeds(found.manifest)
+        if found is None:
+            return StoredRun()
+        return StoredRun(_has_older_seeds(found.manifest), found.manifest.algorithm.get("name") == GOSSIP)
 
     return asyncio.run(check())
 

@@ -61,6 +61,7 @@ from gradientmail_core.session.first_day import make_clock
 from gradientmail_core.session.loop_state import EPOCHS, STEPS, Best, LoopState
 from gradientmail_core.session.loop_variables import LoopNames, LoopVariables
 from gradientmail_core.session.metrics import METRIC_PREFIX, PROGRESS_BAR_METRICS
+from gradientmail_core.session.misplaced_settings import check_misplaced_settings
 from gradientmail_core.session.node_session import NodeProcesses, NodeSession, SingleProcess, describe_overtaken
 from gradientmail_core.session.once import Once
 from gradientmail_core.session.remote_checkpoint import resolve_checkpoint_interval

@@ -13,7 +13,7 @@ from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.plugin.stages import TrainerStages
 from gradientmail_core.script_hosts.host_starter import HostStarter
 from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, choose_secret
-from gradientmail_core.session.algorithm_dispatch import with_budget
+from gradientmail_core.session.algorithm_dispatch import Algorithm, find_adopted, splits_by_default, with_budget
 from gradientmail_core.session.argument_checks import check_numbers
 from gradientmail_core.session.environment_variables import (
     algorithm_from_env,
@@ -43,8 +43,8 @@ class TrainerOptions:
       (default: ``GRADIENTMAIL_MAILBOX`` in the environment, else with ``on`` the folder ``.gradientmail/run``).
     * ``split_work``: the machines share the trainer's steps and epochs, and so finish sooner; the same on every node
       (default: ``GRADIENTMAIL_SPLIT_WORK``, else True with ``on``, else every node makes all the steps).
-    * ``algorithm``: how the models are merged, the same on every node
-      (default: ``DiLoCo()`` with the settings in the environment).
+    * ``algorithm``: how the models are merged, the same on every node (default: ``GRADIENTMAIL_ALGORITHM``, else that
+      of the run, and ``DiLoCo()`` for a new one, with the settings in the environment).
     * ``max_cost``: most dollars for each node's traffic and requests, such as ``"20/day"``, the same on every node
       (default: ``GRADIENTMAIL_MAX_COST`` in the environment, else $25 a day unless ``sync_every`` is set).
     * ``node``: name of this node (default: ``GRADIENTMAIL_NODE``, else the host name and a random suffix; a training
@@ -79,6 +79,8 @@ class TrainerOptions:
       events.
     """
 
+    _adopted_algorithm: Algorithm | None = None
+
     # Not a constructor, because a strategy passes its other arguments on to Lightning's.
     def set_options(self, given: Mapping[str, Any] | None = None, **keywords: object) -> None:
         """Take the options from the arguments of an integration, by name, and missing ones from the environment.
@@ -106,7 +108,8 @@ class TrainerOptions:
         self.fixed_name: str | None = given["node"] or read_variable(ENV_PREFIX + "NODE")
         self.syncer: str | None = given["syncer"] or read_variable(ENV_PREFIX + "SYNCER")
         self.role = resolve_role(given["role"], os.environ)
-        self.split_work = resolve_split_work(given["split_work"], os.environ, default=has_hosts)
+        by_default = splits_by_default(self.algorithm, has_hosts=has_hosts)
+        self.split_work = resolve_split_work(given["split_work"], os.environ, default=by_default)
         if self.split_work:
             check_splitting(self.algorithm, self.role)
         every = given["remote_checkpoint_every"]
@@ -152,7 +155,7 @@ class TrainerOptions:
             model,
             mailbox=stage.mailbox(self.mailbox, model.schema),
             split_work=self.split_work,
-            algorithm=self.algorithm,
+            algorithm=self._adopted_algorithm or self.algorithm,
             node=node,
             min_nodes=self.min_nodes,
             own_order=False,  # each integration changes the order of its trainer's batches
@@ -167,6 +170,10 @@ class TrainerOptions:
             remote_checkpoint_every=every,
             callbacks=self._callbacks,
         )
+
+    def _note_joined(self, session: Session | None) -> None:
+        """Keep the run's choice of an algorithm for the next stages, which this node may be the first to begin."""
+        self._adopted_algorithm = find_adopted(getattr(self, "algorithm", None), getattr(session, "_engine", None))
 
 
 class SessionOptions(TrainerOptions):

@@ -389,6 +389,7 @@ class Training:
         node = self._open(self._trainer, processes, arrival)
         node.run_on_leader(lambda _: self._options.start_hosts())
         node.join(saved if isinstance(saved, dict) else None)
+        self._options._note_joined(node.session)
         return node
 
     def _join_without_route(self, trainer: TrainerAccess, saved: object) -> None:

@@ -6,6 +6,7 @@ are made from them. Only :mod:`gradientmail_core.old_members` has further old na
 
 import functools
 import importlib
+import inspect
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -18,6 +19,7 @@ from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
 from gradientmail_core.old_members import Gone, add_attributes, describe, rename_keywords, warn
 from gradientmail_core.older.translation import translate_session_state
+from gradientmail_core.session.misplaced_settings import check_misplaced_settings
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -38,7 +40,8 @@ class Strengthen:
 
 
 _NO_PROBES: Final = "Mix2 stays as mix2 says; for a stronger one, use mix2=All() or mixes_per_round"
-_PLUGIN: Final = {"handoff_every": "remote_checkpoint_every"}
+_FLUSH: Final = {"flush_on_close": Gone("a node that leaves always publishes its last steps")}
+_PLUGIN: Final[Mapping[str, str | Gone]] = {"handoff_every": "remote_checkpoint_every", **_FLUSH}
 
 # fmt: off
 NAMES: Final[Mapping[str, Mapping[str, str | Gone]]] = {
@@ -64,7 +67,7 @@ NAMES: Final[Mapping[str, Mapping[str, str | Gone]]] = {
 
 ARGUMENTS: Final[Mapping[str, Mapping[str, str | Gone]]] = {
     f"{CORE}.Session": {"handoff": "remote_checkpoint", **_PLUGIN},
-    f"{CORE}.DiLoCo": {"flush_on_close": Gone("a node that leaves always publishes its last steps")},
+    f"{CORE}.DiLoCo": _FLUSH,
     f"{CORE}.FactoredGossip": {
         "rounds": "mixes_per_round",
         "average_momentum": Gone("each node keeps its own outer momentum"),
@@ -145,12 +148,18 @@ def accept_old_arguments(name: str) -> Callable[[Callable[P, T]], Callable[P, T]
     table, short = {**ARGUMENTS, **PLUGIN_ARGUMENTS}[name], name.rpartition(".")[2]
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:
+        own_arguments = {*inspect.signature(function).parameters}
+        if short == "GradientMailStrategy":
+            own_arguments.add("timeout")  # it passes that on to Lightning's DDP
+
         @functools.wraps(function)
         def call(*values: P.args, **keywords: P.kwargs) -> T:
             has_state = any(keywords.get(state) is not None for state in ("handoff", "remote_checkpoint"))
             if short == "Session" and "handoff_every" in keywords and not has_state:
                 keywords["handoff_every"] = None  # it was ignored, and is an error under its new name
             rename_keywords(short, table, keywords)
+            if short == "Session" or name in PLUGIN_ARGUMENTS:
+                check_misplaced_settings(short, keywords.keys() - own_arguments)
             if name in PLUGIN_ARGUMENTS:
                 _adapt_plugin_keywords(keywords)
             return function(*values, **keywords)
@@ -208,7 +217,7 @@ def install() -> None:
 
 def _solo(kind: type[DiLoCo], /, **settings: object) -> DiLoCo:
     warn(describe("DiLoCo.solo()", SOLO))
-    return kind._preset(
+    return kind._override(
         settings, sync_every=32, fragments=1, in_flight=1, overlap_steps=0, follow=False, quorum_size=1,
         outer=Nesterov(lr=0.7, momentum=0.9), delta_codec="F32", alignment=Overwrite(), stale="reject",
     )  # fmt: skip

@@ -1,7 +1,8 @@
 """Settings from environment variables.
 
 ``GRADIENTMAIL_MAILBOX``, ``GRADIENTMAIL_NODE`` and ``GRADIENTMAIL_ROLE`` set the arguments of the same name, and
-``GRADIENTMAIL_SYNC_EVERY`` and others the fields of :class:`DiLoCo`. Arguments in the program take precedence.
+``GRADIENTMAIL_SYNC_EVERY`` and others the fields of the algorithm that ``GRADIENTMAIL_ALGORITHM`` names, by default
+:class:`DiLoCo`. Arguments in the program take precedence.
 """
 
 import difflib
@@ -10,16 +11,19 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Final, TypeAlias, get_args
 
+from gradientmail_core.algorithms.choices import find_algorithm
 from gradientmail_core.algorithms.diloco import AUTOMATIC, DiLoCo
+from gradientmail_core.algorithms.gossip import FactoredGossip
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.errors import ConfigurationError
+from gradientmail_core.launch_environment import is_launched
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.nested import NestedMailbox
 from gradientmail_core.mailbox.secret import resolve_secret
 from gradientmail_core.mailbox.urls import clean_address, find_scheme, parse_file_url
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import LEASE_TIMEOUT
-from gradientmail_core.session.algorithm_dispatch import Algorithm
+from gradientmail_core.session.algorithm_dispatch import Algorithm, select_for_gossip
 from gradientmail_core.units import parse_budget, parse_count, parse_seconds
 from gradientmail_core.user_text import ENV_PREFIX, clean_text, read_variable
 from gradientmail_core.user_text import LAUNCHED as LAUNCHED
@@ -41,6 +45,7 @@ _ENV_FIELDS: Final = (
 )
 _ENV_ARGUMENTS: Final = (
     "mailbox",
+    "algorithm",
     "node",
     "role",
     "syncer",
@@ -63,9 +68,10 @@ _ENV_ARGUMENTS: Final = (
 )
 SHARED_VARIABLES: Final = tuple(
     ENV_PREFIX + name.upper()
-    for name in (*_ENV_FIELDS, "syncer", "min_nodes", "evaluate", "own_order", "buffers", "follow_run")
+    for name in ("algorithm", *_ENV_FIELDS, "syncer", "min_nodes", "evaluate", "own_order", "buffers", "follow_run")
 )
 """What a further machine should set as this one does."""
+ALGORITHM: Final = "GRADIENTMAIL_ALGORITHM"
 CONTINUE_PREVIOUS: Final = "GRADIENTMAIL_CONTINUE_PREVIOUS"
 
 
@@ -127,11 +133,25 @@ def resolve_lease_timeout(seconds: float, environment: Mapping[str, str]) -> flo
     return parse_seconds(text, name) if text and seconds == LEASE_TIMEOUT else seconds
 
 
-def algorithm_from_env(environment: Mapping[str, str]) -> DiLoCo:
-    """Return DiLoCo with the settings of the environment. Raises :class:`ConfigurationError` for invalid ones."""
+def algorithm_from_env(environment: Mapping[str, str]) -> Algorithm:
+    """Return the algorithm that the environment names, with its settings there.
+
+    Without a name, it is DiLoCo, which gives way to the choice of a run that exists. Raises :class:`ConfigurationError`
+    for an unknown name and for invalid settings.
+    """
     names = {field: ENV_PREFIX + field.upper() for field in _ENV_FIELDS}
     settings = {field: parse_variable(name, environment[name]) for field, name in names.items() if name in environment}
-    return DiLoCo(**settings)  # type: ignore[arg-type]  # DiLoCo checks the values
+    chosen = read_variable(ALGORITHM, environment)
+    if not chosen:
+        return DiLoCo._make_fallback(**settings)
+    make = find_algorithm(chosen)
+    return make(**(select_for_gossip(settings) if isinstance(make(), FactoredGossip) else settings))
+
+
+def resolve_algorithm(algorithm: Algorithm | None, environment: Mapping[str, str]) -> Algorithm:
+    """Return the algorithm of a session. The environment counts under ``gradientmail run``, or if it names one."""
+    follows_environment = is_launched() or read_variable(ALGORITHM, environment)
+    return algorithm or algorithm_from_env(environment if follows_environment else {})
 
 
 def algorithm_from_settings(settings: Mapping[str, SettingValue | Mapping[str, SettingValue]]) -> Algorithm:
@@ -167,7 +187,10 @@ def find_ignored_variables(
         setting = variable.removeprefix(ENV_PREFIX).lower()
         if variable in known:
             text, used = environment[variable], arguments.get(setting, getattr(algorithm, setting, None))
-            if not _is_used(variable, text, setting, used):
+            if variable == ALGORITHM:
+                if not _is_named_algorithm(algorithm, environment):
+                    sentences.append(f"{variable}={text} has no effect: the program passes another algorithm.")
+            elif not _is_used(variable, text, setting, used):
                 sentences.append(f"{variable}={text} has no effect: the program uses {setting}={used!r}.")
         elif setting in {field.name for field in fields(DiLoCo)}:
             sentences.append(f"{variable} has no effect. Set it in the program: algorithm=DiLoCo({setting}=...).")
@@ -218,6 +241,20 @@ def _is_same_secret(used: str | None, environment: Mapping[str, str]) -> bool:
         return used == resolve_secret(None, environment)
     except ConfigurationError:
         return False
+
+
+def _is_named_algorithm(algorithm: object, environment: Mapping[str, str]) -> bool:
+    """Return whether a session's ``algorithm`` has the settings of the one that the environment names, if any."""
+    if not read_variable(ALGORITHM, environment):
+        return True
+    try:
+        named = algorithm_from_env(environment)
+    except ConfigurationError:
+        return False
+    if not isinstance(algorithm, DiLoCo | FactoredGossip):
+        return False
+    used = algorithm.shared_settings()
+    return not named.find_conflicts(used) and ("preset" in used) == ("preset" in named.shared_settings())
 
 
 def _is_used(variable: str, text: str, setting: str, used: object) -> bool:

@@ -5,6 +5,7 @@ from collections import deque
 from gradientmail_core.events import (
     Event,
     FragmentAligned,
+    GossipMeanLoaded,
     GossipRoundFinished,
     NodeAppeared,
     NodeGone,
@@ -59,8 +60,12 @@ class SessionStatistics:
                 self.merged_rounds += event.merged
                 self.tokens_of_others += event.tokens
                 self._count_merge(event.participants, event.others_training)
+            case GossipRoundFinished(round=0, partners=()):
+                self._others_training = event.others_training  # it has only averaged the initial parameters
             case GossipRoundFinished():
-                self._count_merge(len(event.partners) + 1, event.others_training)
+                self._count_merge(event.participants, event.others_training)
+            case GossipMeanLoaded():
+                self._count_merge(len(event.others) + 1, self._others_training)
             case RunJoined():
                 self.joined_at = event.job_step
                 self.other_nodes.update(dict.fromkeys(event.live_nodes))

@@ -2,7 +2,15 @@
 
 import sys
 
-from gradientmail_core.events import Event, JobSummary, NodeUnneeded, RunJoined, SessionSummary, SnapshotPublished
+from gradientmail_core.events import (
+    Event,
+    GossipRoundFinished,
+    JobSummary,
+    NodeUnneeded,
+    RunJoined,
+    SessionSummary,
+    SnapshotPublished,
+)
 from gradientmail_core.script_hosts.reports import report
 
 
@@ -18,7 +26,7 @@ class LauncherReport:
             case RunJoined():
                 report(arguments=sys.argv[1:], name=event.node)
                 report(has_joined=True, has_left=False, is_job_open=self._splits_work, is_unneeded=False)
-            case SnapshotPublished(fragment=0):
+            case SnapshotPublished(fragment=0) | GossipRoundFinished():
                 self._steps += event.steps
                 report(steps=event.steps)
             case NodeUnneeded():

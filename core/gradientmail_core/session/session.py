@@ -22,14 +22,13 @@ from gradientmail_core.adapters import adapt_model, framework_of, has_other_proc
 from gradientmail_core.adapters.data_loading.node_seeds import node_seed, shift_random_seeds
 from gradientmail_core.adapters.data_loading.order_per_node import OwnOrder
 from gradientmail_core.adapters.optimizer_step_hooks import call_after_steps
-from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.clock import SystemClock
 from gradientmail_core.engine.min_nodes import DEFAULT_MIN_NODES
 from gradientmail_core.engine.roles import DEFAULT_ROLE, check_training_role
 from gradientmail_core.engine.token_accounting import TokenAccounting
-from gradientmail_core.errors import ConfigurationError, RunMismatch, SessionClosed
-from gradientmail_core.events import Callback, Event
+from gradientmail_core.errors import ConfigurationError, OtherAlgorithm, RunMismatch, SessionClosed
+from gradientmail_core.events import Callback, Event, SettingsAdopted
 from gradientmail_core.job.checks import SplitWorkHint, check_splitting
 from gradientmail_core.launch_environment import is_launched
 from gradientmail_core.limits import MAX_WHOLE, check_limit
@@ -45,16 +44,16 @@ from gradientmail_core.script_hosts.host_starter import HostStarter, free_hosts
 from gradientmail_core.script_hosts.hosts import HostsLike
 from gradientmail_core.script_hosts.mailbox_choice import choose_mailbox, choose_secret, list_user_variables
 from gradientmail_core.script_hosts.reports import report
-from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, with_budget
+from gradientmail_core.session.algorithm_dispatch import Algorithm, choose_algorithm, splits_by_default, with_budget
 from gradientmail_core.session.argument_checks import check_numbers, length_of, parse_sample_count
 from gradientmail_core.session.background_thread import BackgroundLoop, make_fork_error
 from gradientmail_core.session.deprecated import rename_variables
 from gradientmail_core.session.download_without_joining import resolve_mailbox
 from gradientmail_core.session.environment_variables import (
-    algorithm_from_env,
     find_ignored_variables,
     find_overridden_run,
     read_switch,
+    resolve_algorithm,
     resolve_lease_timeout,
     resolve_min_nodes,
     resolve_split_work,
@@ -128,7 +127,8 @@ class Session:
     * ``split_work``: the script describes one job, and the nodes share its steps; see :meth:`split`. The same on every
       node. By default ``GRADIENTMAIL_SPLIT_WORK``, or else True with ``on``. If it is False, every node makes all
       the steps.
-    * ``algorithm``: :class:`DiLoCo` or :class:`FactoredGossip`, with the same settings on every node.
+    * ``algorithm``: :class:`DiLoCo` or :class:`FactoredGossip`. By default ``GRADIENTMAIL_ALGORITHM``, or else that
+      of the run, and ``DiLoCo()`` for a new one.
     * ``max_cost``: most dollars for each node, such as ``"20/day"``, see :class:`DiLoCo`.
     * ``node``: this node's name in the run. By default the host name and six random digits.
     * ``min_nodes``: a new run starts training once this many nodes have joined.
@@ -217,7 +217,7 @@ class Session:
             node = read_variable(ENV_PREFIX + "NODE") if node is None else node
             role = read_variable(ENV_PREFIX + "ROLE") if role is None else role
             syncer = read_variable(ENV_PREFIX + "SYNCER") if syncer is None else syncer
-            algorithm = algorithm or algorithm_from_env(os.environ)
+        algorithm = resolve_algorithm(algorithm, os.environ)
         role = DEFAULT_ROLE if role is None else role
         lease_timeout = resolve_lease_timeout(lease_timeout, os.environ)
         check_numbers(min_nodes, lease_timeout, progress_timeout, close_timeout=close_timeout, ranks=ranks)
@@ -225,9 +225,10 @@ class Session:
         encrypt = encrypt or read_switch("GRADIENTMAIL_ENCRYPT", os.environ)
         open_checkpointer = partial(make_checkpointer, remote_checkpoint, remote_checkpoint_every, node)
         open_checkpointer()  # checks these arguments
-        split_work = resolve_split_work(split_work, os.environ, default=on is not None)
+        by_default = splits_by_default(algorithm, has_hosts=on is not None)
+        split_work = resolve_split_work(split_work, os.environ, default=by_default)
         if split_work:
-            check_splitting(algorithm or DiLoCo(), role, ranks)
+            check_splitting(algorithm, role, ranks)
         arguments = {
             "split_work": split_work,
             "node": node,
@@ -237,13 +238,13 @@ class Session:
             "remote_checkpoint_every": remote_checkpoint_every,
             "grace": grace,
         }
-        for sentence in find_ignored_variables(rename_variables(os.environ), algorithm or DiLoCo(), arguments):
+        for sentence in find_ignored_variables(rename_variables(os.environ), algorithm, arguments):
             logger.warning("%s", sentence)
         self.node, is_invited = name_node(check_node_id(node) if node is not None else default_node(), secret)
         """This node's name in the run."""
         self._model = adapt_model(model, trains=True)
         self._check_step: Callable[[], None] = getattr(self._model, "check_step", lambda: None)
-        algorithm = with_budget(algorithm or DiLoCo(), max_cost)
+        algorithm = with_budget(algorithm, max_cost)
         algorithm = choose_algorithm(algorithm, self._model.schema)
         self._arrival = Arrival()
         self._start_step = start_step
@@ -331,11 +332,25 @@ class Session:
             self._hosts.start(
                 self._mailbox, secret=plan.secret, lease_timeout=plan.timeouts.lease, min_nodes=plan.min_nodes
             )
-        if self._route is None:
+        try:
+            if self._route is None:
+                self._enter_stage(Stage(), self._arrival)
+            else:
+                self._route.join()
+        except OtherAlgorithm as error:
+            if not self._switch_to_gossip(error.stored):
+                raise
             self._enter_stage(Stage(), self._arrival)
-        else:
-            self._route.join()
         return self
+
+    def _switch_to_gossip(self, stored: Mapping[str, object]) -> bool:
+        """Follow the ``stored`` settings or state if they are gossip's, and the script has named no algorithm."""
+        if (plan := self._plan.for_gossip(stored)) is None:
+            return False
+        self._plan = plan
+        self._make_parts()
+        self._host.emit(SettingsAdopted(("algorithm=FactoredGossip()",)))
+        return True
 
     def _arrive(self, arrival: Arrival) -> None:
         """For the plugins: their route has found the run already."""
@@ -597,6 +612,7 @@ class Session:
         """
         if self._state.joined is not None or self._state.has_ended:
             raise SessionClosed("load_state_dict() after join().", "Load the state first, then join.")
+        self._switch_to_gossip(state)
         self._resuming.load_own_checkpoint(state)
         self._saved_run = state.get("run")
 

@@ -5,7 +5,7 @@ import random
 import secrets
 import threading
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +15,7 @@ from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.node_base import NodeBase
 from gradientmail_core.engine.roles import Role
 from gradientmail_core.engine.run import Host
+from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import Callback, Event, combine_callbacks
 from gradientmail_core.mailbox import Mailbox, MeteredMailbox
 from gradientmail_core.mailbox.access import find_access
@@ -25,7 +26,7 @@ from gradientmail_core.older.converted_mailbox import follow_conversion
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.run_guard import RunGuard
 from gradientmail_core.protocol.upload_compression import OWN_STORE_SPEED, PayloadUploader
-from gradientmail_core.session.algorithm_dispatch import Algorithm, create_node
+from gradientmail_core.session.algorithm_dispatch import Algorithm, adopt_gossip, create_node
 from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.session.signed_objects import protect_mailbox
 from gradientmail_core.session.stopping.spot_notices import FIRMWARE, read_firmware
@@ -84,6 +85,21 @@ class NodePlan:
     role: Role
     syncer: str | None
     is_invited: bool
+
+    def for_gossip(self, stored: Mapping[str, object]) -> "NodePlan | None":
+        """Return the plan for a run that turns out to use gossip; None if it doesn't, or the script insists on DiLoCo.
+
+        ``stored`` are the run's settings, or a session's state. Raises :class:`RunMismatch` if this node shares a job.
+        """
+        gossip = adopt_gossip(self.algorithm, stored)
+        if gossip is None:
+            return None
+        if self.splits_work:
+            raise RunMismatch(
+                "The run uses gossip, which can't share the steps, and this machine has started with split_work.",
+                "If the script sets split_work, leave that out. Under `gradientmail run`, start the command again.",
+            )
+        return replace(self, algorithm=gossip)
 
     def build(self, store: Mailbox, outer: Mailbox | None, clock: Clock, callbacks: Sequence[Callback]) -> Parts:
         """Return the parts for a run in ``store``, which may be a folder of the ``outer`` mailbox."""

@@ -77,6 +77,8 @@ class SimulatedGossipNode(SimulatedProcess):
             on_round_start=engine.begin_round,
             on_round_end=engine.exchange_gradients,
             on_outer_step=engine.report_outer_step,
+            on_last_mean=engine.report_last_mean,
+            is_alone=lambda: engine.is_alone,
         )
         engine.start(learner, lambda failure: None)
         learner.start_first_round()

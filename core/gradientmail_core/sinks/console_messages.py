@@ -168,8 +168,8 @@ class Reporter(Sink):
                 return event.describe_after_job() or None
             case FragmentAligned(participants=participants) if participants > 1:
                 return f"first merge with other nodes: {participants} nodes took part"
-            case GossipRoundFinished(partners=partners) if partners:
-                return f"first merge with other nodes: {len(partners) + 1} nodes took part"
+            case GossipRoundFinished(participants=participants) if participants > 1:
+                return f"first merge with other nodes: {participants} nodes took part"
             case SnapshotRefused() if event_level(event) >= logging.WARNING:
                 remedy = REMEDIES.get(event.reason)
                 return f"{event}. {remedy}" if remedy else str(event)

@@ -16,11 +16,9 @@ from gradientmail_core.algorithms.alignment import (
     Carry,
     Eager,
     KeptWork,
-    LastRound,
     Overwrite,
     align,
     guess_commit,
-    shift,
     update_adaptive_state,
 )
 from gradientmail_core.algorithms.outer_optimizers import Nesterov
@@ -118,33 +116,10 @@ def test_adaptive_never_switches_between_thresholds(cosines: list[float | None])
         state = updated
 
 
-def test_eager_guess_is_exact_for_single_node() -> None:
-    outer, base, state = Nesterov(), make_noise(0), (make_noise(1),)
-    own_last, delta, snapshot = make_noise(2), make_noise(3), make_noise(4)
-    last = LastRound(delta=own_last, own=own_last, weight=1.0)
-    guess = guess_commit(outer, base, state, 7, delta, last)
-    commit, buffer = base.copy(), (state[0].copy(),)
-    outer.step(commit, delta, buffer, 7)
-    np.testing.assert_allclose(guess, commit, atol=1e-5)
-    assert state[0].tobytes() == make_noise(1).tobytes()
+def test_eager_guesses_of_all_nodes_add_up_to_the_commit() -> None:
+    outer, base, deltas = Nesterov(warmup=0.0), make_noise(0), [make_noise(1), make_noise(2)]
+    guesses = [guess_commit(outer, base, (np.zeros_like(base),), 1, delta.copy(), 2) for delta in deltas]
     assert base.tobytes() == make_noise(0).tobytes()
-
-    local = snapshot.copy()
-    shift(local, snapshot, guess, local)
-    np.testing.assert_allclose(local, guess, atol=1e-6)
-    corrected = np.empty_like(local)
-    align(Eager(), ArrivedCommit(commit, local, base, guess, merged=True), corrected)
-    np.testing.assert_allclose(corrected, local, atol=1e-5)
-
-
-def test_eager_guess_replaces_own_delta() -> None:
-    base, merged_last, own_last, delta = make_noise(0), make_noise(1), make_noise(2), make_noise(3)
-    guess = guess_commit(
-        Nesterov(warmup=0.0, momentum=0.0, lr=1.0),
-        base,
-        (np.zeros_like(base),),
-        2,
-        delta,
-        LastRound(merged_last, own_last, 0.25),
-    )
-    np.testing.assert_allclose(guess, base - (merged_last + 0.25 * (delta - own_last)), atol=1e-5)
+    commit = base.copy()
+    outer.step(commit, (deltas[0] + deltas[1]) / 2, (np.zeros_like(base),), 1)
+    np.testing.assert_allclose(guesses[0] + guesses[1] - base, commit, atol=1e-5)

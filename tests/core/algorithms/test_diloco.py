@@ -227,10 +227,10 @@ def test_presets_can_be_overridden(preset: str) -> None:
 
 def test_presets_match_their_papers() -> None:
     decoupled = DiLoCo.decoupled()
-    assert (decoupled.merge, decoupled.alignment, decoupled.stale) == (Rda(), Overwrite(), "reject")
+    assert (decoupled.merge, decoupled.alignment, decoupled.stale) == (Rda(("embedding",)), Overwrite(), "reject")
     assert (DiLoCo().alignment, DiLoCo().stale) == (Carry(), "rebase"), "nothing that was trained is dropped"
     assert (DiLoCo.standard().sync_every, DiLoCo.standard().overlap_steps) == (500, 0)
-    assert DiLoCo.streaming().alignment == Blend(0.5) and DiLoCo.streaming().outer == Nesterov(lr=0.4)
+    assert DiLoCo.streaming().alignment == Blend(0.5) and DiLoCo.streaming().outer == Nesterov(0.4, 0.9, 0.0, 0.0, 0.0)
     assert DiLoCo.eager().alignment == Eager()
     assert (DiLoCo.sparse().delta_codec, DiLoCo.sparse().feedback_decay) == ("TOPK(64/4096,INT2)", 0.95)
     assert DiLoCo.local_sgd().outer == SGD(1.0)

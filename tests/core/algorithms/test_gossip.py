@@ -77,7 +77,8 @@ def test_presets_follow_their_papers():
     )  # fmt: skip
     assert (global_m1.mix1, global_m1.mix2, global_m1.is_blocking) == (All(), Nothing(), False)
     assert (local_m2.mix1, local_m2.mix2, local_m2.mix2_on) == (All(), Peers(3), SENSITIVE_TENSORS)
-    assert (global_m1.outer, local_m2.outer) == (HeavyBall(1.0, 0.9, 3.0), Nesterov(0.7, 0.9, 3.0))
+    assert global_m1.outer == local_m2.outer == Nesterov(0.7, 0.9, warmup=0.0, inner_memory=0.0)
+    assert FactoredGossip().outer == HeavyBall(1.0, 0.9, 3.0)
     assert (noloco.sync_every, noloco.outer, noloco.pull) == (50, HeavyBall(0.7, 0.5, 0.0), "gradient")
 
 

@@ -49,6 +49,9 @@ def test_gossip_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["status", str(tmp_path)]) == 0
     output = capsys.readouterr().out
     assert "factored_gossip" in output and "No node is training. Last merge: round" in output
+    assert "mix1=All, mix2=Nothing" in output and "Recent merges\n  round " in output
+    assert run_command(["status", str(tmp_path), "--html", str(page := tmp_path.with_suffix(".html"))]) == 0
+    assert "keeps no log of its merges" in page.read_text(encoding="utf-8")
 
 
 def test_framework_is_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

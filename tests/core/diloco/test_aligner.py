@@ -22,7 +22,7 @@ from gradientmail_core.algorithms.alignment import (
 from gradientmail_core.algorithms.diloco import DiLoCo
 from gradientmail_core.algorithms.outer_optimizers import DEFAULT_OUTER, SGD
 from gradientmail_core.algorithms.partition import ByBytes
-from gradientmail_core.diloco.aligner import MAX_REBASES, Aligner, AlignmentPolicy, MergeOutcome, compute_delta
+from gradientmail_core.diloco.aligner import MAX_REBASES, Aligner, AlignmentPolicy, compute_delta
 from gradientmail_core.sim.node import ToyModel
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.model import FlatArray
@@ -60,9 +60,9 @@ class AlignerBench:
         for values in self.model.values.values():
             values += np.float32(move)
 
-    def publish(self, version: int = 0) -> FlatArray:
+    def publish(self, version: int = 0, nodes: int = 1) -> FlatArray:
         values = self.read()
-        self.aligner.record_snapshot(values, version)
+        self.aligner.record_snapshot(values, version, nodes)
         return values
 
     def apply(self, value: float, *, merged: bool = True, cosine: float | None = None, **more: Any) -> KeptWork:
@@ -140,16 +140,15 @@ def test_adaptive_carries_while_nodes_agree() -> None:
     assert carried == [False, True, True, False, False]
 
 
-def test_eager_predicts_commit() -> None:
+def test_eager_takes_its_share_of_the_outer_step() -> None:
     bench = AlignerBench(AlignmentPolicy(Eager(), outer=SGD(0.5)))
     bench.train(-1.0)
     bench.publish()
-    assert bench.value == 0.0, "there is no last round to predict from"
-    bench.apply(0.5, outcome=MergeOutcome((), full(2.0), 0.25, 4))
+    assert bench.value == 0.0, "a node alone keeps what it has trained"
+    bench.apply(0.5)
     bench.train(-2.0)
-    bench.publish(1)
-    own, own_last, merged_last, weight = 2.0, 1.0, 2.0, 0.25
-    assert bench.value == pytest.approx(0.5 - 0.5 * (merged_last + weight * (own - own_last)))
+    bench.publish(1, nodes=4)
+    assert bench.value == pytest.approx(0.5 - 0.5 * 2.0 / 4)
     bench.train(-0.25)
     bench.apply(-3.0)
     assert bench.value == pytest.approx(-3.25)
@@ -157,10 +156,8 @@ def test_eager_predicts_commit() -> None:
 
 def test_eager_prediction_is_undone_without_merge() -> None:
     bench = AlignerBench(AlignmentPolicy(Eager(), rebase=True, outer=SGD(0.5)))
-    bench.publish()
-    bench.apply(1.0, outcome=MergeOutcome((), full(2.0), 0.25, 4))
     bench.train(-2.0)
-    bench.publish(1)
+    bench.publish(nodes=4)
     assert bench.value != -1.0
     bench.train(-0.25)
     assert bench.apply(3.0, merged=False) is KeptWork.EVERYTHING
@@ -179,12 +176,12 @@ def test_buffers_stay_between_the_own_and_the_committed_values(alignment: Alignm
     for version, merged in enumerate((True, True, False)):
         model.read(layout, values)
         before = values[:count].copy()
-        aligner.record_snapshot(values.copy(), version)
+        aligner.record_snapshot(values.copy(), version, nodes=2)
         model.read(layout, values)
         assert (values[:count] == before).all(), "statistics are not predicted"
         own = 10.0 if version == 0 else 0.5
         model.poison(own)
-        aligner.apply_commit(full(10.0), merged=merged, cosine=0.9, outcome=MergeOutcome((), full(100.0), 0.5, 2))
+        aligner.apply_commit(full(10.0), merged=merged, cosine=0.9)
         model.read(layout, values)
         assert (own <= values[:count]).all() and (values[:count] <= 10.0).all()
 
@@ -340,10 +337,8 @@ def test_policy_from_settings() -> None:
     assert AlignmentPolicy.from_settings(settings) == AlignmentPolicy(Overwrite(), False, SGD(0.5))
     settings = DiLoCo(sync_every=20)
     assert AlignmentPolicy.from_settings(settings) == AlignmentPolicy(Carry(), True, DEFAULT_OUTER.for_round(20))
-    assert (
-        AlignmentPolicy.from_settings(DiLoCo.eager()).needs_outer_state
-        and not AlignmentPolicy.from_settings(DiLoCo()).needs_outer_state
-    )
+    assert AlignmentPolicy.from_settings(DiLoCo.eager()).round_steps == 30
+    assert AlignmentPolicy.from_settings(DiLoCo.eager(), splits_work=True).round_steps == 0
 
 
 @pytest.mark.parametrize("merged", [True, False])

@@ -13,6 +13,8 @@ from gradientmail_core.events import DisagreementMeasured, GossipRejoined, Gossi
 from gradientmail_core.gossip.node import GossipNode
 from gradientmail_core.mailbox import MemoryMailbox
 from gradientmail_core.protocol.gossip_records import RosterKey
+from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
+from gradientmail_core.session.event_counts import SessionStatistics
 from gradientmail_core.sim.gossip_node import SimulatedGossipNode
 from gradientmail_core.sim.store import NetworkConditions, SimulatedStore
 from tests.core.gossip.parts import EXACT, TIMEOUTS
@@ -98,6 +100,47 @@ async def test_killed_partner_costs_at_most_the_timeout(gossip):
     assert max(event.wait_seconds for event in gossip.events(GossipRoundFinished)) <= QUICK.timeout + 0.5
     assert all("n2" not in event.partners for event in gossip.events(GossipRoundFinished, "n0")[-5:])
     assert distance_to_optimum(survivors) < 0.25
+
+
+@pytest.mark.parametrize("killed_at", [3.0, 5.3])
+async def test_survivors_dont_count_on_a_killed_node_whose_lease_still_holds(gossip, caplog, killed_at):
+    settings, timeouts = FactoredGossip(sync_every=10, timeout=3.0), Timeouts(lease=120.0)
+    nodes = [gossip.launch(f"n{number}", settings, 55, min_nodes=3, timeouts=timeouts) for number in range(3)]
+    while not (nodes[2].learner and nodes[2].learner.state.local_step >= 10 * killed_at):
+        await asyncio.sleep(0.01)
+    await nodes[2].kill()
+    await gossip.ended(*nodes[:2])
+    assert [node.engine.run_view.nodes.silent for node in nodes[:2]] == [{"n2"}, {"n2"}]
+    assert caplog.text.count("The last average is without n2") == 2
+
+
+async def test_leaving_node_counts_on_those_that_train(gossip):
+    settings = FactoredGossip(sync_every=10)
+    nodes = [gossip.launch(f"n{number}", settings, steps, min_nodes=3) for number, steps in enumerate((35, 90, 90))]
+    await gossip.ended()
+    assert not any(node.engine.run_view.nodes.silent for node in nodes)
+
+
+@pytest.mark.parametrize("steps", [7, 40])
+async def test_summary_counts_the_averages_of_parameters(gossip, steps):
+    for name in "ab":
+        gossip.launch(name, FactoredGossip(sync_every=10), steps, min_nodes=2)
+    await gossip.ended()
+    statistics = SessionStatistics("a")
+    for event in gossip.events(object, "a"):
+        statistics.add_event(event)
+    assert statistics.merges == statistics.shared_merges == -(-steps // 10)
+
+
+async def test_node_that_was_alone_averages_with_a_late_one(gossip):
+    settings = FactoredGossip(sync_every=10)
+    first = gossip.launch("first", settings, steps=200)
+    await asyncio.sleep(5.5)
+    late = gossip.launch("late", settings, steps=60)
+    await gossip.ended()
+    others = [event.averaged_with for event in gossip.events(GossipRoundFinished, "first")]
+    assert others[:5] == [()] * 5 and others.count(("late",)) >= 4 and others[-1] == ()
+    assert distance_to_optimum([first, late]) < 0.25
 
 
 async def test_restarted_node_becomes_a_partner_again(gossip):

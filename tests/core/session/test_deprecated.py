@@ -77,7 +77,7 @@ def test_old_settings():
             rounds=2, average_momentum=True, mean_every=5, partition=gm.Strided(), probe_every=2,
             strengthen=gm.Strengthen(0.1, probe="l2"),
         )  # fmt: skip
-        assert old == gm.FactoredGossip(mixes_per_round=2) and (old.rounds, old.blocking) == (2, False)
+        assert old == gm.FactoredGossip.global_m1(mixes_per_round=2) and (old.rounds, old.blocking) == (2, False)
         assert gm.DiLoCo(flush_on_close=True) == gm.DiLoCo()
         assert gm.DiLoCo.solo(sync_every=16).sync_every == 16
         assert gm.Rda(direct_roles=("head",)) == gm.Rda(mean_roles=("head",))

@@ -1,0 +1,45 @@
+"""The preset that a DiLoCo run was created with, as its manifest stores it."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from gradientmail_core.algorithms.alignment import parse_alignment
+from gradientmail_core.algorithms.settings_json import Settings, store_setting
+from gradientmail_core.errors import ConfigurationError
+
+NODE_FIELDS: Final = ("in_flight", "overlap_steps", "follow", "alignment", "stale", "error_feedback")
+"""Settings that may differ between nodes, but are part of a published algorithm."""
+PRESET_FORMAT: Final = 12
+"""The first stored format whose readers know presets, and their merge ``Mean``."""
+
+
+@dataclass(frozen=True)
+class Preset:
+    """The ``name`` of a preset, and the ``node_settings`` that a joining node takes over unless it names its own."""
+
+    name: str
+    node_settings: Mapping[str, object]
+
+    def settings(self) -> Settings:
+        """Return plain JSON that :func:`parse_preset` accepts."""
+        return {"name": self.name} | {name: store_setting(value) for name, value in self.node_settings.items()}
+
+
+def needs_preset_format(algorithm: Mapping[str, object]) -> bool:
+    """Return whether a run's settings have something that readers of earlier formats don't know."""
+    merge = algorithm.get("merge")
+    return "preset" in algorithm or (isinstance(merge, dict) and merge.get("name") == "Mean")
+
+
+def parse_preset(algorithm: Mapping[str, object]) -> Preset | None:
+    """Return the preset in a run's settings; None if it has none. Raises :class:`ConfigurationError` if invalid."""
+    stored = algorithm.get("preset")
+    if stored is None:
+        return None
+    if not isinstance(stored, dict) or stored.keys() != {"name", *NODE_FIELDS}:
+        raise ConfigurationError("The run's preset has unknown fields.", "Use the version that created the run.")
+    if not isinstance(stored["name"], str) or not isinstance(stored["alignment"], dict):
+        raise ConfigurationError("The run's preset is invalid.", "Start a new run.")
+    node_settings = {name: stored[name] for name in NODE_FIELDS}
+    return Preset(stored["name"], node_settings | {"alignment": parse_alignment(stored["alignment"])})
