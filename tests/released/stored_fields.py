@@ -301,7 +301,8 @@ def write_format_11():
 
 def write_format_12():
     yield from ("fence.fence_12", f"assignment has format {records.JOB_FORMAT}")
-    yield from _list_content(keys.MANIFEST, _write_job_manifest())
+    manifest = replace(records.parse_manifest(_write_job_manifest()), is_mlx_adapter=True)
+    yield from _list_content(keys.MANIFEST, manifest.encode())
 
 
 def _write_job_manifest():

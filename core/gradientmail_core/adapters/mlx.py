@@ -1,7 +1,8 @@
 """The adapter for MLX modules: reads and writes the arrays that ``mlx_parameter_selection`` chooses.
 
 The fingerprint of the frozen ones must be the same on all nodes. mlx-lm uses the same names and shapes as Hugging Face
-Transformers for models like Llama, so a Mac and a CUDA machine can be in the same run.
+Transformers for models like Llama, so a Mac and a CUDA machine can be in the same run. Its adapters get PEFT's names in
+the schema's ``view``. A layout may name a tensor in either way.
 
 MLX evaluates arrays lazily, on the thread that needs them. This adapter evaluates every array that it reads or writes,
 so that no other thread has to.
@@ -9,6 +10,7 @@ so that no other thread has to.
 
 import weakref
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Final, TypeAlias, get_args
 
@@ -33,12 +35,14 @@ from gradientmail_core.adapters.mlx_parameter_selection import (
     is_running_statistic,
     select_arrays,
 )
+from gradientmail_core.adapters.mlx_peft_view import choose_peft_names, rename_schema
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.old_members import keep_old_members
-from gradientmail_core.protocol.description_record import Description
+from gradientmail_core.protocol.description_record import Description, FrozenTensor
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.kernels import for_blocks
+from gradientmail_core.tensors.lora_names import Renamed
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.model_formats import ModelArray
 from gradientmail_core.tensors.schema import FragmentLayout, Piece, Role, Schema, TensorSpec
@@ -69,6 +73,14 @@ class MlxModel:
         self._optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._trainable, self._frozen = select_arrays(module, buffers)
         self._schema = Schema.of(self._specs())
+        self._peft_names = choose_peft_names(module, self._trainable, [location.name for location in self._frozen])
+        self._own_names = {name: Renamed(name) for name in self._trainable}
+        """The array for each name that a layout may have."""
+        if self._peft_names:
+            self._schema = replace(self._schema, view=rename_schema(self._schema, self._peft_names))
+            for name in self._trainable:
+                other = self._peft_names[name]
+                self._own_names[other.name] = Renamed(name, other.is_transposed)
 
     @property
     def schema(self) -> Schema:
@@ -91,8 +103,19 @@ class MlxModel:
         arguments = getattr(self.module, "args", None)
         settings = {"args": arguments if type(arguments).__module__.startswith("mlx_lm.") else {}}
         settings |= {"adapters": {"scale": scales}} if scales else {}
-        frozen = describe_tensors([self._make_hashed(location) for location in self._frozen])
+        frozen = describe_tensors([self._make_hashed(location, Renamed(location.name)) for location in self._frozen])
         return Description(frozen, select_fields(settings))
+
+    @cached_property
+    def frozen_in_view(self) -> Mapping[str, FrozenTensor] | None:
+        """The frozen parameters with PEFT's names; None if the schema has no view."""
+        if not self._peft_names:
+            return None
+        # A digest covers the name, so a tensor with another one is hashed again.
+        names, own = self._peft_names, self.description.frozen
+        kept = {name: tensor for name, tensor in own.items() if names[name].name == name}
+        others = [location for location in self._frozen if location.name not in kept]
+        return kept | describe_tensors([self._make_hashed(location, names[location.name]) for location in others])
 
     @property
     def aliases(self) -> Mapping[str, tuple[str, ...]]:
@@ -106,10 +129,11 @@ class MlxModel:
 
     def read(self, layout: FragmentLayout, out: ModelArray) -> None:
         """Copy the fragment's current values into ``out``: in fp32, or as bit patterns if all are in bf16."""
-        arrays = {piece.name: self.array(piece.name) for piece in layout.pieces}
+        arrays = {piece.name: self._array_of(piece) for piece in layout.pieces}
         mx.eval(list(arrays.values()))
         for piece in layout.pieces:
-            rows, target = _rows(_to_host(arrays[piece.name]), piece), out[piece.offset : piece.offset + piece.elements]
+            rows = self._select_rows(_to_host(arrays[piece.name]), piece)
+            target = out[piece.offset : piece.offset + piece.elements]
             if out.dtype == np.uint16:
                 np.copyto(target, np.ravel(rows).view(np.uint16))
             else:
@@ -122,8 +146,11 @@ class MlxModel:
         hosts: dict[str, HostArray] = {}
         for piece in layout.pieces:
             flat = values[piece.offset : piece.offset + piece.elements]
-            host = hosts[piece.name] = self._host_array_for(piece, hosts)
-            _rows(host, piece)[...] = _round_to_dtype(flat, host.dtype).reshape(piece.shape)
+            name = self._own_names[piece.name].name
+            if name not in hosts:
+                hosts[name] = self._make_host_array(piece)
+            host = hosts[name]
+            self._select_rows(host, piece)[...] = _round_to_dtype(flat, host.dtype).reshape(piece.shape)
         self.set_arrays({name: _to_mlx(host, self.array(name).dtype) for name, host in hosts.items()})
 
     def set_arrays(self, arrays: Mapping[str, mx.array]) -> None:
@@ -157,11 +184,17 @@ class MlxModel:
         for optimizer in list(self._optimizers):
             _reset_state(optimizer, self.module.trainable_parameters())
 
-    def _host_array_for(self, piece: Piece, hosts: Mapping[str, HostArray]) -> HostArray:
+    def _array_of(self, piece: Piece) -> mx.array:
+        return self.array(self._own_names[piece.name].name)
+
+    def _select_rows(self, host: HostArray, piece: Piece) -> HostArray:
+        """Return the part of a whole array that is the piece, in the piece's shape, without a copy."""
+        whole = host.T if self._own_names[piece.name].is_transposed else host
+        return whole if piece.rows is None else whole[piece.rows[0] : piece.rows[1]]
+
+    def _make_host_array(self, piece: Piece) -> HostArray:
         """Return the array to write a piece to. If the piece is only some rows, it contains the current values."""
-        if piece.name in hosts:
-            return hosts[piece.name]
-        current = self.array(piece.name)
+        current = self._array_of(piece)
         if piece.rows is None:
             return np.empty(tuple(current.shape), _host_dtype(current))
         mx.eval(current)
@@ -185,12 +218,13 @@ class MlxModel:
         in_block = any(str(key).isdigit() for key in location.keys)
         return "head" if isinstance(location.owner, nn.Linear) and not in_block and shape in vocabularies else "matrix"
 
-    def _make_hashed(self, location: ArrayLocation) -> HashedTensor:
+    def _make_hashed(self, location: ArrayLocation, renamed: Renamed) -> HashedTensor:
         array = get_array(self.module, location.keys)
+        array = array.T if renamed.is_transposed else array
         mx.eval(array)
         host, is_half = _to_host(array), array.dtype in (mx.float16, mx.bfloat16)
         dtype = str(array.dtype).rpartition(".")[2]
-        return HashedTensor(location.name, tuple(array.shape), partial(_iterate_chunks, host, is_half), dtype)
+        return HashedTensor(renamed.name, tuple(array.shape), partial(_iterate_chunks, host, is_half), dtype)
 
 
 def _build_update(node: Tree, new: Mapping[TreePath, mx.array]) -> Tree:
@@ -224,10 +258,6 @@ def _to_host(array: mx.array) -> HostArray:
 
 def _to_mlx(host: HostArray, dtype: mx.Dtype) -> mx.array:
     return mx.array(host).view(mx.bfloat16) if dtype == mx.bfloat16 else mx.array(host, dtype=dtype)
-
-
-def _rows(host: HostArray, piece: Piece) -> HostArray:
-    return host if piece.rows is None else host[piece.rows[0] : piece.rows[1]]
 
 
 def _copy_as_fp32(host: HostArray, out: FlatArray) -> None:

@@ -32,6 +32,7 @@ from gradientmail_core.protocol.records import (
     JOB_FORMAT,
     LEAN_FORMAT,
     MAX_MANIFEST_BYTES,
+    MIXED_FORMAT,
     Claim,
     Manifest,
     digest,
@@ -89,13 +90,14 @@ async def create_run(
         parameters=sections,
         list_before_get=capabilities.needs_listing,
         attribute=schema.attribute,
-        format=max(_choose_format(host, settings), FILES_FORMAT if files else 0),
+        format=_choose_format(host, settings, model),
         base=base,
         splits_work=host.splits_work,
+        is_mlx_adapter=model is not None and model.view is not None,
     )
     body = manifest.encode()
     if model is not None:
-        await host.mailbox.put(description_key(run_id), model.description.encode())
+        await host.mailbox.put(description_key(run_id), model.describe_new_run().encode())
     if files is not None:
         await host.mailbox.put(model_files_key(run_id), await host.clock.compute(files.encode))
     outcome = await create_once(adapt_mailbox(host, capabilities), host.clock, MANIFEST, body, MAX_MANIFEST_BYTES)
@@ -163,11 +165,16 @@ async def _probe_or_release_claim(host: Host, claim_key: str, start_task: StartT
         raise
 
 
-def _choose_format(host: Host, settings: AlgorithmSettings) -> int:
+def _choose_format(host: Host, settings: AlgorithmSettings, model: JoiningModel | None) -> int:
     """Return the oldest format that has what the run needs, so that older versions can join where possible."""
-    if not isinstance(settings, DiLoCo):
-        return DESCRIBED_FORMAT
-    return JOB_FORMAT if host.splits_work else LEAN_FORMAT
+    needed = [DESCRIBED_FORMAT]
+    if isinstance(settings, DiLoCo):
+        needed.append(JOB_FORMAT if host.splits_work else LEAN_FORMAT)
+    if model is not None and model.files:
+        needed.append(FILES_FORMAT)
+    if model is not None and model.view is not None:
+        needed.append(MIXED_FORMAT)
+    return max(needed)
 
 
 async def _wait_for_syncer(host: Host, syncer: str) -> FoundRun:

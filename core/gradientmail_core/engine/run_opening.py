@@ -14,6 +14,7 @@ from gradientmail_core.engine.same_model import (
     check_same_model,
     check_same_tensors,
     has_same_tensors,
+    read_description,
 )
 from gradientmail_core.errors import ConfigurationError, RunMismatch
 from gradientmail_core.events import SettingsAdopted
@@ -45,10 +46,14 @@ async def accept_model(
 ) -> str | None:
     """Compare the description of ``model`` with the run's. Return the fingerprint for :func:`check_same_run`.
 
-    That is the run's if the model is accepted. Raises :class:`RunMismatch` if it isn't.
+    That is the run's if the model is accepted. Raises :class:`SchemaMismatch` or :class:`RunMismatch` if it isn't.
     """
-    if model is None or not has_same_tensors(found.manifest, schema):
+    if model is None:
         return frozen
+    if not has_same_tensors(found.manifest, schema):
+        run = await read_description(host, found.manifest)
+        is_mixed = run is not None and run.is_mlx != model.description.is_mlx
+        check_same_tensors(found.manifest, schema, host.mailbox.url, is_mixed=is_mixed)
     await check_same_model(host, found.manifest, model, frozen)
     return found.manifest.frozen_fingerprint
 

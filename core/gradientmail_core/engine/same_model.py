@@ -3,13 +3,14 @@
 import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
 
 from gradientmail_core.algorithms.setting_conflicts import MAX_SHOWN_CHARACTERS
 from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.tensor_advice import advise_on_tensors
 from gradientmail_core.errors import RunMismatch, SchemaMismatch
 from gradientmail_core.protocol.create_once import bounded_get
 from gradientmail_core.protocol.description_record import (
@@ -48,6 +49,15 @@ _CAUSES: Final = {
 
 
 @dataclass(frozen=True, slots=True)
+class ModelView:
+    """A model of mlx-lm with PEFT's names: its trained tensors, and its frozen ones with their fingerprint."""
+
+    schema: Schema
+    frozen: Mapping[str, FrozenTensor]
+    fingerprint: str | None
+
+
+@dataclass(frozen=True, slots=True)
 class JoiningModel:
     """A node's description, whether the node continues from a checkpoint, and whether it joins despite differences."""
 
@@ -56,6 +66,11 @@ class JoiningModel:
     joins_anyway: bool = False
     files: ModelFiles | None = None
     """What the node stores for exports if it creates the run."""
+    view: ModelView | None = None
+
+    def describe_new_run(self) -> Description:
+        """Return the description with the names of a run that this version creates."""
+        return self.description if self.view is None else replace(self.description, frozen=self.view.frozen)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,10 +85,11 @@ class Difference:
 def has_same_tensors(manifest: Manifest, schema: Schema) -> bool:
     """Return whether the trainable tensors have the names and shapes of the run's."""
     run_schema = manifest_schema(manifest)
+    schema = schema.choose_view(run_schema)
     return run_schema.digest == schema.digest or keeps_statistics_local(run_schema, schema)
 
 
-def check_same_tensors(manifest: Manifest, schema: Schema, url: str) -> None:
+def check_same_tensors(manifest: Manifest, schema: Schema, url: str, *, is_mixed: bool = False) -> None:
     """Raise :class:`SchemaMismatch`, with the differences, unless the model :func:`has_same_tensors`."""
     if not has_same_tensors(manifest, schema):
         lines = schema_difference(schema, manifest_schema(manifest))
@@ -84,7 +100,8 @@ def check_same_tensors(manifest: Manifest, schema: Schema, url: str) -> None:
             + "\n  ".join(lines[:MAX_LINES])
             + more
             + "\n",
-            "Build the same model on every node. For a new run, use another mailbox.",
+            advise_on_tensors(schema, manifest_schema(manifest), is_mixed=is_mixed)
+            + "Build the same model on every node. For a new run, use another mailbox.",
         )
 
 
@@ -97,12 +114,20 @@ def check_same_fingerprint(manifest: Manifest, frozen: str | None, url: str) -> 
         )
 
 
+async def read_description(host: Host, manifest: Manifest) -> Description | None:
+    """Return the run's description; None if it has none that can be read."""
+    body = await bounded_get(host.mailbox, description_key(manifest.run), MAX_DESCRIPTION_BYTES)
+    return parse_description(body) if body else None
+
+
 async def compare_models(
     host: Host, manifest: Manifest, own: JoiningModel, fingerprint: str | None
 ) -> list[Difference]:
     """Return how the node's description differs from the run's."""
-    body = await bounded_get(host.mailbox, description_key(manifest.run), MAX_DESCRIPTION_BYTES)
-    run = parse_description(body) if body else None
+    run = await read_description(host, manifest)
+    if own.view is not None and has_same_tensors(manifest, own.view.schema):
+        fingerprint = own.view.fingerprint
+        own = replace(own, description=own.describe_new_run())
     differences = list(compare_settings(own.description, run)) if run is not None else []
     differences += compare_scales(own.description, run) if run is not None else ()
     if fingerprint != manifest.frozen_fingerprint:

@@ -43,6 +43,11 @@ class Description:
     tokenizer: object = field(default=None, compare=False)
     """The trainer's tokenizer or processor. It is stored with the model's files, not here."""
 
+    @property
+    def is_mlx(self) -> bool:
+        """Whether this describes a module of MLX. Only these have ``args``, even if they are empty."""
+        return "args" in self.model
+
     def has_frozen_base(self, trained: int) -> bool:
         """Return whether the ``trained`` values are the smaller part of the model, as an adapter or a new head is."""
         return sum(math.prod(one.shape) for one in self.frozen.values() if one.kind == "base") > trained

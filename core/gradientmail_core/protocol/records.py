@@ -48,6 +48,8 @@ FILES_FORMAT = 11
 """The format in the manifest of any run that has its model's files."""
 COMPACT_FORMAT = 11
 """The first format whose readers know a job that ``gc`` has compacted."""
+MIXED_FORMAT = 12
+"""The format in the manifest of any run that has what MLX and PyTorch need to train one model."""
 JOB_FORMAT = 12
 """The format of a shared job's manifest and assignments. :mod:`gradientmail_core.job.upgrade` converts older jobs."""
 
@@ -209,6 +211,8 @@ class Manifest:
       ``parameters`` only stand for these, and no object has their keys. Empty if they were uploaded before.
     * ``splits_work``: the nodes share a job. Before format 4, the number of the format says so.
     * ``origin``: only in a job that was upgraded.
+    * ``is_mlx_adapter``: the creator's module has mlx-lm's names for the tensors that have PEFT's here. Exported files
+      get mlx-lm's.
     """
 
     run: str
@@ -227,6 +231,7 @@ class Manifest:
     base: tuple[tuple[BasePart, ...], ...] = ()
     splits_work: bool = False
     origin: Origin | None = None
+    is_mlx_adapter: bool = False
 
     def encode(self) -> bytes:
         """Return the canonical bytes."""
@@ -235,6 +240,8 @@ class Manifest:
             del fields["base"], fields["splits_work"]
         if self.origin is None:
             del fields["origin"]
+        if not self.is_mlx_adapter:
+            del fields["is_mlx_adapter"]
         return canonical_json(fields)
 
 
@@ -608,6 +615,7 @@ def parse_manifest(body: bytes) -> Manifest | Rejected:
             base=tuple(map(_parse_base_parts, fields.items("base", 1000))) if number >= LEAN_FORMAT else (),
             splits_work=fields.flag("splits_work") if number >= LEAN_FORMAT else number == STEPS_FORMAT,
             origin=_parse_origin(fields.object("origin")) if "origin" in fields else None,
+            is_mlx_adapter="is_mlx_adapter" in fields and fields.flag("is_mlx_adapter"),
         )
         covered = [sorted(piece for part in parts for piece in part.pieces) for parts in manifest.base]
         if covered and covered != [list(range(len(pieces))) for pieces in manifest.plan]:

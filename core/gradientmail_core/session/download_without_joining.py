@@ -37,6 +37,7 @@ from gradientmail_core.session.stages.stage import StoredStage
 from gradientmail_core.session.stages.stored_trainings import StoredTrainings
 from gradientmail_core.sinks.console_messages import make_sentence
 from gradientmail_core.tensors.batchnorm_buffers import RUNNING_STATISTICS, BufferMode
+from gradientmail_core.tensors.lora_names import rename_for_mlx, rename_tensors
 from gradientmail_core.tensors.model import FlatArray
 from gradientmail_core.tensors.schema import OUTSIDE_MODEL, Schema, schema_difference
 
@@ -75,7 +76,7 @@ def load_latest(
     with _open_model(mailbox, secret, step, best) as (found, download, _):
         schema = manifest_schema(found.manifest).inside_model()
         adapted = adapt_model(model, buffers=_find_buffer_mode(schema))
-        differences = schema_difference(adapted.schema.inside_model(), schema)
+        differences = schema_difference(adapted.schema.choose_view(schema).inside_model(), schema)
         if differences:
             raise SchemaMismatch(
                 "This model has other tensors than the run:\n  " + "\n  ".join(differences) + "\n",
@@ -119,6 +120,8 @@ def download_model(
             tensor = tensors[piece.name]
             (tensor if piece.rows is None else tensor[slice(*piece.rows)])[...] = values
     inside = {name: values for name, values in tensors.items() if not name.startswith(OUTSIDE_MODEL)}
+    if found.manifest.is_mlx_adapter:
+        inside = rename_tensors(inside, rename_for_mlx(inside))
     return CommittedModel(found.manifest.run, step, inside, schema.attribute, job_steps, files)
 
 

@@ -7,12 +7,14 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from typing import Any
 
 from gradientmail_core import large_arrays
+from gradientmail_core.adapters.description.frozen_fingerprint import combined_digest
 from gradientmail_core.adapters.framework_choice import find_model_files
 from gradientmail_core.engine.learner_interface import LearnerInterface
 from gradientmail_core.engine.run import Host
-from gradientmail_core.engine.same_model import JOIN_ANYWAY, JoiningModel
+from gradientmail_core.engine.same_model import JOIN_ANYWAY, JoiningModel, ModelView
 from gradientmail_core.errors import ConfigurationError, RunFinished
 from gradientmail_core.events import OldRunContinued, suggest_url
 from gradientmail_core.mailbox import Mailbox
@@ -72,9 +74,11 @@ def join_run(
 
 def _enter_run(parts: Parts, waiting: Waiting, *, is_resumed: bool) -> None:
     model, host, engine, algorithm = parts.model, parts.host, parts.engine, parts.algorithm
-    schema = model.schema
+    schema = model.schema.choose_view(None)
     layouts = algorithm.partition.layouts(schema, algorithm.fragments)
     found = waiting.run(engine.find_run())
+    if found is not None:
+        schema = model.schema.choose_view(manifest_schema(found.manifest))
     if not (parts.is_invited or host.can_commit(host.node)):
         raise ConfigurationError(
             f"The name {host.node} is that of an invited member.", "Give this machine another name: node=..."
@@ -92,6 +96,8 @@ def _enter_run(parts: Parts, waiting: Waiting, *, is_resumed: bool) -> None:
     own = describe_joining(model, host.node, is_resumed=is_resumed)
     if found is None:
         own = replace(own, files=find_model_files(model))
+    if own.view is not None and schema == own.view.schema:
+        frozen = own.view.fingerprint
     waiting.run(engine.join(found, schema, frozen, layouts, parameters, own))
 
 
@@ -106,7 +112,12 @@ def describe_joining(model: object, node: str, *, is_resumed: bool) -> JoiningMo
     found = getattr(model, "description", None)
     description = found if isinstance(found, Description) else Description()
     joins_anyway = read_switch(JOIN_ANYWAY, os.environ) or read_switch(CONTINUE_PREVIOUS, os.environ)
-    return JoiningModel(replace(description, node=node), is_resumed, joins_anyway)
+    return JoiningModel(replace(description, node=node), is_resumed, joins_anyway, view=_describe_view(model))
+
+
+def _describe_view(model: Any) -> ModelView | None:
+    frozen = getattr(model, "frozen_in_view", None)
+    return None if frozen is None else ModelView(model.schema.view, frozen, combined_digest(frozen))
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,10 +43,13 @@ class Schema:
 
     ``attribute`` is the attribute of this node's module that contains them all, if the names leave it out. Other nodes
     may have another one, or none.
+
+    Only a model with mlx-lm's adapters has a ``view``: the same tensors with PEFT's names and shapes.
     """
 
     tensors: tuple[TensorSpec, ...]
     attribute: str | None = field(default=None, compare=False)
+    view: "Schema | None" = field(default=None, compare=False, repr=False)
 
     @classmethod
     def of(cls, tensors: Iterable[TensorSpec], attribute: str | None = None) -> "Schema":
@@ -61,6 +64,18 @@ class Schema:
     def inside_model(self) -> "Schema":
         """Return the schema without the tensors that only an optimizer holds."""
         return Schema(tuple(one for one in self.tensors if not one.name.startswith(OUTSIDE_MODEL)), self.attribute)
+
+    def choose_view(self, run: "Schema | None") -> "Schema":
+        """Return the tensors as they are named in ``run``, or in a new run. Older runs have mlx-lm's own names."""
+        if self.view is None:
+            return self
+        only_in_mlx = self.names - self.view.names
+        return self if run is not None and only_in_mlx & run.names else self.view
+
+    @property
+    def names(self) -> frozenset[str]:
+        """The names of all tensors."""
+        return frozenset(tensor.name for tensor in self.tensors)
 
     @property
     def digest(self) -> str:
