@@ -38,8 +38,8 @@ def save_base(folder, model_type="llama", **changes):
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
     stored = json.loads(Path(folder, "config.json").read_text())
     rope = stored.get("rope_parameters") or {}
-    if "rope_theta" in rope:  # where mlx-lm looks for it
-        Path(folder, "config.json").write_text(json.dumps(stored | {"rope_theta": rope["rope_theta"]}))
+    for_mlx = {name: rope[name] for name in ("rope_theta", "partial_rotary_factor") if name in rope}
+    Path(folder, "config.json").write_text(json.dumps(stored | for_mlx))
     return Path(folder)
 
 
@@ -81,7 +81,8 @@ def compute_logits(model):
 
 
 def assert_same_logits(first, second):
-    np.testing.assert_allclose(compute_logits(first), compute_logits(second), atol=2e-4)
+    # For some models, one library approximates GELU.
+    np.testing.assert_allclose(compute_logits(first), compute_logits(second), atol=2e-3)
 
 
 def join(model, mailbox, **options):

@@ -15,6 +15,7 @@ import sys
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Final, get_args
 
@@ -158,7 +159,7 @@ class TorchModel:
         own = describe_module(self.module, self._attribute, tensors, copies=copies, lookalikes=lookalikes)
         named = self._optimizers.known if self._optimizers.ask_trainer else self._tracked
         trainer, rates = self.trainer_description, describe_learning_rates(named)
-        return Description(own.frozen, {**own.model, **trainer.model}, {**rates, **trainer.training})
+        return replace(own, model={**own.model, **trainer.model}, training={**rates, **trainer.training})
 
     def note_joined(self) -> None:
         """Call this when the model has got the run's parameters, so that its moving averages can follow them."""

@@ -10,6 +10,7 @@ as the entry point ``hf`` of the group ``gradientmail.exports``.
 import json
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Annotated, Final, Literal, TypeAlias
@@ -19,6 +20,14 @@ from cyclopts import Parameter
 from numpy.typing import DTypeLike, NDArray
 from safetensors.numpy import save
 
+from gradientmail_core.cli.adapter_folder import (
+    CONFIG,
+    MLX_WEIGHTS,
+    PEFT_WEIGHTS,
+    AdapterFolder,
+    make_mlx_folder,
+    make_peft_folder,
+)
 from gradientmail_core.cli.shared_options import Index, Url, dtype_among, parse_file
 from gradientmail_core.console import console
 from gradientmail_core.errors import ConfigurationError
@@ -39,33 +48,43 @@ def export_model(
     /,
     *,
     hf: Annotated[list[Path] | None, Parameter(metavar="[CONFIG_DIR]", consume_multiple=(0, 1))] = None,
+    peft: Annotated[bool, Parameter(negative="")] = False,
+    mlx: Annotated[bool, Parameter(negative="")] = False,
     dtype: Annotated[Literal["F32", "F16", "BF16"], dtype_among(*DTYPES)] = "F32",
     step: Index | None = None,
     best: bool = False,
 ) -> None:
     """Write the merged model to a file.
 
-    Writes a safetensors file, or a folder that `from_pretrained` loads. Works at any time, also while the run trains.
+    Writes a safetensors file, or a folder for `from_pretrained`, PEFT or mlx-lm. Works also while the run trains.
 
     Example: `gradientmail export s3://my-bucket/run-1 model.safetensors`
 
     Args:
-        target: The file to write, or the folder with `--hf`.
+        target: The file to write, or the folder with `--hf`, `--peft` or `--mlx`.
         hf: Write a folder for `from_pretrained`, with the configuration in the run. Or name a CONFIG_DIR that contains
             the model's `config.json`, such as a checkpoint.
+        peft: Write a LoRA adapter for PEFT, also if mlx-lm has trained it.
+        mlx: Write a folder for mlx-lm's `--adapter-path`, also if PyTorch has trained it.
         dtype: Precision of the file, without `--hf`.
         step: Write the kept model of this step instead of the newest one. `gradientmail status` lists them.
         best: Write the model with the best evaluation.
     """
-    path = parse_file(target) if hf is None else Path(os.path.abspath(target))
+    folder_kinds = sum([hf is not None, peft, mlx])
+    if folder_kinds > 1:
+        raise ConfigurationError("--hf, --peft and --mlx write different folders.", "Pass only one of them.")
+    path = Path(os.path.abspath(target)) if folder_kinds else parse_file(target)
     if not path.parent.is_dir():
         raise ConfigurationError(f"There is no directory {path.parent}.", "Create it first.")
-    if hf is None:
+    if peft or mlx:
+        model = download_model(url, step=step, best=best, with_description=True, as_stored=True)
+        _write_adapter(make_peft_folder(model) if peft else make_mlx_folder(model), model, path, DTYPES[dtype])
+    elif hf is None:
         model = download_model(url, step=step, best=best)
         write_safetensors(model, path, DTYPES[dtype])
     else:
         write_folder = find_folder_writer("hf")
-        model = download_model(url, step=step, best=best, with_files=not hf)
+        model = download_model(url, step=step, best=best, with_files=not hf, as_stored=True)
         write_folder(model, path, hf[-1] if hf else None)
         if model.files is not None:
             _report_missing_files(model.files)
@@ -79,6 +98,22 @@ def export_model(
     )
     if step is not None:
         console.print("An evaluation of this step may have scored another merge. --best gives scored weights.")
+
+
+def _write_adapter(adapter: AdapterFolder, model: CommittedModel, folder: Path, dtype: DTypeLike) -> None:
+    other_weights = MLX_WEIGHTS if adapter.weights == PEFT_WEIGHTS else PEFT_WEIGHTS
+    if (folder / other_weights).exists():
+        raise ConfigurationError(
+            f"{folder} holds an adapter of the other library, whose {CONFIG} would be lost.", "Use another folder."
+        )
+    try:
+        folder.mkdir(exist_ok=True)
+        write_safetensors(replace(model, tensors=adapter.tensors, attribute=None), folder / adapter.weights, dtype)
+        (folder / CONFIG).write_text(json.dumps(adapter.config, indent=2), encoding="utf-8")
+    except OSError as error:
+        raise ConfigurationError(f"{folder} can't be written: {error.strerror}.", "Use another folder.") from error
+    if model.description is not None and model.description.is_quantized:
+        console.print("The run's base model is quantized. On another quantization, the adapter gives another loss.")
 
 
 def _report_missing_files(stored: ModelFiles) -> None:

@@ -7,11 +7,12 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias, cast
 
 DESCRIPTIONS: Final = "descriptions/"
 MAX_DESCRIPTION_BYTES: Final = 32 << 20
 """Enough for about 60,000 frozen tensors."""
+_MAX_NUMBER: Final = 1e30  # its square is still finite
 
 Settings: TypeAlias = Mapping[str, object]
 """Plain JSON. Only fields that two nodes both have are compared, because libraries add fields with each version."""
@@ -31,6 +32,11 @@ class FrozenTensor:
     values: tuple[float, ...] = ()
     kind: FrozenKind = "base"
 
+    @property
+    def is_quantized(self) -> bool:
+        """Whether it holds codes: those of MLX, of bitsandbytes or of a subclass of PyTorch's tensors."""
+        return self.dtype in ("quantized", "uint32", "uint8", "int8") or self.dtype.startswith("float8")
+
 
 @dataclass(frozen=True, slots=True)
 class Description:
@@ -42,11 +48,24 @@ class Description:
     node: str = ""
     tokenizer: object = field(default=None, compare=False)
     """The trainer's tokenizer or processor. It is stored with the model's files, not here."""
+    lora_scales: Mapping[str, float] = field(default_factory=dict)
+    """The factor of each LoRA layer of PEFT, by its path. From format 12 on."""
 
     @property
     def is_mlx(self) -> bool:
         """Whether this describes a module of MLX. Only these have ``args``, even if they are empty."""
         return "args" in self.model
+
+    @property
+    def is_quantized(self) -> bool:
+        """Whether some frozen weights are quantized."""
+        return any(tensor.is_quantized for tensor in self.frozen.values())
+
+    def find_lora_scales(self) -> Mapping[str, float]:
+        """Return the factor of each LoRA layer, in either library."""
+        adapters = self.model.get("adapters")
+        is_in_settings = self.is_mlx and isinstance(adapters, Mapping)
+        return _parse_scales(cast(Settings, adapters).get("scale")) if is_in_settings else self.lora_scales
 
     def has_frozen_base(self, trained: int) -> bool:
         """Return whether the ``trained`` values are the smaller part of the model, as an adapter or a new head is."""
@@ -56,6 +75,8 @@ class Description:
         """Return the stored form."""
         fields = asdict(replace(self, tokenizer=None))
         del fields["tokenizer"]
+        if not self.lora_scales:
+            del fields["lora_scales"]
         return json.dumps(fields, separators=(",", ":"), sort_keys=True).encode()
 
 
@@ -67,12 +88,23 @@ def description_key(run: str) -> str:
 def parse_description(body: bytes) -> Description | None:
     """Return the description that is stored as ``body``; None if that is something else."""
     try:
-        match json.loads(body):
+        match fields := json.loads(body):
             case {"frozen": dict(frozen), "model": dict(model), "training": dict(training), "node": str(node)}:
-                return Description({name: _parse_tensor(raw) for name, raw in frozen.items()}, model, training, node)
+                tensors = {name: _parse_tensor(raw) for name, raw in frozen.items()}
+                return Description(tensors, model, training, node, lora_scales=_parse_scales(fields.get("lora_scales")))
     except (ValueError, TypeError, OverflowError, RecursionError):
         pass
     return None
+
+
+def _parse_scales(raw: object) -> dict[str, float]:
+    scales = raw.items() if isinstance(raw, Mapping) else ()
+    return {path: float(scale) for path, scale in scales if _is_number(scale)}
+
+
+def _is_number(value: object) -> bool:
+    """Return False also for NaN, infinity, and integers that are too large for a float."""
+    return isinstance(value, int | float) and abs(value) < _MAX_NUMBER
 
 
 def _parse_tensor(raw: object) -> FrozenTensor:

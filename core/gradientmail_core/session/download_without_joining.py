@@ -14,6 +14,7 @@ from gradientmail_core.clock import SystemClock
 from gradientmail_core.engine.remote_checkpoint_storage import RemoteCheckpointStore
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
+from gradientmail_core.engine.same_model import read_description
 from gradientmail_core.errors import ConfigurationError, RunMismatch, SchemaMismatch
 from gradientmail_core.events import Callback, Event, NodeWaiting, combine_callbacks, log_event, logger
 from gradientmail_core.inspect.kept_lookup import check_choice, find_final_model, find_stored_model
@@ -24,6 +25,7 @@ from gradientmail_core.mailbox.retries_and_timeouts import CONNECT_SECONDS, Retr
 from gradientmail_core.older.converted_mailbox import follow_conversion
 from gradientmail_core.older.tape_view import read_any_layout
 from gradientmail_core.protocol.create_once import bounded_get
+from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.fragment_plan import manifest_schema
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.model_files import MAX_MODEL_FILES_BYTES, ModelFiles, model_files_key, parse_model_files
@@ -48,7 +50,7 @@ class CommittedModel:
 
     ``attribute`` is the attribute that contains the model in the module of the node that created the run, or None. In
     that module's ``state_dict``, the names start with it. With ``split_work``, ``step`` counts the merged steps of all
-    nodes, and ``job_steps`` those of the whole job.
+    nodes, and ``job_steps`` those of the whole job. Only an export asks for ``files`` and ``description``.
     """
 
     run: str
@@ -57,6 +59,7 @@ class CommittedModel:
     attribute: str | None = None
     job_steps: int | None = None
     files: ModelFiles | None = None
+    description: Description | None = None
 
 
 def load_latest(
@@ -73,7 +76,7 @@ def load_latest(
     ``model`` may be a PyTorch or MLX module. ``secret`` is that of the run, by default ``GRADIENTMAIL_SECRET``. Raises
     :class:`RunMismatch` if there is no run at ``mailbox``, and :class:`SchemaMismatch` if the run has another model.
     """
-    with _open_model(mailbox, secret, step, best) as (found, download, _):
+    with _open_model(mailbox, secret, step, best) as (found, download, _, _):
         schema = manifest_schema(found.manifest).inside_model()
         adapted = adapt_model(model, buffers=_find_buffer_mode(schema))
         differences = schema_difference(adapted.schema.choose_view(schema).inside_model(), schema)
@@ -104,13 +107,19 @@ def download_model(
     step: int | None = None,
     best: bool = False,
     with_files: bool = False,
+    with_description: bool = False,
+    as_stored: bool = False,
 ) -> CommittedModel:
     """Return the parameters that :func:`load_latest` loads. This needs neither a model nor a training framework.
 
+    The tensors have their names in the module that created the run. An adapter of mlx-lm has PEFT's ``as_stored``.
+    ``with_description`` adds the description and the files, as far as the run has them.
+
     Raises :class:`RunMismatch` if there is no run at ``mailbox``, or if it lacks what ``with_files`` asks for.
     """
-    with _open_model(mailbox, secret, step, best) as (found, download, read_files):
-        files = read_files() if with_files else None
+    with _open_model(mailbox, secret, step, best) as (found, download, loop, host):
+        description = loop.run(read_description(host, found.manifest)) if with_description else None
+        files = loop.run(_read_files(host, found, required=with_files)) if with_files or with_description else None
         parameters, step, job_steps = download()
     schema = manifest_schema(found.manifest)
     tensors = {tensor.name: np.empty(tensor.shape, np.float32) for tensor in schema.tensors}
@@ -120,9 +129,9 @@ def download_model(
             tensor = tensors[piece.name]
             (tensor if piece.rows is None else tensor[slice(*piece.rows)])[...] = values
     inside = {name: values for name, values in tensors.items() if not name.startswith(OUTSIDE_MODEL)}
-    if found.manifest.is_mlx_adapter:
+    if found.manifest.is_mlx_adapter and not as_stored:
         inside = rename_tensors(inside, rename_for_mlx(inside))
-    return CommittedModel(found.manifest.run, step, inside, schema.attribute, job_steps, files)
+    return CommittedModel(found.manifest.run, step, inside, schema.attribute, job_steps, files, description)
 
 
 def download_remote_checkpoint(
@@ -149,18 +158,14 @@ def _log_for_reader(event: Event) -> None:
 @contextmanager
 def _open_model(
     mailbox: str | os.PathLike[str] | Mailbox, secret: str | os.PathLike[str] | None, step: int | None, best: bool
-) -> Iterator[tuple[FoundRun, Callable[[], tuple[Sequence[FlatArray], int, int | None]], Callable[[], ModelFiles]]]:
-    """Provide the chosen model's stage, a function like :func:`download_parameters`, and one for its files."""
+) -> Iterator[tuple[FoundRun, Callable[[], tuple[Sequence[FlatArray], int, int | None]], BackgroundLoop, Host]]:
+    """Provide the chosen model's stage, a function like :func:`download_parameters`, and its loop and host."""
     check_choice(step, best)
     store = resolve_mailbox(mailbox, must_exist=True)
     if step is not None or best:
         with open_all_stages(store, secret) as (loop, stages):
             model = loop.run(find_stored_model(stages, step))
-            yield (
-                model.found,
-                lambda: loop.run(model.download()),
-                lambda: loop.run(_read_files(model.host, model.found)),
-            )
+            yield model.found, lambda: loop.run(model.download()), loop, model.host
         return
     with open_read_only(store, "reader", (_log_for_reader,), secret) as (loop, host):
         host, found = loop.run(_find_current_run(host, store, secret))
@@ -168,18 +173,21 @@ def _open_model(
         yield (
             found,
             lambda: loop.run(download_parameters(host, found) if final is None else final.download()),
-            lambda: loop.run(_read_files(host, found)),
+            loop,
+            host,
         )
 
 
-async def _read_files(host: Host, found: FoundRun) -> ModelFiles:
+async def _read_files(host: Host, found: FoundRun, *, required: bool) -> ModelFiles | None:
     body = await bounded_get(host.mailbox, model_files_key(found.manifest.run), MAX_MODEL_FILES_BYTES)
     advice = "Pass --hf FOLDER, with a folder that the model was saved to, such as a checkpoint."
+    if body is None and not required:
+        return None
     if body is None:
         raise RunMismatch(
             f"The run at {host.mailbox.url} has no configuration for --hf: it began before version 0.9.0, its model "
             "isn't one of transformers or PEFT, or you have only an invitation.",
-            advice,
+            f"{advice} For an adapter that mlx-lm has trained, pass --peft instead.",
         )
     files = parse_model_files(body)
     if files is None:

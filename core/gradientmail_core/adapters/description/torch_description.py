@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping, Sized
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final, cast
 
 from torch import nn
 from torch.optim import Optimizer
@@ -37,7 +37,18 @@ def describe_module(
         return "extra" if name in lookalikes or inactive.intersection(words) else "base"
 
     tensors = {name: replace(tensor, kind=classify(name)) for name, tensor in frozen.items()}
-    return Description(tensors, describe_parts(parts))
+    return Description(tensors, describe_parts(parts), lora_scales=_find_lora_scales(parts))
+
+
+def _find_lora_scales(parts: Iterable[tuple[str, nn.Module]]) -> dict[str, float]:
+    """Return the factor with which each LoRA layer of PEFT adds the adapter ``default``, whatever option has set it."""
+    scales = {}
+    for path, part in parts:
+        scaling = vars(part).get("scaling")
+        scale = scaling.get("default") if isinstance(scaling, dict) else None
+        if isinstance(scale, int | float) and is_a(part, "LoraLayer") and "default" in cast(Any, part).active_adapters:
+            scales[path.removesuffix(".")] = float(scale)
+    return scales
 
 
 _SAMPLES_READ: Final = 16
