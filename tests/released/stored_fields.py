@@ -25,12 +25,14 @@ from gradientmail_core.job.script_weights import ScriptWeights, WeightsRecord
 from gradientmail_core.protocol import gossip_records, job_records, keys, pattern_records, records, training_records
 from gradientmail_core.protocol.committed_payloads import encode_section
 from gradientmail_core.protocol.copy_records import copy_record_key, encode_copy_record
+from gradientmail_core.protocol.description_record import Description
 from gradientmail_core.protocol.logged_numbers import LOGS, LoggedNumbers
 from gradientmail_core.protocol.model_files import (
     FILE_NAMES,
     ModelFiles,
     model_files_key,
 )
+from gradientmail_core.protocol.model_output import ModelOutput
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import canonical_json
@@ -301,6 +303,8 @@ def write_format_11():
 
 def write_format_12():
     yield from ("fence.fence_12", f"assignment has format {records.JOB_FORMAT}")
+    description = Description(lora_scales={"LAYER": 2.0}, output=ModelOutput((0,), ((0.5,),), 0.01))
+    yield from list_fields("description", json.loads(description.encode()))
     manifest = replace(records.parse_manifest(_write_job_manifest()), is_mlx_adapter=True)
     yield from _list_content(keys.MANIFEST, manifest.encode())
 

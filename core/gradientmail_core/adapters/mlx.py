@@ -27,6 +27,8 @@ from gradientmail_core.adapters.description.frozen_fingerprint import (
     combined_digest,
     describe_tensors,
 )
+from gradientmail_core.adapters.description.mlx_output import compute_output
+from gradientmail_core.adapters.description.output_probe import probe_or_skip
 from gradientmail_core.adapters.mlx_parameter_selection import (
     ArrayLocation,
     Tree,
@@ -39,6 +41,7 @@ from gradientmail_core.adapters.mlx_peft_view import choose_peft_names, rename_s
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.protocol.description_record import Description, FrozenTensor
+from gradientmail_core.protocol.model_output import ModelOutput
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.codec_float import round_to_bf16, widen_bf16
 from gradientmail_core.tensors.kernels import for_blocks
@@ -105,6 +108,11 @@ class MlxModel:
         settings |= {"adapters": {"scale": scales}} if scales else {}
         frozen = describe_tensors([self._make_hashed(location, Renamed(location.name)) for location in self._frozen])
         return Description(frozen, select_fields(settings))
+
+    @cached_property
+    def probed_output(self) -> ModelOutput | None:
+        """What a language model of mlx-lm computes for known weights; None for other models."""
+        return None if self.description.is_quantized else probe_or_skip(partial(compute_output, self.module))
 
     @cached_property
     def frozen_in_view(self) -> Mapping[str, FrozenTensor] | None:

@@ -24,8 +24,10 @@ from torch import Tensor, nn
 
 from gradientmail_core.adapters import torch_deepspeed, torch_optimizer_state, torch_shards
 from gradientmail_core.adapters.description.frozen_fingerprint import combined_digest
+from gradientmail_core.adapters.description.output_probe import probe_or_skip
 from gradientmail_core.adapters.description.torch_description import describe_learning_rates, describe_module
 from gradientmail_core.adapters.description.torch_fingerprint import describe_tensors, fingerprint
+from gradientmail_core.adapters.description.torch_output import compute_output
 from gradientmail_core.adapters.torch_device_copies import HOST, FragmentCopies, is_thread_safe, overwrite, to_device
 from gradientmail_core.adapters.torch_moving_averages import LateAverages, find_copies, find_lookalikes
 from gradientmail_core.adapters.torch_optimizers import ModelOptimizers, find_outside, is_wrapper
@@ -48,6 +50,7 @@ from gradientmail_core.adapters.torch_undone_merges import WriteWatch
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.old_members import keep_old_members
 from gradientmail_core.protocol.description_record import Description
+from gradientmail_core.protocol.model_output import ModelOutput
 from gradientmail_core.protocol.saved_state import SavedState
 from gradientmail_core.tensors.batchnorm_buffers import DEFAULT_BUFFERS, BufferMode
 from gradientmail_core.tensors.kernels import SPAN
@@ -160,6 +163,11 @@ class TorchModel:
         named = self._optimizers.known if self._optimizers.ask_trainer else self._tracked
         trainer, rates = self.trainer_description, describe_learning_rates(named)
         return replace(own, model={**own.model, **trainer.model}, training={**rates, **trainer.training})
+
+    @cached_property
+    def probed_output(self) -> ModelOutput | None:
+        """What a causal language model computes for known weights; None for other models. Not collective."""
+        return None if self.description.is_quantized else probe_or_skip(partial(compute_output, self.module))
 
     def note_joined(self) -> None:
         """Call this when the model has got the run's parameters, so that its moving averages can follow them."""

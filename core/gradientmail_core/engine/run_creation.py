@@ -172,7 +172,7 @@ def _choose_format(host: Host, settings: AlgorithmSettings, model: JoiningModel 
         needed.append(JOB_FORMAT if host.splits_work else LEAN_FORMAT)
     if model is not None and model.files:
         needed.append(FILES_FORMAT)
-    if model is not None and (model.view is not None or model.description.lora_scales):
+    if model is not None and (model.view or model.description.lora_scales or model.description.output):
         needed.append(MIXED_FORMAT)
     return max(needed)
 

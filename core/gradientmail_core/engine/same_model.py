@@ -9,7 +9,9 @@ from typing import Final
 import numpy as np
 
 from gradientmail_core.algorithms.setting_conflicts import MAX_SHOWN_CHARACTERS
+from gradientmail_core.engine.difference import Difference as Difference  # a name of this module, too
 from gradientmail_core.engine.run import Host
+from gradientmail_core.engine.same_output import compare_computations
 from gradientmail_core.engine.tensor_advice import advise_on_tensors
 from gradientmail_core.errors import RunMismatch, SchemaMismatch
 from gradientmail_core.protocol.create_once import bounded_get
@@ -46,6 +48,10 @@ _CAUSES: Final = {
     "adapters": "The script probably configures the adapter differently.",
     "config": "This is probably another revision of the model, or the script changes its configuration.",
 }
+_QUANTIZED_CAUSE: Final = (
+    "This is another base model, revision or quantization. Quantized bases must be exactly equal, and those of MLX and "
+    "PyTorch never are: load the same quantized files on every node, or a base that isn't quantized."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,15 +77,6 @@ class JoiningModel:
     def describe_new_run(self) -> Description:
         """Return the description with the names of a run that this version creates."""
         return self.description if self.view is None else replace(self.description, frozen=self.view.frozen)
-
-
-@dataclass(frozen=True, slots=True)
-class Difference:
-    """A field or tensor with both its values, and the likely cause."""
-
-    text: str
-    cause: str
-    is_fatal: bool
 
 
 def has_same_tensors(manifest: Manifest, schema: Schema) -> bool:
@@ -136,6 +133,9 @@ async def compare_models(
         else:
             cause = "Load the same base model on every node, in the same dtype and with the same quantization."
             differences.append(Difference("the frozen parameters have other names or values", cause, is_fatal=True))
+    # Any other refusal names its cause more exactly.
+    if run is not None and not any(difference.is_fatal for difference in differences):
+        differences += compare_computations(own.description, run)
     return differences
 
 
@@ -205,6 +205,9 @@ def compare_frozen(own: JoiningModel, run: Description) -> Iterator[Difference]:
             continue
         # A checkpoint with adapters has no base model, so it can't have changed that.
         is_restored = own.is_resumed and not _has_adapters(own.description.model)
+        if here.is_quantized or there.is_quantized:
+            yield Difference(f"frozen {name}: {values}", _QUANTIZED_CAUSE, is_fatal="copy" not in kinds)
+            continue
         if "copy" in kinds:
             cause = "That is fine for a moving average, but a reference model should be the same on every node."
         elif is_restored:

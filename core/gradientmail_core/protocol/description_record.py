@@ -9,10 +9,11 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Final, Literal, TypeAlias, cast
 
+from gradientmail_core.protocol.model_output import ModelOutput, is_number, parse_output
+
 DESCRIPTIONS: Final = "descriptions/"
 MAX_DESCRIPTION_BYTES: Final = 32 << 20
 """Enough for about 60,000 frozen tensors."""
-_MAX_NUMBER: Final = 1e30  # its square is still finite
 
 Settings: TypeAlias = Mapping[str, object]
 """Plain JSON. Only fields that two nodes both have are compared, because libraries add fields with each version."""
@@ -40,7 +41,7 @@ class FrozenTensor:
 
 @dataclass(frozen=True, slots=True)
 class Description:
-    """What nodes compare when they join. They must agree on ``frozen`` and ``model``, and should on ``training``."""
+    """What nodes compare when they join. They must agree on all but ``training``, and should on that."""
 
     frozen: Mapping[str, FrozenTensor] = field(default_factory=dict)
     model: Settings = field(default_factory=dict)
@@ -50,6 +51,7 @@ class Description:
     """The trainer's tokenizer or processor. It is stored with the model's files, not here."""
     lora_scales: Mapping[str, float] = field(default_factory=dict)
     """The factor of each LoRA layer of PEFT, by its path. From format 12 on."""
+    output: ModelOutput | None = None
 
     @property
     def is_mlx(self) -> bool:
@@ -77,6 +79,8 @@ class Description:
         del fields["tokenizer"]
         if not self.lora_scales:
             del fields["lora_scales"]
+        if self.output is None:
+            del fields["output"]
         return json.dumps(fields, separators=(",", ":"), sort_keys=True).encode()
 
 
@@ -91,7 +95,9 @@ def parse_description(body: bytes) -> Description | None:
         match fields := json.loads(body):
             case {"frozen": dict(frozen), "model": dict(model), "training": dict(training), "node": str(node)}:
                 tensors = {name: _parse_tensor(raw) for name, raw in frozen.items()}
-                return Description(tensors, model, training, node, lora_scales=_parse_scales(fields.get("lora_scales")))
+                scales = _parse_scales(fields.get("lora_scales"))
+                output = parse_output(fields.get("output"))
+                return Description(tensors, model, training, node, lora_scales=scales, output=output)
     except (ValueError, TypeError, OverflowError, RecursionError):
         pass
     return None
@@ -99,12 +105,7 @@ def parse_description(body: bytes) -> Description | None:
 
 def _parse_scales(raw: object) -> dict[str, float]:
     scales = raw.items() if isinstance(raw, Mapping) else ()
-    return {path: float(scale) for path, scale in scales if _is_number(scale)}
-
-
-def _is_number(value: object) -> bool:
-    """Return False also for NaN, infinity, and integers that are too large for a float."""
-    return isinstance(value, int | float) and abs(value) < _MAX_NUMBER
+    return {path: float(scale) for path, scale in scales if is_number(scale)}
 
 
 def _parse_tensor(raw: object) -> FrozenTensor:

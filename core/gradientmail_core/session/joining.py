@@ -112,7 +112,9 @@ def describe_joining(model: object, node: str, *, is_resumed: bool) -> JoiningMo
     found = getattr(model, "description", None)
     description = found if isinstance(found, Description) else Description()
     joins_anyway = read_switch(JOIN_ANYWAY, os.environ) or read_switch(CONTINUE_PREVIOUS, os.environ)
-    return JoiningModel(replace(description, node=node), is_resumed, joins_anyway, view=_describe_view(model))
+    output = getattr(getattr(model, "mirrored", model), "probed_output", None)
+    description = replace(description, node=node, output=output)
+    return JoiningModel(description, is_resumed, joins_anyway, view=_describe_view(model))
 
 
 def _describe_view(model: Any) -> ModelView | None:
