@@ -127,6 +127,21 @@ def test_refusal_can_be_overruled(folder, tmp_path, monkeypatch, caplog):
     assert "RoPE base" in caplog.text
 
 
+def test_resumed_node_is_refused_only_by_the_other_framework(folder, tmp_path, caplog):
+    with gm.Session(load_torch(folder), mailbox=tmp_path, node="a", callbacks=()) as session:
+        state = session.state_dict()
+
+    def resume(model):
+        session = gm.Session(model, mailbox=tmp_path, node="a", callbacks=())
+        session.load_state_dict(state)
+        session.join().close()
+
+    resume(with_gelu(load_torch(folder)))
+    assert "activation function" in caplog.text
+    with pytest.raises(gm.RunMismatch, match="RoPE base"):
+        resume(load_mlx(folder, rope_theta=1e5))
+
+
 def load_quantized(folder, **options):
     model = load_mlx(folder)
     nn.quantize(model, **({"group_size": 32} | options))

@@ -89,7 +89,7 @@ class LoraAdapter:
 
     def list_tensors(self) -> dict[str, NDArray[np.float32]]:
         """Return the tensors with PEFT's names."""
-        tensors = {}
+        tensors: dict[str, NDArray[np.float32]] = {}
         for path, layer in self.layers.items():
             kind = EMBEDDING if layer.is_embedding else LINEAR
             tensors |= {f"{path}.{kind.down}": layer.down, f"{path}.{kind.up}": layer.up}

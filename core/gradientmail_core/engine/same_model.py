@@ -135,7 +135,10 @@ async def compare_models(
             differences.append(Difference("the frozen parameters have other names or values", cause, is_fatal=True))
     # Any other refusal names its cause more exactly.
     if run is not None and not any(difference.is_fatal for difference in differences):
-        differences += compare_computations(own.description, run)
+        # Training may change what a model computes, as a schedule for a gate does, and a checkpoint restores that.
+        may_have_changed = own.is_resumed and own.description.is_mlx == run.is_mlx
+        for difference in compare_computations(own.description, run):
+            differences.append(replace(difference, is_fatal=False) if may_have_changed else difference)
     return differences
 
 

@@ -16,7 +16,7 @@ ROUNDINGS: Final = 3
 """The tolerance, in multiples of the gap that rounding the weights to bf16 causes. A processor that multiplies in bf16
 also rounds the other factor, which gives 1.4 on one node and 2 between two. Half as much again is for chance."""
 MAX_TOLERANCE: Final = 0.25
-"""Another activation makes a gap of 0.1 to 0.5. If rounding can do that too, equal logits prove little."""
+"""Another activation makes a gap of 0.1 to 0.5. If rounding can do that too, the logits prove nothing."""
 _FIRST_TOKEN_SHARE: Final = 0.1
 """Of the median gap. RoPE doesn't change the first token at all, and another activation gives a third or more."""
 
@@ -73,6 +73,8 @@ def compare_computations(own: Description, run: Description) -> Iterator[Differe
         yield scales
         return  # the logits differ too, and would suggest another cause
     gap = OutputGap.between(own.output, run.output)
+    if gap is not None and gap.tolerance > MAX_TOLERANCE:
+        gap = None
     if gap is not None and gap.median > gap.tolerance:
         text = (
             f"the logits for equal weights and input differ by {gap.median:.1%}, "
@@ -81,7 +83,7 @@ def compare_computations(own: Description, run: Description) -> Iterator[Differe
         yield Difference(text, _find_cause(gap, own, is_mixed=is_mixed), is_fatal=True)
     elif is_mixed and (scaling := _compare_rope_scaling(own, run)):
         yield scaling
-    elif is_mixed and (gap is None or gap.tolerance > MAX_TOLERANCE):
+    elif is_mixed and gap is None:
         yield _NOT_COMPARED
 
 

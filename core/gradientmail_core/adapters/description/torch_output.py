@@ -73,7 +73,7 @@ def _forward(model: nn.Module, weights: KnownWeights, tokens: Sequence[int]) -> 
     copier = _Copier(model, weights)
     try:
         twin = copier.copy_module(model)
-        with _Isolation():
+        with _Isolation():  # type: ignore[no-untyped-call]  # torch leaves it unannotated
             batch = torch.tensor([tokens])
             logits = twin(
                 input_ids=batch, attention_mask=torch.ones_like(batch), use_cache=False, return_dict=True
@@ -84,7 +84,7 @@ def _forward(model: nn.Module, weights: KnownWeights, tokens: Sequence[int]) -> 
         copier.release()
 
 
-class _Isolation(TorchDispatchMode):
+class _Isolation(TorchDispatchMode):  # type: ignore[no-untyped-call]  # torch leaves it unannotated
     """Stops a forward pass that would wait for other processes, or that has found a way to the original's weights."""
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
