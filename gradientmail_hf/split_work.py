@@ -33,6 +33,7 @@ from gradientmail_core.plugin.torch import (
     count_dataset,
     find_ranks,
     open_loader,
+    profile_trainer,
 )
 from gradientmail_hf.completions import Completions
 from gradientmail_hf.evaluations import TrainerEvaluator
@@ -74,8 +75,15 @@ class TrainerJob(JobLoop):
         intervals = [*_find_intervals(args, state), AwaitedSteps(is_awaited=self.hooks.missed.is_awaited)]
         every = {"steps": state.save_steps, "epoch": self._job.epoch_steps}.get(args.save_strategy, 0)
         saving = Saving((Interval(every),), args.save_total_limit)
+        schedulers = find_stepped_schedulers(self._trainer)
         return JobPlan(
-            self._job, source, intervals, state.global_step, saving=saving, block_steps=self._completions.steps
+            self._job,
+            source,
+            intervals,
+            state.global_step,
+            saving=saving,
+            block_steps=self._completions.steps,
+            profile=profile_trainer([self._parts["optimizer"]], schedulers, args.max_grad_norm, self._job.steps),
         )
 
     def adopt(self) -> None:

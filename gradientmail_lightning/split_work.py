@@ -35,6 +35,7 @@ from gradientmail_core.plugin.torch import (
     is_a,
     open_group,
     open_loader,
+    profile_trainer,
     read_first,
 )
 from gradientmail_lightning import internals
@@ -113,7 +114,13 @@ class TrainerJob(JobLoop):
             ranks=find_ranks(self._trainer.world_size),
             shapes=self._shapes,
         )
-        return JobPlan(self._job, source, self._find_intervals(), self._position, saving=self._find_saving())
+        trainer = self._trainer
+        is_by_step = all(config.interval == "step" for config in trainer.lr_scheduler_configs)
+        schedulers = self._list_schedulers() if is_by_step else None
+        profile = profile_trainer(trainer.optimizers, schedulers, trainer.gradient_clip_val, self._job.steps)
+        return JobPlan(
+            self._job, source, self._find_intervals(), self._position, saving=self._find_saving(), profile=profile
+        )
 
     def adopt(self) -> None:
         if self.manual is not None:

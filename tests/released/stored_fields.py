@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 import gradientmail_core as gm
+from gradientmail_core.adapters.data_loading.same_tokens import probe_tokens
 from gradientmail_core.adapters.description.torch_description import describe_held_out
 from gradientmail_core.adapters.torch_checkpoint import TorchCheckpoint
 from gradientmail_core.algorithms import default_codec
@@ -36,6 +37,7 @@ from gradientmail_core.protocol.model_output import ModelOutput
 from gradientmail_core.protocol.saved_state import decode_state
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.strict_json import canonical_json
+from gradientmail_core.protocol.trainer_profile import TrainerProfile
 from gradientmail_core.session.kept_state import state_key
 from gradientmail_core.session.once import Once
 from gradientmail_core.session.shared_evaluations import RATES, SWAPPED
@@ -307,6 +309,8 @@ def write_format_12():
     yield from list_fields("description", json.loads(description.encode()))
     manifest = replace(records.parse_manifest(_write_job_manifest()), is_mlx_adapter=True)
     yield from _list_content(keys.MANIFEST, manifest.encode())
+    yield from (f"trainer.{name}" for name in TrainerProfile.__slots__)
+    yield f"trainer.tokens {probe_tokens([list(range(10))])}"
 
 
 def _write_job_manifest():

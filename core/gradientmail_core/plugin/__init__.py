@@ -4,7 +4,7 @@ It implements :class:`TrainerAccess` and :class:`JobLoop`, and forwards its trai
 needs a framework is in ``plugin.torch`` and ``plugin.mlx``.
 """
 
-from gradientmail_core.adapters.data_loading.batch_source import Ranks
+from gradientmail_core.adapters.data_loading.batch_source import JobSteps, Ranks, StepBatches
 from gradientmail_core.adapters.data_loading.split_work_lists_and_streams import StreamSource, fingerprint
 from gradientmail_core.adapters.description.compared_configuration import describe_tokenizer, select_fields
 from gradientmail_core.adapters.description.initial_weights import Samples
@@ -35,6 +35,7 @@ from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.node_names import check_node_id
 from gradientmail_core.protocol.saved_state import Array
 from gradientmail_core.protocol.step_shape import StepShape, refuse_step
+from gradientmail_core.protocol.trainer_profile import MLX, TrainerProfile, describe_optimizer, list_rate_steps
 from gradientmail_core.protocol.training_records import Identity
 from gradientmail_core.script.epoch_loop import EpochLoop, read_epochs
 from gradientmail_core.script.missed_steps import MissedSteps, find_last_periods, find_switches

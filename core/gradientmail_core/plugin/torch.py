@@ -81,6 +81,7 @@ from gradientmail_core.adapters.torch_moving_averages import AverageWatch
 from gradientmail_core.adapters.torch_optimizers import read_defaults
 from gradientmail_core.adapters.torch_parameter_names import is_a
 from gradientmail_core.adapters.torch_start_hooks import StartHooks
+from gradientmail_core.adapters.torch_trainer_profile import profile_trainer
 from gradientmail_core.errors import RunMismatch
 from gradientmail_core.plugin.attributes import replacing
 from gradientmail_core.plugin.job_end import JobEnd

@@ -14,9 +14,11 @@ from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.share import Step, Work
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
+from gradientmail_core.protocol.trainer_profile import TrainerProfile
 from gradientmail_core.session.callback_states import CallbackStates
 from gradientmail_core.session.evaluator import Evaluator
 from gradientmail_core.session.job_data import JobData
+from gradientmail_core.session.job_frameworks import JobFrameworks
 from gradientmail_core.session.kept_state import KeptState
 from gradientmail_core.session.session_job import OnLeader, SessionJob
 from gradientmail_core.session.shared_evaluations import SharedEvaluations
@@ -40,6 +42,8 @@ class JobPlan:
     saving: Saving | None = None
     block_steps: int = 1
     """The steps that one node should train in a row."""
+    profile: TrainerProfile | None = None
+    """With this, the trainer can share the job with those of another framework."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +100,7 @@ class Driver:
         self._waiting = waiting
         self._jumped_to: int | None = None
         self._has_left = False
+        self._has_told_frameworks = False
         self.has_trained = False
 
     def open(self, on_leader: OnLeader, plan: JobPlan, earlier: StepSet = NO_STEPS, adapter: object = None) -> None:
@@ -126,17 +131,25 @@ class Driver:
             plan.position,
             own_order=self._own_order,
         )
-        self.job = self.data.check(plan.job)
+        frameworks = JobFrameworks(plan.profile, plan.job, plan.source, self.data) if plan.profile else None
+        self._frameworks = frameworks
+        self.job = self.data.check(plan.job, frameworks.choose_prefix(plan.job) if frameworks else "")
+        stored_job = frameworks.translate(self.job) if frameworks else self.job
+        intervals = plan.intervals if stored_job == self.job else [*plan.intervals, Interval(self.job.epoch_steps)]
         saving = plan.saving or Saving()
         self._saves = [one for one in (*saving.intervals, Interval(self.job.epoch_steps)) if one.every > 0]
 
         def open_share(leader: SessionJob) -> None:
             self.step_rates = leader.step_rates  # rank 0 shares its session's
             leader.keep_models(saving)
-            leader.open(self.job, earlier, plan.position, plan.intervals)
+            leader.open(stored_job, earlier, plan.position, intervals)
             leader.expect_reading(self.data.depth, plan.block_steps)
 
         self._ask(open_share)
+        if frameworks is not None and frameworks.is_mixed and not self._has_told_frameworks:
+            self._has_told_frameworks = True
+            text = frameworks.describe_differences()
+            on_leader(lambda _: logger.warning("GradientMail: %s", text))
 
     def follow_all_steps(self, *, is_founder: bool) -> None:
         """From the loop's first step on, give it a turn for each step of the job. Otherwise its position jumps."""
@@ -180,7 +193,17 @@ class Driver:
         return self.position < (self._reached if self.stop_step is None else min(self._reached, self.stop_step))
 
     def share_evaluations(self, evaluator: Evaluator, tell: Callable[[str], None] = logger.warning) -> None:
-        """Take part in the job's ``evaluations``, and let the run keep the state of the script's callbacks."""
+        """Take part in the job's ``evaluations``, and let the run keep the state of the script's callbacks.
+
+        If trainers of another framework make them, there are no ``evaluations``.
+        """
+        if self._frameworks is not None and not self._frameworks.claim_evaluations(evaluator):
+            if evaluator.plan.added or evaluator.plan.find_last(self.job.steps):
+                tell(
+                    "Machines with another framework make this job's evaluations, and choose its best model. This "
+                    "machine evaluates its own weights, which lack the others' latest steps."
+                )
+            return
         self.evaluations = SharedEvaluations(self.ask_between_steps, evaluator, tell)
         if stateful := evaluator.list_stateful():
             self._callbacks = CallbackStates(self.state, stateful)

@@ -23,12 +23,14 @@ from gradientmail_core.job.shard_log import STEPS_AHEAD, ShardLog
 from gradientmail_core.job.share import JobShare
 from gradientmail_core.polling import PAID
 from gradientmail_core.protocol.create_once import bounded_get
+from gradientmail_core.protocol.description_record import MAX_DESCRIPTION_BYTES, description_key, parse_description
 from gradientmail_core.protocol.job_records import Job, assignment_key
 from gradientmail_core.protocol.order_records import agree_on_bytes
 from gradientmail_core.protocol.records import MAX_RECORD_BYTES
 from gradientmail_core.protocol.shard_records import Dealt, Request, Span
 from gradientmail_core.protocol.step_sets import NO_STEPS, StepSet
 from gradientmail_core.protocol.step_shape import STEP, StepShape, check_step
+from gradientmail_core.protocol.trainer_profile import MLX, PYTORCH
 from gradientmail_core.session.training_thread import Waiting
 
 
@@ -60,6 +62,19 @@ class NodeData:
 
     def has_older_job(self) -> bool:
         return bool(self._wait_for(has_older_job(self._host)))
+
+    def has_job(self) -> bool:
+        return self._wait_for(bounded_get(self._host.mailbox, assignment_key(0), MAX_RECORD_BYTES)) is not None
+
+    def find_creator_framework(self) -> str | None:
+        """Return the framework of the node that has created the run; None if the run doesn't say."""
+        body = self._wait_for(
+            bounded_get(self._host.mailbox, description_key(self._engine.run_id), MAX_DESCRIPTION_BYTES)
+        )
+        description = parse_description(body) if body else None
+        if description is None:
+            return None
+        return MLX if description.is_mlx else PYTORCH
 
     def report_step(self, own: StepShape, first: StepShape) -> None:
         self._host.emit(StepAgreed(str(first), "" if own == first else str(own)))
@@ -127,8 +142,11 @@ class JobData:
         self.noise: AbstractContextManager[None] = nullcontext()
         """Within it, Python and NumPy draw the step's own numbers too. Outside, callbacks draw alike on all nodes."""
 
-    def check(self, described: Job) -> Job:
-        """Return the job to take part in. Raises :class:`RunMismatch` if the run has other data."""
+    def check(self, described: Job, prefix: str = "") -> Job:
+        """Return the job to take part in. Raises :class:`RunMismatch` if the run has other data.
+
+        For ``prefix``, see :class:`BatchSource`.
+        """
         if self._source.shapes is not None and not self._on_leader(NodeData.has_older_job):
             own, proposed = self._source.shapes
             first = StepShape.parse(self.agree(STEP, asdict(proposed)))
@@ -136,7 +154,16 @@ class JobData:
                 check_step(own, first)
             self._source, self.shape = self._source.follow(first, self), first
             self._on_leader(lambda node: node.report_step(own, first))
+        self._source.prefix = prefix
         return self._source.check(described, self)
+
+    def has_job(self) -> bool:
+        """Return whether a node has begun the run's job."""
+        return bool(self._on_leader(NodeData.has_job))
+
+    def find_creator_framework(self) -> str | None:
+        """Return the framework of the node that has created the run; None if the run doesn't say."""
+        return cast("str | None", self._on_leader(NodeData.find_creator_framework))
 
     @property
     def depth(self) -> int:

@@ -96,6 +96,8 @@ class BatchSource:
     """This machine's step, and the one that it proposes for the job."""
     loads_in_step = False
     """Whether :meth:`read` loads only the step's own samples, and so needs the step's random numbers."""
+    prefix = ""
+    """What begins the names under which it compares its data, if the job's first node has another framework."""
 
     def follow(self, first: StepShape, job: JobSteps) -> "BatchSource":
         """Return the source that makes the steps of the job's ``first`` machine. Older jobs don't call this."""
@@ -104,6 +106,10 @@ class BatchSource:
     def check(self, described: Job, job: JobSteps) -> Job:
         """Return the job to take part in. Raises :class:`RunMismatch` if the run has other data."""
         return described
+
+    def call_with_dataset(self, work: Callable[[Sequence[object]], T]) -> T:
+        """Collective. Return the result of ``work`` on the samples. There are none unless they have indices."""
+        return work(())
 
     def continue_after(self, earlier: "BatchSource") -> None:
         """Keep the order that the source of the job's ``earlier`` stage has for its last epochs."""

@@ -73,7 +73,7 @@ def check_samples(
     first = _parse(job.agree(f"{prefix}samples-{len(dataset)}", {"samples": own.samples, "random": own.random}))
     random = {*own.random, *first.random}
     mine, theirs = ([_select(sample, random) for sample in probes.samples] for probes in (own, first))
-    pairs = list(zip(_list_places(len(dataset)), mine, theirs, strict=False))
+    pairs = list(zip(list_places(len(dataset)), mine, theirs, strict=False))
     changed = {place: set(one) ^ set(other) for place, one, other in pairs if one != other}
     is_rounding = all(digest.startswith(ROUNDED) for fields in changed.values() for _, digest in fields)
     if len(changed) <= is_rounding * (ROUNDING_SHARE * len(pairs) + (len(pairs) >= MIN_PROBES)):
@@ -119,7 +119,7 @@ def take_probes(dataset: Sequence[object]) -> Probes:
     """Read some samples, and leave all random generators as they were."""
     samples, random, end = list[Digests](), set[str](), time.monotonic() + PROBE_SECONDS
     with preserved(generators := list_data_generators() + find_own_generators(dataset)):
-        for sample, again in _read(dataset, generators, itertools.islice(_list_places(len(dataset)), MAX_PROBES), 2):
+        for sample, again in _read(dataset, generators, itertools.islice(list_places(len(dataset)), MAX_PROBES), 2):
             samples.append(sample)
             random |= find_changed(sample, again)
             if random.issuperset(sample) or (len(samples) >= MIN_PROBES and time.monotonic() > end):
@@ -129,7 +129,7 @@ def take_probes(dataset: Sequence[object]) -> Probes:
 
 def _find_computed(probes: Sequence[Selection], dataset: Sequence[object]) -> list[str]:
     """Return the floating-point fields, which may depend on the GPU, if the others tell the ``probes`` apart."""
-    places = itertools.islice(_list_places(len(dataset)), min(len(probes), MIN_PROBES))
+    places = itertools.islice(list_places(len(dataset)), min(len(probes), MIN_PROBES))
     with preserved(list_data_generators() + find_own_generators(dataset)):
         return find_computed((dataset[place] for place in places), [dict(probe) for probe in probes])
 
@@ -141,7 +141,7 @@ def _find_common_share(probes: Sequence[object], random: set[str], dataset: Sequ
         return None
     count, end = 0, time.monotonic() + SEARCH_SECONDS
     limit = min(max(EXPECTED_FINDS * len(dataset) // wanted, len(probes)), len(dataset))
-    places = itertools.islice(_list_places(len(dataset)), limit)
+    places = itertools.islice(list_places(len(dataset)), limit)
     with preserved(generators := list_data_generators() + find_own_generators(dataset)):
         for [sample] in _read(dataset, generators, places, 1):
             missing.discard(_select(sample, random))
@@ -174,7 +174,7 @@ def _read(
             return
 
 
-def _list_places(length: int) -> Iterator[int]:
+def list_places(length: int) -> Iterator[int]:
     """Yield each index once. The golden ratio spreads the first ones evenly, however many are read."""
     stride = next(one for one in itertools.count(length * 618_034 // 10**6) if math.gcd(one, length) == 1)
     return (number * stride % length for number in range(length))

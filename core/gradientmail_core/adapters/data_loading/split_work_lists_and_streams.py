@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 import numpy as np
 
@@ -29,6 +29,8 @@ from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.job_records import Job
 from gradientmail_core.protocol.step_sets import StepSet
 from gradientmail_core.protocol.step_shape import StepShape, refuse_step
+
+T = TypeVar("T")
 
 logger = logging.getLogger("gradientmail")
 
@@ -98,8 +100,11 @@ class StreamSource(BatchSource):
         return self
 
     def check(self, described: Job, job: JobSteps) -> Job:
-        check_samples(self._dataset, job, self._ranks)
+        check_samples(self._dataset, job, self._ranks, prefix=self.prefix)
         return described
+
+    def call_with_dataset(self, work: Callable[[Sequence[object]], T]) -> T:
+        return self._ranks.ask_first(lambda: work(self._dataset))
 
     def catch_up(self, job: JobSteps) -> None:
         while (progress := job.find_progress()).has_company and self._next_step < progress.front and job.rest():
@@ -184,7 +189,7 @@ class StreamSource(BatchSource):
 
     def _compare_first(self, batch: object, number: int, job: JobSteps) -> None:
         own = [*map(_identify, batch["batches"])] if isinstance(batch, Turn) else self._ranks.gather(_identify(batch))
-        if not _are_same(own, job.agree(f"first-batch-{number}", own)) and self._is_common:
+        if not _are_same(own, job.agree(f"{self.prefix}first-batch-{number}", own)) and self._is_common:
             self._use_own_stream(job)
 
     def _use_own_stream(self, job: JobSteps) -> None:

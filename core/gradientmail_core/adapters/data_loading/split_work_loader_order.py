@@ -9,7 +9,7 @@ import itertools
 import logging
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -217,9 +217,17 @@ class LoaderSource(BatchSource):
         return self
 
     def check(self, described: Job, job: JobSteps) -> Job:
-        check_dataset(self._stock, job, self._ranks)
+        check_dataset(self._stock, job, self._ranks, self.prefix)
         may_differ = _packs(self._stock) or not self._is_older
         return self._agree_on_length(described, job) if may_differ and described.steps else described
+
+    def call_with_dataset(self, work: Callable[[Sequence[object]], T]) -> T:
+        loader = self._stock
+        if not isinstance(loader.dataset, Sized):
+            return work(())
+        if loader.num_workers:
+            return self._ranks.ask_first(lambda: cast(T, call_in_worker(loader, work)))
+        return self._ranks.ask_first(lambda: work(cast("Sequence[object]", loader.dataset)))
 
     def continue_after(self, earlier: BatchSource) -> None:
         if isinstance(earlier, LoaderSource):

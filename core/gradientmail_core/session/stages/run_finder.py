@@ -35,7 +35,7 @@ from gradientmail_core.session.joining import describe_joining
 from gradientmail_core.session.launcher_report import report
 from gradientmail_core.session.stages.command_history import Visit, read_visits, rewind, write_visits
 from gradientmail_core.session.stages.earlier_trainings import Succession, allow_new_model, name_mailbox
-from gradientmail_core.session.stages.same_training import COMMAND, DATA, SIZE, Comparison
+from gradientmail_core.session.stages.same_training import COMMAND, DATA, SIZE, Comparison, are_mixed
 from gradientmail_core.session.stages.stage import Stage, StoredStage
 from gradientmail_core.session.stages.training_choice import TrainingChoice
 from gradientmail_core.session.stages.training_log import TrainingLog, open_log
@@ -154,7 +154,10 @@ class RunFinder:
                 log.read()
                 self._visit(replace(record, training=(log.records or [record])[0].training))
         elif (stored := self._found or self._created) is not None:
-            if self._is_launched and (again := self._describe_again(stored)) is not None:
+            own = self._visits[-1].record
+            if are_mixed(own.identity, stored.identity):  # further nodes of this framework are compared with this one
+                self._append(own)
+            elif self._is_launched and (again := self._describe_again(stored)) is not None:
                 self._append(again)
             elif self._is_returning:
                 self._append(stored)

@@ -1,6 +1,7 @@
 """The rule: two trainings are the same if they have the same model, data and settings.
 
-A machine's paths, GPUs and versions don't count. A finished model also needs an equal command.
+A machine's paths, GPUs and versions don't count. A finished model also needs an equal command. Scripts for
+PyTorch and for mlx-lm have little to compare, so only their lengths and the sizes of their data count.
 """
 
 import math
@@ -21,6 +22,8 @@ DATA: Final = "data"
 SIZE: Final = "data's samples"
 WEIGHTS: Final = "initial weights"
 COMMAND: Final = "command"
+TRAINER: Final = "trainer"
+_MLX_LM: Final = "mlx-lm"
 _SCHEDULE: Final = ("length", "learning_rate", "schedule", "scheduler", "warm-up")
 """Scripts compute these from their number of processes, and change them to continue a finished job."""
 _FIXED: Final = ("trainer", "length", "held-out data's samples", SIZE)
@@ -38,6 +41,21 @@ DRAWN_TENSORS: Final = 2
 def compare_values(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
     """Return the names whose values differ. Only those that both have count, because libraries add and drop some."""
     return [name for name, one in own.items() if one != ANY and other.get(name, ANY) not in (one, ANY)]
+
+
+def are_mixed(own: Identity, other: Identity) -> bool:
+    """Return whether one is a training of mlx-lm, and the other that of a trainer for PyTorch."""
+    trainers = {identity.settings.get(TRAINER, "loop") for identity in (own, other)}
+    return len(trainers) == 2 and _MLX_LM in trainers and "loop" not in trainers
+
+
+def _keep_common(identity: Identity) -> Identity:
+    """Return what means the same in both frameworks. The run compares their models, and the job their optimizers."""
+    settings = {name: value for name, value in identity.settings.items() if name == SIZE}
+    if (length := identity.settings.get("length", "")).endswith(" steps"):  # mlx-lm has no epochs
+        settings["length"] = length
+    other_machine = Evidence(machine=identity.settings[TRAINER])
+    return Identity(settings, step=identity.step, is_resumed=identity.is_resumed, evidence=other_machine)
 
 
 def _compare_details(own: Identity, other: Identity) -> list[str]:
@@ -70,6 +88,11 @@ class Comparison:
 
     own: Identity
     other: Identity
+
+    def __post_init__(self) -> None:
+        if are_mixed(self.own, self.other):
+            object.__setattr__(self, "own", _keep_common(self.own))
+            object.__setattr__(self, "other", _keep_common(self.other))
 
     def find_differences(self, *, is_strict: bool = False) -> list[str]:
         """Return what differs in the model, the data and the settings. If it ``is_strict``, chance is no excuse."""
@@ -180,7 +203,7 @@ class Comparison:
         own, other = (one.command.options for one in both)
         have_files = all(any(name.endswith(IN_FILE) for name in one) for one in (own, other))
         names = [name for name in {**own, **other} if have_files or not name.endswith(IN_FILE)]
-        if self.own.settings.get("trainer") == "mlx-lm":  # it counts batches, and its length in steps is a setting
+        if self.own.settings.get(TRAINER) == _MLX_LM:  # it counts batches, and its length in steps is a setting
             names = [name for name in names if split_name(name)[0] != "iters"]
         return compare_values(*({name: one.get(name, "") for name in names} for one in (own, other)))
 

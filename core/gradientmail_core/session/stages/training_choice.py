@@ -5,7 +5,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from gradientmail_core.protocol.training_records import Identity, TrainingRecord
-from gradientmail_core.session.stages.same_training import BATCH, COMMAND, DATA, SIZE, WEIGHTS, Comparison
+from gradientmail_core.session.stages.same_training import (
+    BATCH,
+    COMMAND,
+    DATA,
+    SIZE,
+    TRAINER,
+    WEIGHTS,
+    Comparison,
+    are_mixed,
+)
 
 MODEL: Final = "the model's frozen weights, shapes or configuration"
 
@@ -72,6 +81,8 @@ class TrainingChoice:
     def find_differences(self, record: TrainingRecord) -> list[str]:
         """Return why ``record`` is another training; nothing if it isn't."""
         comparison = Comparison(self.own, record.identity)
+        if self._is_closed_to_framework(record):
+            return [TRAINER]
         if self.own.evidence is None:
             return self._compare_own_line(comparison, record)
         if names := comparison.find_differences():
@@ -127,6 +138,14 @@ class TrainingChoice:
             return False
         return not comparison.drop_restored(comparison.find_differences())
 
+    def _is_closed_to_framework(self, record: TrainingRecord) -> bool:
+        """Whether another framework has finished this training. Too little is compared to hand out its model."""
+        if not are_mixed(self.own, record.identity):
+            return False
+        progress = self.find_progress(record.training)
+        is_finished = progress.is_over and not progress.is_active
+        return is_finished or record.after != self.after or self._is_abandoned(record)
+
     def _is_abandoned(self, record: TrainingRecord) -> bool:
         progress = self.find_progress(record.training)
         return progress.is_empty and not progress.is_active
@@ -146,9 +165,16 @@ class TrainingChoice:
         def count_known(record: TrainingRecord) -> tuple[bool, bool]:
             return record.identity.evidence is not None, "length" in record.identity.settings
 
-        # A record that says less would match more: one of an earlier version, or of a loop before its split().
-        most = {one.training: count_known(one) for one in sorted(self.records, key=count_known)}
-        left = [one for one in reversed(self.records) if one.training not in self.passed]
+        # A record that says less would match more: one of an earlier version, or of a loop before its split(). One of
+        # the other framework says least, so it counts only until a node of this one has described the training.
+        described = {record.training for record in self.records if not are_mixed(self.own, record.identity)}
+        records = [
+            record
+            for record in self.records
+            if record.training not in described or not are_mixed(self.own, record.identity)
+        ]
+        most = {one.training: count_known(one) for one in sorted(records, key=count_known)}
+        left = [one for one in reversed(records) if one.training not in self.passed]
         # A training that never created its run has lost its folder to the next one.
         owners = {(one.beginning.stage, one.beginning.tag): one.training for one in self.records}
         left = [one for one in left if one.training in owners.values()]

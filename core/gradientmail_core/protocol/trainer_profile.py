@@ -1,0 +1,92 @@
+"""How a trainer makes its steps, in terms that mean the same in PyTorch and in MLX."""
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from gradientmail_core.errors import RunMismatch
+
+PYTORCH: Final = "PyTorch"
+MLX: Final = "MLX"
+RATE_SAMPLES: Final = 21
+"""A rate after every 5 % of the job shows a usual warm-up."""
+RATE_TOLERANCE: Final = 0.05
+"""As a share of the highest rate. The libraries round a warm-up or a decay differently by a step."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrainerProfile:
+    """What a node compares with the job's first one if their frameworks differ.
+
+    Attributes:
+        framework: ``PYTORCH`` or ``MLX``.
+        optimizer: The result of :func:`describe_optimizer`.
+        steps: The length of the job.
+        rates: The learning rates at :func:`list_rate_steps`; none if the schedule can't be read.
+    """
+
+    framework: str
+    optimizer: Mapping[str, str]
+    steps: int
+    rates: tuple[float, ...]
+
+    @classmethod
+    def parse(cls, stored: object) -> "TrainerProfile":
+        """Return the profile with these fields. Raises :class:`RunMismatch` for anything else."""
+        match stored:
+            case {"framework": str(name), "optimizer": dict(optimizer), "steps": int(steps), "rates": list(rates)}:
+                has_texts = all(isinstance(value, str) for value in optimizer.values())
+                if name in (PYTORCH, MLX) and has_texts and all(isinstance(rate, float) for rate in rates):
+                    return cls(name, optimizer, steps, tuple(rates))
+        raise RunMismatch("The run's description of its trainer can't be read.", "For a new run, use another mailbox.")
+
+
+def list_rate_steps(steps: int) -> list[int]:
+    """Return the steps of a job at which the learning rates are compared. They count from 0."""
+    return [(steps - 1) * number // (RATE_SAMPLES - 1) for number in range(RATE_SAMPLES)]
+
+
+def describe_optimizer(kind: str, settings: Mapping[str, object], clipping: float | None) -> dict[str, str]:
+    """Return an optimizer's settings as texts, by the names that a message uses.
+
+    Args:
+        kind: The name of its class.
+        settings: Its arguments. Both frameworks give the compared ones the same names.
+        clipping: The limit for the gradient, if there is one.
+    """
+    decay = settings.get("weight_decay") or 0.0
+    described = {
+        "kind": "Adam" if kind == "AdamW" and not decay else kind,
+        "weight decay": _format(decay),
+        "gradient clipping": _format(clipping) if clipping else "off",
+    }
+    for name in ("betas", "eps", "momentum", "nesterov", "bias_correction"):
+        if settings.get(name) is not None:
+            described[name.replace("_", " ")] = _format(settings[name])
+    return described
+
+
+def compare_optimizers(own: TrainerProfile, first: TrainerProfile) -> Iterator[str]:
+    """Yield each setting that differs, with both its values."""
+    for name, value in own.optimizer.items():
+        if first.optimizer.get(name, value) != value:
+            yield f"{name} ({value} here, {first.optimizer[name]:.40} there)"
+    if can_compare_rates(own, first):
+        samples = zip(list_rate_steps(own.steps), own.rates, first.rates, strict=True)
+        step, here, there = max(samples, key=lambda sample: abs(sample[1] - sample[2]))
+        if not math.isclose(here, there, abs_tol=RATE_TOLERANCE * max(*own.rates, *first.rates, 0.0)):
+            yield f"learning rate (in step {step + 1:,}, {here:.3g} here, {there:.3g} there)"
+
+
+def can_compare_rates(own: TrainerProfile, first: TrainerProfile) -> bool:
+    """Return whether both have their rates for the same steps."""
+    return own.steps == first.steps and len(own.rates) == len(first.rates) == RATE_SAMPLES
+
+
+def _format(value: object) -> str:
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    if isinstance(value, list | tuple):
+        return " and ".join(map(_format, value))
+    return f"{value:g}" if isinstance(value, int | float) else str(value)
