@@ -1,8 +1,8 @@
 # %% [markdown]
 # # MLX
 #
-# This trains a small Llama from scratch with mlx-lm, on a Mac or on Linux. Machines with PyTorch can take part with the
-# same model.
+# This trains a small Llama from scratch with mlx-lm, on a Mac or on Linux. A Hugging Face `Trainer` with the same
+# model, rows, batch size and steps [can take part](../mlx.md#with-pytorch-machines).
 #
 # Try it with two terminals on one computer. Start this in both:
 #
@@ -38,7 +38,8 @@ text = b"".join(path.read_bytes() for path in sorted(Path(mlx_lm.__file__).paren
 rows = [(list(text[at : at + 32]), 0) for at in range(0, len(text) - 32, 32)]
 
 sizes = {"hidden_size": 48, "intermediate_size": 96, "num_hidden_layers": 2, "num_attention_heads": 4}
-model = llama.Model(llama.ModelArgs(model_type="llama", vocab_size=256, rms_norm_eps=1e-5, **sizes))
+sizes |= {"vocab_size": 256, "rms_norm_eps": 1e-5, "tie_word_embeddings": True}  # LlamaConfig(**sizes) is the same
+model = llama.Model(llama.ModelArgs(model_type="llama", **sizes))
 
 # %% [markdown]
 # ## Train
@@ -59,5 +60,5 @@ train(
 )
 
 # %% [markdown]
-# After `train`, the model and the adapter file hold the merged parameters. [MLX](../mlx.md) describes the command line
-# and other options.
+# After `train`, the model and the adapter file hold the merged parameters. [MLX](../mlx.md) describes the callback for
+# mlx-lm's own `train`, and the command line.

@@ -1,11 +1,11 @@
-"""Lets mlx-lm train one model on several machines that share only a bucket or a directory.
+"""Lets mlx-lm train one model on several machines that share only a bucket or a directory, and so finish sooner.
 
     from gradientmail_mlx import train
 
-    train(model, optimizer, data, args=args, mailbox="s3://my-bucket/run-1")
+    train(model, optimizer, data, args=args, mailbox="s3://my-bucket/run-1", split_work=True)
 
-:func:`train` replaces mlx-lm's function of that name. ``python -m gradientmail_mlx.lora`` is mlx-lm's command line with
-a ``--mailbox``. If you call mlx-lm's own ``train``, use :class:`GradientMailCallback`.
+:func:`train` replaces mlx-lm's function of that name. To keep mlx-lm's own ``train``, pass it a
+:class:`GradientMailCallback`. ``python -m gradientmail_mlx.lora`` is mlx-lm's command line with a ``--mailbox``.
 """
 
 from gradientmail_core import DiLoCo

@@ -1,6 +1,8 @@
 """Everything that the plugin uses of MLX and mlx-lm beyond their public interfaces."""
 
+import inspect
 from collections.abc import Callable, Iterator
+from functools import partial
 from types import FunctionType
 from typing import Final
 
@@ -9,9 +11,18 @@ from mlx.optimizers import MultiOptimizer, Optimizer
 from mlx_lm.tuner import trainer as stock
 
 from gradientmail_core import ConfigurationError
-from gradientmail_core.plugin import check_internals, warn_if_untested
+from gradientmail_core.plugin import (
+    MLX,
+    TrainerProfile,
+    check_internals,
+    describe_optimizer,
+    list_rate_steps,
+    warn_if_untested,
+)
 
 VERSIONS: Final = "0.32"
+_UNREDIRECTED: Final = "without_callback"
+"""The attribute of a redirected ``train`` that has mlx-lm's own code."""
 
 Report = Callable[[int, float, float], None]
 """Prints the iteration, the loss and the seconds of a validation."""
@@ -44,6 +55,15 @@ def sample_rates(optimizer: Optimizer, steps: int) -> list[float]:
     return [float(one(mx.array(steps // 2)) if one else part.state.get("learning_rate", 0)) for part, one in schedules]
 
 
+def profile_optimizer(optimizer: Optimizer, steps: int) -> TrainerProfile:
+    """Return the profile of a job of so many ``steps``. Of several optimizers, it has the first one."""
+    first = optimizer.optimizers[0] if isinstance(optimizer, MultiOptimizer) else optimizer
+    schedule = first._schedulers.get("learning_rate") or (lambda _: first.state.get("learning_rate", 0.0))
+    rates = tuple(float(schedule(mx.array(step, mx.uint64))) for step in list_rate_steps(steps))
+    settings = describe_optimizer(type(first).__name__, vars(first), clipping=None)  # mlx-lm never clips
+    return TrainerProfile(MLX, settings, steps, rates)
+
+
 def sample_rows(data: object, count: int = 16) -> list[object]:
     """Return some rows of a list, also of the one inside mlx-lm's datasets. Runs none of the script's code."""
     while type(data).__module__.startswith("mlx_lm."):
@@ -54,6 +74,7 @@ def sample_rows(data: object, count: int = 16) -> list[object]:
 def find_train() -> FunctionType:
     """Return mlx-lm's ``train``. Raises :class:`ConfigurationError` unless it counts its iterations with ``range``."""
     train = getattr(stock.train, "without_launcher", stock.train)
+    train = getattr(train, _UNREDIRECTED, train)
     if not isinstance(train, FunctionType) or "range" not in train.__code__.co_names:
         raise ConfigurationError(
             "split_work doesn't know how this version of mlx-lm counts its iterations.",
@@ -61,6 +82,35 @@ def find_train() -> FunctionType:
         )
     warn_if_untested("mlx-lm")
     return train
+
+
+def redirect_train(receiver: Callable[..., object]) -> None:
+    """From now on, let mlx-lm's ``train`` call ``receiver`` with a copy of its former self and with its arguments.
+
+    Scripts import ``train`` by name before they create a callback, so the function itself has to change.
+
+    Raises:
+        ConfigurationError: Another library has replaced ``train`` with something else than a plain function.
+    """
+    train = inspect.unwrap(stock.train, stop=lambda function: hasattr(function, _UNREDIRECTED))
+    if hasattr(train, _UNREDIRECTED):
+        return
+    if not isinstance(train, FunctionType) or train.__closure__:
+        raise ConfigurationError(
+            "mlx-lm's train was replaced, so GradientMailCallback can't follow its calls.",
+            "Call gradientmail_mlx.train(model, optimizer, data, args=args, mailbox=...) instead.",
+        )
+    original = FunctionType(train.__code__, train.__globals__, train.__name__, train.__defaults__)
+    original.__kwdefaults__ = train.__kwdefaults__
+    vars(train).update({_UNREDIRECTED: original, "__wrapped__": original})  # inspect.signature follows the latter
+    train.__defaults__ = None
+    train.__kwdefaults__ = {"gradientmail_receiver": partial(receiver, original)}
+    train.__code__ = _call_receiver.__code__
+
+
+def _call_receiver(*args: object, gradientmail_receiver: Callable[..., object], **kwargs: object) -> object:
+    # This code runs with mlx-lm's globals, so it can reach ours only through a default argument.
+    return gradientmail_receiver(*args, **kwargs)
 
 
 def copy_train(

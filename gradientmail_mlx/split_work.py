@@ -1,11 +1,11 @@
 """Lets mlx-lm's ``train`` train its share of a job (``split_work``)."""
 
-import itertools
-from collections.abc import Callable, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sized
 from contextlib import suppress
 from typing import Any, cast
 
 import mlx.core as mx
+from mlx.optimizers import Optimizer
 from mlx_lm.tuner import trainer as stock
 
 from gradientmail_core.plugin import (
@@ -14,20 +14,18 @@ from gradientmail_core.plugin import (
     Job,
     JobLoop,
     JobPlan,
-    Ranks,
     Saving,
-    StepShape,
-    StreamSource,
     Train,
     Training,
 )
-from gradientmail_mlx.data import Batch
+from gradientmail_mlx.data import Batch, IterateBatches
 from gradientmail_mlx.evaluations import TrainerEvaluator
-from gradientmail_mlx.internals import Report, Schedules, copy_train
+from gradientmail_mlx.internals import Report, Schedules, copy_train, profile_optimizer
+from gradientmail_mlx.job_batches import JobBatches
 
 
 class TrainerJob(JobLoop):
-    """The job of ``args`` on ``dataset``. ``open_batches`` returns the endless batches of one machine.
+    """The job of ``args`` on ``dataset``. ``iterate_batches`` makes the batches of one machine.
 
     mlx-lm drops iterations at the end that are too few for a step, so the job leaves them out.
     """
@@ -38,15 +36,19 @@ class TrainerJob(JobLoop):
         self,
         training: Training,
         args: stock.TrainingArgs,
+        optimizer: Optimizer,
         schedules: Schedules,
         dataset: Sized,
-        open_batches: Callable[[], Iterator[Batch]],
+        iterate_batches: IterateBatches,
     ) -> None:
-        self._training, self._schedules, self._open_batches = training, schedules, open_batches
+        self._training = training
+        self._optimizer = optimizer
+        self._schedules = schedules
+        self._iterate_batches = iterate_batches
         self._accumulate = args.grad_accumulation_steps
-        self._epoch_batches = max(len(dataset) // args.batch_size, 1)
-        self._endless: Iterator[Batch] = iter(())
-        self._args, self._dataset, self.is_restored = args, cast("Sequence[object]", dataset), False
+        self._args = args
+        self._dataset = dataset
+        self.is_restored = False
         self._batches: Iterator[object] = iter(())
         self._iteration = 0
         self._updates_before = 0
@@ -57,25 +59,14 @@ class TrainerJob(JobLoop):
     def describe(self) -> JobPlan:
         args, accumulate = self._args, self._accumulate
         intervals = args.steps_per_report, args.steps_per_eval, args.steps_per_save
-        # mlx-lm divides each batch among its processes, so their number changes only what one of them sees.
-        is_whole = mx.distributed.init().size() == 1
-        source = StreamSource(
-            self._open_pass, accumulate, Ranks(), span_passes=True, dataset=self._dataset, compares_batches=is_whole
-        )
-        shape = StepShape(1, args.batch_size, accumulate)
-        source.shapes = shape, shape
         return JobPlan(
             Job(args.iters // accumulate, 0, len(self._dataset)),
-            source,
+            JobBatches(self._dataset, self._iterate_batches, args),
             [Interval(every / accumulate) for every in intervals],
             is_restored=self.is_restored,
             saving=Saving((Interval(args.steps_per_save / accumulate),)),
+            profile=profile_optimizer(self._optimizer, args.iters // accumulate),
         )
-
-    def _open_pass(self, number: int) -> Iterator[Batch]:
-        if number == 0:
-            self._endless = self._open_batches()
-        return itertools.islice(self._endless, self._epoch_batches)
 
     def make_train(self) -> Callable[..., object]:
         """Return mlx-lm's ``train`` for this job. Its batches must come from :meth:`read_batch`."""

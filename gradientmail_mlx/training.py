@@ -6,11 +6,10 @@ its last steps. After an exception it leaves at once. If only the last merge fai
 the error is raised afterwards: hours of training aren't lost.
 """
 
-import logging
 import os
 from collections.abc import Callable, Sequence, Sized
 from dataclasses import replace
-from functools import partial
+from typing import NamedTuple, cast
 
 import mlx.core as mx
 from mlx.nn import Module
@@ -23,14 +22,26 @@ from gradientmail_core.adapters.mlx import MlxModel
 from gradientmail_core.adapters.mlx_checkpoint import MlxCheckpoint
 from gradientmail_core.plugin.mlx import MlxProcesses, sample_weights
 from gradientmail_core.session import Algorithm
-from gradientmail_mlx.callback import DataOptions, NodeCallback, expect_end_of_others, model_of
 from gradientmail_mlx.data import IterateBatches, TokenCounter, count_tokens
 from gradientmail_mlx.evaluations import TrainerEvaluator
 from gradientmail_mlx.internals import Schedules, sample_rates, sample_rows
+from gradientmail_mlx.node_callback import DataOptions, NodeCallback, expect_end_of_others, model_of
+from gradientmail_mlx.options import choose_options
 from gradientmail_mlx.remote_checkpoint_contents import DataPosition
 from gradientmail_mlx.split_work import TrainerJob
 
-logger = logging.getLogger("gradientmail")
+
+class TrainCall(NamedTuple):
+    """The arguments of mlx-lm's ``train``."""
+
+    model: Module
+    optimizer: Optimizer
+    train_dataset: Sized
+    val_dataset: Sized | None = None
+    args: stock.TrainingArgs | None = None
+    loss: Callable[..., object] = stock.default_loss
+    iterate_batches: IterateBatches = stock.iterate_batches
+    training_callback: TrainingCallback | None = None
 
 
 @plugin.accept_old_arguments("gradientmail_mlx.train")
@@ -66,7 +77,11 @@ def train(
     own_order: bool = True,
     evaluate: plugin.EvaluationMode = plugin.DEFAULT_EVALUATION,
 ) -> None:
-    """Train like ``mlx_lm.tuner.trainer.train``, together with other nodes. Accepts its arguments and these:
+    """Train like ``mlx_lm.tuner.trainer.train``, together with other machines, and so finish sooner.
+
+        train(model, optimizer, data, args=args, mailbox="s3://my-bucket/run-1", split_work=True)
+
+    It accepts mlx-lm's arguments and these:
 
     * ``mailbox``: URL of the bucket or directory that the nodes share (default: ``GRADIENTMAIL_MAILBOX``).
     * ``split_work``: the machines share the training's steps, and so finish sooner; the same on every node.
@@ -79,47 +94,33 @@ def train(
     Under ``mlx.launch``, call this on all processes with the same arguments. Raises what :meth:`Session.join`,
     :meth:`Session.step` and :meth:`Session.close` raise, and what mlx-lm raises.
     """
+    run = choose_options(locals(), "gradientmail_mlx.train")
+    call = TrainCall(model, optimizer, train_dataset, val_dataset, args, loss, iterate_batches, training_callback)
+    run_training(call, run, session, tokens)
+
+
+def run_training(call: TrainCall, run: plugin.TrainerOptions, session: Session | None, tokens: TokenCounter) -> None:
+    """Join the run, carry out a ``call`` of mlx-lm's ``train`` in it, and leave.
+
+    Args:
+        call: The arguments for mlx-lm.
+        run: The options of the run.
+        session: The user's own session, if ``run`` was made from one.
+        tokens: Returns the size of a batch.
+    """
+    model, optimizer, train_dataset, val_dataset, args, loss, iterate_batches, training_callback = call
     args = stock.TrainingArgs() if args is None else args
-    settings = (mailbox, split_work, algorithm, max_cost, node, remote_checkpoint_every, buffers)
-    if session is not None and any(setting is not None for setting in settings):
-        raise ConfigurationError(
-            "Both a session and the settings of a new one were passed.",
-            "Pass either session=, or mailbox= and the others.",
-        )
-    if session is None:
-        run = plugin.TrainerOptions()
-        run.set_options(locals())
-    else:
-        run = given = plugin.SessionOptions(session)
-        run.evaluate, run.own_order = evaluate, own_order
-        _warn_ignored(
-            **given.compare_protection(secret, encrypt=encrypt),
-            min_nodes=min_nodes != plugin.DEFAULT_MIN_NODES,
-            syncer=syncer is not None,
-            role=role is not None,
-            lease_timeout=lease_timeout != plugin.LEASE_TIMEOUT,
-            progress_timeout=progress_timeout != plugin.PROGRESS_TIMEOUT,
-            close_timeout=close_timeout is not None,
-            callbacks=callbacks is not None,
-        )
-    options = DataOptions(iterate_batches, tokens, max_batch_size, getattr(run, "own_order", own_order), evaluate)
+    evaluate = cast(plugin.EvaluationMode, run.evaluate)
+    options = DataOptions(iterate_batches, tokens, run.max_batch_size, run.own_order, evaluate)
     adapter = (
         MlxModel(model, buffers=run.buffers or plugin.DEFAULT_BUFFERS) if session is None else model_of(session, model)
     )
     adapter.track_optimizer(optimizer)
     training, access, job = plugin.Training(run), MlxAccess(adapter, optimizer, args, run), None
     if run.split_work:
-        open_batches = partial(
-            iterate_batches,
-            dataset=train_dataset,
-            batch_size=args.batch_size,
-            max_seq_length=args.max_seq_length,
-            loop=True,
-            comm_group=mx.distributed.init(),
-        )
         access.data = train_dataset
         access.identity = _identify(model, optimizer, args, train_dataset, val_dataset)
-        access.job = job = TrainerJob(training, args, access.schedules, train_dataset, open_batches)
+        access.job = job = TrainerJob(training, args, optimizer, access.schedules, train_dataset, iterate_batches)
         args = replace(args, iters=args.iters - args.iters % args.grad_accumulation_steps)
         if val_dataset:
             job.evaluator = TrainerEvaluator(
@@ -186,14 +187,6 @@ def _identify(
     # An adapter file has no step, but a new adapter is zero.
     is_resumed = any(values.any() for name, values in sample_weights(model).items() if name.endswith("lora_b"))
     return plugin.Identity(settings, details, circumstances, is_resumed=is_resumed)
-
-
-def _warn_ignored(**is_given: bool) -> None:
-    if names := [name for name, given in is_given.items() if given]:
-        logger.warning(
-            "gradientmail_mlx.train ignores %s, because it got a session. Pass such settings to Session(...).",
-            plugin.join_names(names),
-        )
 
 
 class MlxAccess(plugin.TrainerAccess):

@@ -19,7 +19,7 @@ from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.session.node_session import NodeSession, SingleProcess
 from gradientmail_mlx import GradientMailCallback, train
-from gradientmail_mlx.callback import DataOptions, NodeCallback
+from gradientmail_mlx.node_callback import DataOptions, NodeCallback
 from tests.mlx.nodes import Bigram, Node, Reports, Seen, counting
 from tests.sessions import LAST
 

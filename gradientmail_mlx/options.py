@@ -1,0 +1,60 @@
+"""Turns the arguments of ``train`` or of the callback into the options of a run."""
+
+import logging
+from collections.abc import Mapping
+from typing import Any, Final
+
+from gradientmail_core import ConfigurationError, plugin
+
+logger = logging.getLogger("gradientmail")
+
+_NEW_SESSION: Final = ("mailbox", "split_work", "algorithm", "max_cost", "node", "remote_checkpoint_every", "buffers")
+"""These arguments describe a new session, so they contradict a given one."""
+_DEFAULTS: Final = {
+    "min_nodes": plugin.DEFAULT_MIN_NODES,
+    "syncer": None,
+    "role": None,
+    "lease_timeout": plugin.LEASE_TIMEOUT,
+    "progress_timeout": plugin.PROGRESS_TIMEOUT,
+    "close_timeout": None,
+    "callbacks": None,
+}
+"""Beside a session, other values of these arguments get a warning."""
+
+
+def choose_options(given: Mapping[str, Any], caller: str) -> plugin.TrainerOptions:
+    """Return the options of a new session, or those of the given one.
+
+    Args:
+        given: The caller's arguments by name.
+        caller: Its name, for messages.
+
+    Raises:
+        ConfigurationError: The arguments contradict each other, or one of them can't work.
+    """
+    session = given["session"]
+    if session is None:
+        options = plugin.TrainerOptions()
+        options.set_options(given)
+        return options
+    if any(given[name] is not None for name in _NEW_SESSION):
+        raise ConfigurationError(
+            "Both a session and the settings of a new one were passed.",
+            "Pass either session=, or mailbox= and the others.",
+        )
+    plugin.check_data_options(
+        tokens=given["tokens"], max_batch_size=given["max_batch_size"], evaluate=given["evaluate"]
+    )
+    options = plugin.SessionOptions(session)
+    options.evaluate = given["evaluate"]
+    options.own_order = given["own_order"]
+    options.max_batch_size = given["max_batch_size"]
+    is_ignored = options.compare_protection(given["secret"], encrypt=given["encrypt"])
+    is_ignored |= {name: given[name] != default for name, default in _DEFAULTS.items()}
+    if names := [name for name in is_ignored if is_ignored[name]]:
+        logger.warning(
+            "%s ignores %s, because it got a session. Pass such settings to Session(...).",
+            caller,
+            plugin.join_names(names),
+        )
+    return options
