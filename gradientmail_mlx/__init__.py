@@ -1,15 +1,15 @@
-"""Lets mlx-lm train one model on several machines that share only a bucket or a directory, and so finish sooner.
+"""Lets mlx-lm train one model on machines that share only ssh, a bucket or a directory, and so finish sooner.
 
     from gradientmail_mlx import train
 
-    train(model, optimizer, data, args=args, mailbox="s3://my-bucket/run-1", split_work=True)
+    train(model, optimizer, data, args=args, on="mac-2")
 
 :func:`train` replaces mlx-lm's function of that name. To keep mlx-lm's own ``train``, pass it a
 :class:`GradientMailCallback`. ``python -m gradientmail_mlx.lora`` is mlx-lm's command line with a ``--mailbox``.
 """
 
-from gradientmail_core import DiLoCo
+from gradientmail_core import DiLoCo, Hosts
 from gradientmail_mlx.callback import GradientMailCallback
 from gradientmail_mlx.training import train
 
-__all__ = ["DiLoCo", "GradientMailCallback", "train"]
+__all__ = ["DiLoCo", "GradientMailCallback", "Hosts", "train"]

@@ -34,7 +34,7 @@ class GradientMailCallback(TrainingCallback):
 
         from mlx_lm.tuner.trainer import train
 
-        callback = GradientMailCallback(mailbox="s3://my-bucket/run-1", split_work=True)
+        callback = GradientMailCallback(on="mac-2")
         train(model, optimizer, data, args=args, training_callback=callback)
 
     The node joins when ``train`` begins. It leaves before mlx-lm writes the last adapter file, or after an exception.
@@ -51,11 +51,13 @@ class GradientMailCallback(TrainingCallback):
         ConfigurationError: An argument can't work. ``train`` raises it, too, if it is called without this callback.
     """
 
+    @plugin.accept_old_arguments("gradientmail_mlx.GradientMailCallback")
     def __init__(
         self,
         session: Session | None = None,
         args: stock.TrainingArgs | None = None,
         *,
+        on: plugin.HostsLike | None = None,
         mailbox: str | os.PathLike[str] | Mailbox | None = None,
         split_work: bool | None = None,
         algorithm: Algorithm | None = None,

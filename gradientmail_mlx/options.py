@@ -8,7 +8,16 @@ from gradientmail_core import ConfigurationError, plugin
 
 logger = logging.getLogger("gradientmail")
 
-_NEW_SESSION: Final = ("mailbox", "split_work", "algorithm", "max_cost", "node", "remote_checkpoint_every", "buffers")
+_NEW_SESSION: Final = (
+    "on",
+    "mailbox",
+    "split_work",
+    "algorithm",
+    "max_cost",
+    "node",
+    "remote_checkpoint_every",
+    "buffers",
+)
 """These arguments describe a new session, so they contradict a given one."""
 _DEFAULTS: Final = {
     "min_nodes": plugin.DEFAULT_MIN_NODES,

@@ -56,6 +56,7 @@ def train(
     training_callback: TrainingCallback | None = None,
     *,
     session: Session | None = None,
+    on: plugin.HostsLike | None = None,
     mailbox: str | os.PathLike[str] | Mailbox | None = None,
     split_work: bool | None = None,
     algorithm: Algorithm | None = None,
@@ -79,12 +80,13 @@ def train(
 ) -> None:
     """Train like ``mlx_lm.tuner.trainer.train``, together with other machines, and so finish sooner.
 
-        train(model, optimizer, data, args=args, mailbox="s3://my-bucket/run-1", split_work=True)
+        train(model, optimizer, data, args=args, on="mac-2")
 
     It accepts mlx-lm's arguments and these:
 
-    * ``mailbox``: URL of the bucket or directory that the nodes share (default: ``GRADIENTMAIL_MAILBOX``).
-    * ``split_work``: the machines share the training's steps, and so finish sooner; the same on every node.
+    * ``on``: machines that share the training's steps, which you reach with ssh: a name, a list, or :class:`Hosts`.
+    * ``mailbox``: URL of the bucket or directory that the nodes share. Without ``on``, start the script on each
+      machine yourself, and pass ``split_work=True`` so that they share the steps and finish sooner.
     * ``session``: a session of ``model``, joined or not, instead of the settings of a new one. It is closed at the end.
     * ``tokens``: function that returns the size of a batch (default: its tokens without padding).
     * ``max_batch_size``: with ``global_batch_size``, the most rows of an iteration.

@@ -125,7 +125,7 @@ class TrainerOptions:
         self._has_stopped_saving = False
         self.stages = TrainerStages(self.mailbox, self.fixed_name, self._secret)
 
-    def start_hosts(self) -> None:
+    def _start_hosts(self) -> None:
         """Start the machines of ``on``, unless they are running. Only the node's first process calls this."""
         if self._hosts is not None:
             self._hosts.start(

@@ -387,7 +387,7 @@ class Training:
     def _join_stage(self, processes: NodeProcesses, arrival: Arrival, saved: object) -> NodeSession:
         assert self._trainer is not None, "join comes first"
         node = self._open(self._trainer, processes, arrival)
-        node.run_on_leader(lambda _: self._options.start_hosts())
+        node.run_on_leader(lambda _: self._options._start_hosts())
         node.join(saved if isinstance(saved, dict) else None)
         self._options._note_joined(node.session)
         return node

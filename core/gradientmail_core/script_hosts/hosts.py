@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import KW_ONLY, dataclass, fields
 from typing import Any, TypeAlias
 
 from gradientmail_core.errors import ConfigurationError
@@ -34,6 +34,7 @@ class Hosts:
     """
 
     names: str | Sequence[str]
+    _: KW_ONLY
     python: str | None = None
     include: str | Sequence[str] = ()
     exclude: str | Sequence[str] = ()

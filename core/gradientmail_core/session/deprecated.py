@@ -93,6 +93,7 @@ PLUGIN_ARGUMENTS: Final[Mapping[str, Mapping[str, str | Gone]]] = {
         "own_directories": Gone("a node adds its name to Lightning's checkpoint directory only if another one uses it"),
     },
     "gradientmail_hf.GradientMailCallback": _PLUGIN,
+    "gradientmail_mlx.GradientMailCallback": _FLUSH,
     "gradientmail_mlx.train": _PLUGIN,
 }
 """Keyword arguments of what has the decorator :func:`accept_old_arguments`."""
