@@ -62,6 +62,7 @@ def test_notice_names_what_differs_in_the_optimizers(home, caplog):
         "learning rate (in step 12, 0.001 here, 8.33e-05 there)",
     ):
         assert caplog.text.count(text) == 1
+    assert "kind" not in caplog.text
 
 
 @pytest.mark.parametrize(("first", "second"), [("hf", "mlx"), ("mlx", "hf")])

@@ -56,8 +56,12 @@ def describe_optimizer(kind: str, settings: Mapping[str, object], clipping: floa
         clipping: The limit for the gradient, if there is one.
     """
     decay = settings.get("weight_decay") or 0.0
+    if kind == "Adam" and decay and not settings.get("decoupled_weight_decay"):
+        kind = "Adam with decay in the gradient"
+    elif kind in ("Adam", "AdamW"):  # only their weight decay tells them apart
+        kind = "Adam or AdamW"
     described = {
-        "kind": "Adam" if kind == "AdamW" and not decay else kind,
+        "kind": kind,
         "weight decay": _format(decay),
         "gradient clipping": _format(clipping) if clipping else "off",
     }
