@@ -17,6 +17,7 @@ import pytest
 from hypothesis import settings
 
 from gradientmail_core.adapters import instances
+from gradientmail_core.launch_environment import ASSIGNED_MAILBOXES, LAUNCHED
 from gradientmail_core.session.stages import earlier_trainings
 from gradientmail_core.sim.virtual_time import VirtualClock, VirtualLoop, virtual_loop
 from tests.core.engine import parts
@@ -190,6 +191,14 @@ def lab(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatc
     with open_lab(tmp_path_factory.mktemp("lab")) as opened:
         monkeypatch.setenv("PATH", opened.path)
         yield opened
+
+
+@pytest.fixture
+def as_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let ``on=`` find itself on a host of the documents' bucket, so that it starts nothing."""
+    monkeypatch.setenv(LAUNCHED, "")
+    monkeypatch.setenv(ASSIGNED_MAILBOXES, "")
+    monkeypatch.setenv("GRADIENTMAIL_MAILBOX", "s3://my-bucket/run-1")
 
 
 @pytest.fixture(autouse=True)

@@ -7,6 +7,8 @@ Invalid content in the mailbox raises none of these. It is parsed to a value tha
 that someone else wrote can't stop a run.
 """
 
+from __future__ import annotations  # hosts run this module with Python 3.8
+
 
 class GradientMailError(Exception):
     """Base class of this library's errors. ``cause`` says what went wrong, ``remedy`` what to do about it."""

@@ -15,7 +15,6 @@ from transformers import Trainer
 
 from docs.update_figures import list_documents
 from gradientmail_core import DiLoCo, Session
-from gradientmail_core.launch_environment import ASSIGNED_MAILBOXES, LAUNCHED
 from gradientmail_core.mailbox import Mailbox, open_mailbox
 from gradientmail_core.session import download_without_joining
 from tests.hf.nodes import arguments, llama, rows
@@ -132,7 +131,7 @@ def _closed_sessions(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("example", find_examples())
-def test_example_runs(example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_runs(example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request) -> None:
 
     def open_local(url: str | Path, **options: Any) -> Mailbox:
         return open_mailbox(str(url).replace(SHARED, tmp_path.as_uri()), **options)
@@ -140,11 +139,8 @@ def test_example_runs(example: str, tmp_path: Path, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(download_without_joining, "open_mailbox", open_local)
     monkeypatch.chdir(tmp_path)
     names = choose_names(example)(tmp_path)
-    # tests/hosts starts real ones. Here, on= finds itself on a host, which has the run already.
-    if re.search(r"\bon=", example):
-        monkeypatch.setenv(LAUNCHED, "")
-        monkeypatch.setenv(ASSIGNED_MAILBOXES, "")
-        monkeypatch.setenv("GRADIENTMAIL_MAILBOX", str(tmp_path / "run-1"))
+    if re.search(r"\bon=", example):  # tests/hosts starts real ones
+        request.getfixturevalue("as_host")
     if "gradientmail_lightning" not in example and "GradientMailStrategy" in example:
         example = f"from gradientmail_lightning import GradientMailStrategy\n{example}"
     exec(compile(example.replace("/mnt/shared", str(tmp_path)), "example", "exec"), names)

@@ -10,7 +10,7 @@ from tests.hf.nodes import arguments, llama, rows
 PAGE = Path(__file__).parents[2] / "docs" / "huggingface.md"
 
 
-def test_program_trains_in_a_run(tmp_path, monkeypatch):
+def test_program_trains_in_a_run(tmp_path, monkeypatch, as_host):
     """The mailbox is replaced by one in memory."""
     snippets = re.findall(r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
     (snippet,) = [text for text in snippets if "gradientmail_hf" in text]

@@ -25,7 +25,7 @@ def programs():
 
 
 @pytest.mark.parametrize("text", list(programs()))
-def test_documented_program_trains(text, tmp_path, monkeypatch):
+def test_documented_program_trains(text, tmp_path, monkeypatch, as_host):
     node, opened, stock = Node(tmp_path), [], download_without_joining.open_mailbox
 
     def elsewhere(url, **options):

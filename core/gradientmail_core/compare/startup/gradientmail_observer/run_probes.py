@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import logging
 from collections.abc import Callable
 from typing import Any
@@ -35,7 +36,8 @@ class RunProbes:
         @around(module.Session, "__init__")
         def create(stock: Any, *args: Any, **options: Any) -> None:
             options["min_nodes"] = recorder.orders.nodes[(recorder.fleet / CALLED).exists()]
-            options["algorithm"] = options.get("algorithm") or module.DiLoCo(prefer="speed")
+            default = importlib.import_module("gradientmail_core").DiLoCo(prefer="speed")
+            options["algorithm"] = options.get("algorithm") or default
             stock(*args, **options)
 
         @around(module.Session, "join")
