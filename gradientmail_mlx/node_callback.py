@@ -308,4 +308,5 @@ def model_of(session: Session, module: object = None) -> MlxModel:
 
 
 def _summarize(metrics: Mapping[str, float]) -> str:
-    return f"round {metrics.get('round', 0):.0f}, {metrics.get('live_nodes', 0):.0f} live nodes"
+    nodes = round(metrics.get("live_nodes", 0))
+    return f"round {metrics.get('round', 0):.0f}, {nodes} live {'node' if nodes == 1 else 'nodes'}"

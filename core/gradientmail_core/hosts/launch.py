@@ -246,7 +246,7 @@ class Launch:
         ended_at = time.monotonic()
         for host in self._hosts.values():
             if host.may_train and not host.states:
-                host.lines.say("wasn't ready before the end.")
+                host.lines.say("wasn't ready before the end." if host.was_reached else "wasn't reached before the end.")
             host.stop(spares_joined=True)
         while running := self._list_running():
             waited = time.monotonic() - ended_at
