@@ -170,7 +170,7 @@ async def _simulate_diloco(loop: VirtualLoop) -> Mapping[str, bytes]:
 async def _simulate_gossip(loop: VirtualLoop) -> Mapping[str, bytes]:
     """Return all objects that two gossip nodes ever wrote."""
     store, clock = _RecordingMailbox("gossip"), VirtualClock(loop)
-    settings = FactoredGossip.global_m1_local_m2(sync_every=10, fragments=2)
+    settings = FactoredGossip.global_m1_local_m2(sync_every=10, fragments=2, delta_codec="BF16", mean_codec="BF16")
     nodes = [
         SimulatedGossipNode(name, store, settings, clock, 7 + n, 40, min_nodes=2, timeouts=Timeouts(lease=12.0))
         for n, name in enumerate("ab")

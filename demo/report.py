@@ -61,7 +61,7 @@ def as_table(setup: Setup, results: Results) -> str:
         [_format_churn_event(event) for event in results.churn.events] if results.churn else [],
         [
             summarize(setup, results),
-            "Times include the hosts' start, but not the first node's loading and evaluating.",
+            "Times include starting the hosts, which matters only in a job this short.",
         ],
     )
     return "\n\n".join("\n".join(lines) for lines in sections if lines)
