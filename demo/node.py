@@ -69,7 +69,6 @@ def train(settings: Settings, options: NodeOptions) -> None:
     reporter.report_end(settings.steps)
     is_host = getattr(trainer.strategy, "node", options.name) != options.name
     if options.curve and not is_host:
-        torch.set_num_threads(os.cpu_count() or 1)  # the clock has stopped
         reporter.report_curve(settings.sample_held_out())
 
 

@@ -42,17 +42,17 @@ class Settings:
     """
 
     model: str = "distilbert/distilgpt2"
-    steps: int = 180
+    steps: int = 200
     batch: int = 1
     context: int = 48
     width: int = 160
     layers: int = 4
     lr: float = 2e-3
-    lr_warmup: int = 18
+    lr_warmup: int = 20
     sync_every: int = 0
     fragments: int = 0
-    evaluate_every: int = 60
-    evaluation_windows: int = 32
+    evaluate_every: int = 100
+    evaluation_windows: int = 16
 
     def __post_init__(self) -> None:
         for field in fields(self):
