@@ -16,7 +16,7 @@ json = $(if $(JSON),--json '$(JSON)')
 help:  ## List the targets.
 	@grep -hE '^[a-z-]+:.*##' Makefile | sed -E 's/:[^#]*## /\t/' | expand -t 17
 
-demo: venv-demo  ## Fine-tune a pretrained model alone and on two nodes; takes six to fifteen minutes. Options: JSON=FILE SEEDS=0,1,2 ARGS='--help'.
+demo: venv-demo  ## Fine-tune a pretrained model alone and on two nodes; takes about five minutes. Options: JSON=FILE SEEDS=0,1,2 ARGS='--help'.
 	$(RUN) -m demo $(json) $(if $(SEEDS),--seeds '$(SEEDS)') $(ARGS)
 
 test: venv-dev  ## Run linters, type checks and the quicker tests. Options: ARGS='-k name'.
