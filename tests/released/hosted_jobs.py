@@ -10,7 +10,7 @@ MAILBOX = ".gradientmail/run"
 
 
 def make_user(lab):
-    """Return a user whose project has only the script, and who has the host ``gpu``."""
+    """Add the host ``gpu``, and return a user with a project that holds only the script."""
     lab.add("gpu")
     user = User(lab)
     shutil.rmtree(user.project)

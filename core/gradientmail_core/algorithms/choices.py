@@ -25,7 +25,7 @@ ALGORITHMS: Final[Mapping[str, Callable[..., DiLoCo | FactoredGossip]]] = {
 
 
 def find_algorithm(name: str) -> Callable[..., DiLoCo | FactoredGossip]:
-    """Return what makes the algorithm with this name. Raises :class:`ConfigurationError` if there is none."""
+    """Return the constructor of the algorithm with this name. Raises :class:`ConfigurationError` if there is none."""
     make = ALGORITHMS.get(name.lower().replace("_", "-"))
     if make is None:
         raise ConfigurationError(

@@ -58,7 +58,7 @@ INITIAL_ADAPTIVE_STATE = AdaptiveState()
 class AlignmentPolicy:
     """A node's alignment, whether it keeps work that was not merged (``rebase``), and the run's outer optimizer.
 
-    With ``round_steps``, a commit is loaded exactly so many steps after the node's snapshot, as :class:`Eager` needs.
+    With ``round_steps``, a commit is loaded exactly that many steps after the node's snapshot, as :class:`Eager` needs.
     """
 
     alignment: Alignment = field(default_factory=Overwrite)

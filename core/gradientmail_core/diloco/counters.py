@@ -197,7 +197,7 @@ def mark_aligned(
 
 
 def set_due_step(state: LearnerState, fragment: int, local_step: int) -> LearnerState:
-    """Make a fragment due after so many steps of this node."""
+    """Make a fragment due when this node reaches ``local_step``."""
     return replace_counters(state, fragment, replace(state.counters[fragment], due_step=local_step + state.step_offset))
 
 

@@ -51,7 +51,7 @@ def add_paths(request: HostRequest, other: HostRequest) -> HostRequest:
 def add_options(request: HostRequest, other: HostRequest) -> HostRequest:
     """Return ``request`` with the paths, variables and packages of both, and with the environment of ``other``.
 
-    What ends a machine isn't taken over: a command that powers off a rented host must not reach the user's own.
+    ``when_done`` and ``leave_if_spare`` aren't copied: powering off a rented host must not hit the user's own.
     """
     own = request.machine
     machine = replace(

@@ -18,7 +18,7 @@ class NotNamedYet(Exception):
 
 
 class NamedMailboxes:
-    """Finds the mailbox of this computer for one that a host's script names, and serves it to the host.
+    """Maps each mailbox that a host's script names to the one on this computer, and serves that to the host.
 
     The launcher's loop calls :meth:`follow`, and each host's thread the other methods.
 

@@ -80,7 +80,7 @@ class HostStarter:
         if not self._script.words:
             raise ConfigurationError(
                 "on= can't repeat the command that has started this script's processes.",
-                "Put `gradientmail run --on HOST --` in front of the command for one machine.",
+                "Start your usual command with `gradientmail run --on HOST -- COMMAND` instead.",
             )
         variables = {
             ENV_PREFIX + "MAILBOX": describe_mailbox(mailbox),

@@ -59,7 +59,7 @@ def find_peft_layers(names: Collection[str]) -> dict[str, LayerKind]:
 
 
 def find_layer(name: str, layers: Collection[str]) -> str | None:
-    """Return the path among ``layers`` that contains the tensor with this ``name``; None if there is none."""
+    """Return the path of the layer that holds the tensor ``name``, or None if it isn't in ``layers``."""
     path = name
     while path := path.rpartition(".")[0]:
         if path in layers:

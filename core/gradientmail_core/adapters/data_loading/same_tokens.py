@@ -19,11 +19,11 @@ from gradientmail_core.adapters.data_loading.same_samples import MIN_PROBES, PRO
 logger = logging.getLogger("gradientmail")
 
 MAX_ROWS: Final = 128
-"""If 3 % of the rows differ, so many show it 49 times in 50."""
+"""If 3 % of a dataset's rows differ, a sample of this size finds one 49 times in 50."""
 SHORTEST_PREFIX: Final = 8
 """Many unrelated texts begin with the same few tokens."""
 MIN_EXPECTED_FINDS: Final = 8
-"""A search that runs out of time says nothing unless the same data would have shown so many rows."""
+"""A search that runs out of time counts only if equal data would have given at least this many matches."""
 
 RowProbe: TypeAlias = dict[str, str]
 """The digests of some prefixes of a row, by their lengths."""

@@ -32,7 +32,7 @@ _FIRST_BLOCKS: Final = 6
 _LAST_BLOCKS: Final = 2
 """Only these run, which takes a quarter of the time for 8B. Patterns of blocks, as in Gemma 3, repeat after six."""
 _PERIOD: Final = 65537
-"""Known values repeat after so many. It is prime, so the rows of a matrix differ."""
+"""The number of values after which the known weights repeat. It is prime, so the rows of a matrix differ."""
 _ADAPTER_SIZE: Final = 1 / 32
 """For LoRA's second matrix. With usual scales, from 1 to 32, the adapter then matters without drowning its layer."""
 

@@ -41,7 +41,7 @@ def describe_module(
 
 
 def _find_lora_scales(parts: Iterable[tuple[str, nn.Module]]) -> dict[str, float]:
-    """Return the factor with which each LoRA layer of PEFT adds the adapter ``default``, whatever option has set it."""
+    """Return the scale of the adapter ``default`` in each LoRA layer of PEFT, by the layer's path."""
     scales = {}
     for path, part in parts:
         scaling = vars(part).get("scaling")
