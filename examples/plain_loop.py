@@ -1,67 +1,68 @@
 # %% [markdown]
 # # Your own PyTorch loop
 #
-# You have a training loop and two machines. Open a `Session` around the loop, let it split the steps, and call
-# `session.step()` after each optimizer step. That is all.
+# This script has the lines that share a hand-written loop, and hands over a moving average. Start it in one of
+# these ways:
 #
-# Try it with two terminals on one computer. Start this in both:
+# ```bash
+# python examples/plain_loop.py                                 # alone; those lines do nothing
+# gradientmail run --on gpu-2 -- python examples/plain_loop.py  # together with a machine that you reach with ssh
+# ```
+#
+# The training is so short that it waits for the second machine (`min_nodes=2`). To try it on one computer, give it a
+# folder as its mailbox, and start this in two terminals:
 #
 # ```bash
 # python examples/plain_loop.py /tmp/my-run
 # ```
-#
-# On two machines, use a bucket instead, such as `s3://my-bucket/run-1`. This training is so short that it waits for the
-# second machine (`min_nodes=2`). Usually, machines start and join whenever they are ready.
 
 # %%
+import copy
 import sys
 
 import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
-import gradientmail_core as gm
+from gradientmail_core import Session
 
-mailbox = sys.argv[1]
+mailbox = sys.argv[1] if len(sys.argv) > 1 else None
 
 # %% [markdown]
 # ## A model and its data
 #
-# The model learns the sum of sines. Each machine draws its own random numbers, so no two see the same data.
+# The model learns a sum of sines. Every machine makes the same data, as if it read the same files.
 
 # %%
-model = torch.nn.Sequential(
-    torch.nn.Linear(16, 256), torch.nn.Tanh(), torch.nn.Linear(256, 256), torch.nn.Tanh(), torch.nn.Linear(256, 1)
-)
+torch.manual_seed(0)
+points = torch.randn(16_000, 16)
+loader = DataLoader(TensorDataset(points, points.sin().sum(1, keepdim=True)), batch_size=64, shuffle=True)
+model = nn.Sequential(nn.Linear(16, 256), nn.Tanh(), nn.Linear(256, 256), nn.Tanh(), nn.Linear(256, 1))
+average = copy.deepcopy(model).requires_grad_(False)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-
-
-def random_batch(size: int = 64) -> tuple[torch.Tensor, torch.Tensor]:
-    inputs = torch.randn(size, 16)
-    return inputs, inputs.sin().sum(1, keepdim=True)
-
 
 # %% [markdown]
 # ## Train
 #
-# `session.split()` gives each of the 3000 steps to one machine. It also takes a `DataLoader`.
-#
-# `session.step()` takes the number of samples in the step. It doesn't wait for the network: uploads and merges happen
-# in the background. `session.report_loss()` is optional. It makes `gradientmail status --watch` show the loss.
+# `split` gives each step to one machine. The loop still sees all steps, and trains where `loader.is_mine` is true. So
+# the moving average gets an update in every step, as on one machine. With `state=`, a machine that joins late gets it.
 
 # %%
-with gm.Session(model, mailbox=mailbox, split_work=True, min_nodes=2) as session:
-    for step in session.split(range(3000)):
-        inputs, targets = random_batch()
-        loss = (model(inputs) - targets).pow(2).mean()
-        optimizer.zero_grad()
-        loss.backward()
-        optimizer.step()
-        session.report_loss(loss)
-        session.step(len(inputs))
-        if step % 500 == 0:
-            print(f"step {step}: loss {loss.item():.3f}, {session.rounds_seen} merges")
+session = Session(model, mailbox=mailbox, split_work=True, min_nodes=2)
+loader = session.attach(optimizer).split(loader, epochs=6, state=[average])
+for epoch in loader.epochs():
+    total = 0.0
+    for inputs, targets in loader:
+        if loader.is_mine:
+            loss = (model(inputs) - targets).square().mean()
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+        total += loss.item()
+        for averaged, parameter in zip(average.parameters(), model.parameters(), strict=True):
+            averaged.lerp_(parameter.detach(), 0.01)
+    print(f"epoch {epoch}: loss {total / len(loader):.3f}")
 
 # %% [markdown]
-# When the session ends, `model` holds the merged parameters. The last line that it prints says how many merges combined
-# the work of several machines. If that is 0, see [Is it merging?](../get-started.md#is-it-merging)
-#
-# Save the model as always, for example with `torch.save(model.state_dict(), "model.pt")`.
+# After the loop, every machine has the same `model` and the same `average`. Save them as always, for example with
+# `torch.save(average.state_dict(), "average.pt")`.

@@ -10,12 +10,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import FrameType
-from typing import Any
+from typing import Any, Final
 
 from gradientmail_core.script_reader.expression import compute
 from gradientmail_core.script_reader.loop_average import LoopAverage, find_averages
 from gradientmail_core.script_reader.source import parse_code
 from gradientmail_core.script_reader.step_condition import STEP, ConditionReader, StepCondition
+
+_SEE_ALL_STEPS: Final = "Put the forward and backward pass under `if loader.is_mine:`, and the loop sees all batches."
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +27,7 @@ class ScriptLoop:
     Attributes:
         conditions: The loop's tests of the job's step count, such as ``loader.position % 100 == 0``.
         warnings: Messages about values that the loop computes wrongly when machines share its steps.
+        counter_warnings: Those of the ``warnings`` that also hold if the loop sees the steps of all machines.
         caches: Expressions such as ``latents[index]``, which look something up by the batch's index.
         averages: The moving averages that the loop updates in each step.
         has_break: Whether the loop contains a ``break`` or a ``return``.
@@ -35,6 +38,7 @@ class ScriptLoop:
     caches: Sequence[str] = ()
     averages: Sequence[LoopAverage] = ()
     has_break: bool = False
+    counter_warnings: Sequence[str] = ()
 
     @property
     def awaited(self) -> list[StepCondition]:
@@ -84,7 +88,8 @@ def read_loop(
     tree = parse_code(code)
     if tree is None:  # without a source, only the counter's usual name can be recognized
         has_own_counter = "global_step" in values and "position" not in code.co_names and counter is None
-        return ScriptLoop(warnings=[_describe_counter("global_step", code.co_name)] if has_own_counter else [])
+        about_counter = [_describe_counter("global_step", code.co_name)] if has_own_counter else []
+        return ScriptLoop(warnings=about_counter, counter_warnings=about_counter)
 
     # Find the loops around the running line, outermost first.
     loops = [node for node in ast.walk(tree) if isinstance(node, ast.For | ast.While)]
@@ -97,13 +102,10 @@ def read_loop(
     # Warn if a decision depends on a count of only this machine's steps.
     counters = set(find_counters(batch_loop)) - {counter, *kept}
     restarted = counters.intersection(_find_restarted(loops))
-    warnings = []
-    for names, loop, describe in (
-        (counters - restarted, loops[0], _describe_counter),
-        (restarted, batch_loop, _describe_batch_count),
-    ):
-        lines_by_name = {use.id: use.lineno for use in _find_deciding_names(loop) if use.id in names}
-        warnings += [describe(name, f"{file}:{line}") for name, line in lines_by_name.items()]
+    counter_lines = {use.id: use.lineno for use in _find_deciding_names(loops[0]) if use.id in counters - restarted}
+    count_lines = {use.id: use.lineno for use in _find_deciding_names(batch_loop) if use.id in restarted}
+    counter_warnings = [_describe_counter(name, f"{file}:{line}") for name, line in counter_lines.items()]
+    warnings = counter_warnings + [_describe_batch_count(name, f"{file}:{line}") for name, line in count_lines.items()]
 
     # Warn about a mean over len(data).
     for node in ast.walk(tree):
@@ -112,7 +114,7 @@ def read_loop(
                 if values.get(name) is data and node.lineno > batch_loop.lineno and "position" not in ast.unparse(node):
                     warnings.append(
                         f"`{ast.unparse(node)}` ({file}:{node.lineno}) divides by the batches of all machines, but "
-                        "this one sees only its share. For a mean loss, divide by loader.batches_seen."
+                        f"this one sees only its share. {_SEE_ALL_STEPS} Or divide by loader.batches_seen."
                     )
 
     reader = _CounterReader(code, values, "position")
@@ -120,7 +122,8 @@ def read_loop(
     conditions = list(reader.read(batch_loop))
     averages = list(find_averages(batch_loop, values))
     has_break = any(isinstance(node, ast.Break | ast.Return) for node in ast.walk(batch_loop))
-    return ScriptLoop(conditions, warnings, find_caches(batch_loop, values, batches), averages, has_break)
+    caches = find_caches(batch_loop, values, batches)
+    return ScriptLoop(conditions, warnings, caches, averages, has_break, counter_warnings)
 
 
 def find_caches(loop: ast.AST, values: Mapping[str, Any], batches: int) -> list[str]:
@@ -200,6 +203,6 @@ def _describe_counter(name: str, place: str) -> str:
 def _describe_batch_count(name: str, place: str) -> str:
     """Return the warning that the variable ``name``, used at ``place``, counts only this machine's batches."""
     return (
-        f"`{name}` ({place}) counts only this machine's batches of an epoch. That is right for a mean or a log. "
-        "For an end, a checkpoint or a rate, use loader.batch_index or loader.position."
+        f"`{name}` ({place}) counts only this machine's batches of an epoch, which is wrong for an end, a checkpoint "
+        f"or a rate. {_SEE_ALL_STEPS} Or use loader.batch_index."
     )

@@ -21,6 +21,7 @@ from typing import Any, ClassVar, Final, Self, SupportsFloat, TypeVar, cast
 from gradientmail_core.adapters import adapt_model, framework_of, has_other_processes
 from gradientmail_core.adapters.data.node_seeds import node_seed, shift_random_seeds
 from gradientmail_core.adapters.data.order_per_node import OwnOrder
+from gradientmail_core.adapters.objects.script_object import list_script_objects
 from gradientmail_core.adapters.torch.optimizer_step_hooks import call_after_steps
 from gradientmail_core.algorithms.global_batch import BatchPart
 from gradientmail_core.compat.deprecated import rename_variables
@@ -75,7 +76,7 @@ from gradientmail_core.session.runtime.joining import join_run
 from gradientmail_core.session.runtime.launcher_report import LauncherReport
 from gradientmail_core.session.runtime.loss_reader import LossReader
 from gradientmail_core.session.runtime.metrics import collect_metrics
-from gradientmail_core.session.runtime.notebook_reruns import note_optimizer, replace_earlier_sessions
+from gradientmail_core.session.runtime.notebook_reruns import find_module, note_optimizer, replace_earlier_sessions
 from gradientmail_core.session.runtime.pattern_requests import load_unit_number
 from gradientmail_core.session.runtime.remote_checkpoint import Checkpointable, make_checkpointer
 from gradientmail_core.session.runtime.resuming import Resuming
@@ -616,7 +617,7 @@ class Session:
             if (split := self._loop()) is not None and split._is_between_epochs:
                 raise ConfigurationError(
                     "The optimizer has stepped after the epoch's last batch, while the model is loaded for validation.",
-                    "Delete that step. loader.ends_step is also true for the last of an epoch's leftover batches.",
+                    "Only one step for leftover batches may come there. It needs split(accumulate=...).",
                 )
             raise SessionClosed("step() while the session is paused.", "Train outside pause() and global_model().")
         learner = joined.learner
@@ -793,6 +794,7 @@ class Session:
         epochs: int | None = None,
         steps: int | None = None,
         accumulate: int = 1,
+        state: object = (),
         args: object = None,
         best: str | Sequence[str] = (),
         keep: str | Sequence[str] = (),
@@ -801,23 +803,33 @@ class Session:
     ) -> SplitData[T]:
         """Share the training on ``data`` with the other nodes. Call it once, before your loop. Needs ``split_work``.
 
-            loader = session.split(loader, epochs=3)
+            loader = session.split(loader, epochs=3, state=[average])
             for epoch in loader.epochs():
-                for batch in loader: ...
+                for batch in loader:
+                    if loader.is_mine:
+                        train(batch)
+                    average.update(model)
 
         Each batch of each epoch goes to one node. PyTorch's learning rate schedulers follow the steps of all nodes.
         After the loop, the model holds the result of the whole job.
 
         ``best``, ``keep`` and ``counter`` name variables of the calling function, such as ``"waited history"`` or
-        ``"self.step"``. With ``best`` or ``keep``, all machines hold the same merged model between two epochs.
+        ``"self.step"``. The run keeps up to 256 KiB of them. With ``state``, ``best`` or ``keep``, all machines hold
+        the same merged model between two epochs, and continue with the values of the first.
 
         Args:
-            data: A ``DataLoader``, a list, a range of step numbers, or a stream.
+            data: A ``DataLoader``, a list, a range of step numbers, or a stream. With a range, the loop draws its data
+                itself, and each machine's global random generators get another seed.
             epochs: End the job after this many epochs. Without it, one loop gets all the steps.
             steps: End the job after this many optimizer steps.
             accumulate: The number of batches in an optimizer step.
+            state: Objects that all machines should have, such as a moving average or an early stopper: anything with
+                ``state_dict`` and ``load_state_dict``, an object with numbers and tensors as attributes, a list or a
+                dictionary. Before and after each validation, and at the job's end, all machines take those of the
+                first one. A large object costs an upload and a download each time that it has changed. A machine that
+                joins late gets them too. The model, optimizers, schedulers and gradient scalers needn't be named.
             args: The script's arguments. Only one machine keeps their ``push_to_hub``, and one on each disk their
-                ``output_dir``.
+                ``output_dir``. They are set here and again at the job's end, so read them from ``args`` each time.
             best: The variable with the best score so far. A machine that joins late gets it, and saves the model of
                 that score.
             keep: Variables with other small values that all machines should have, such as the patience.
@@ -844,6 +856,7 @@ class Session:
         if args is not None:
             check_outputs(args)
             outputs = ScriptOutputs(args, self.node, _tell)
+        adapter = getattr(self.model, "mirrored", self.model)
         loop = SplitData(
             lambda work: self._run_on_leader(lambda session: work(session._get_job())),
             data,
@@ -857,9 +870,10 @@ class Session:
             abort=self.abort,
             start=start,
             note_split=lambda is_over: self._run_on_leader(lambda session: session._note_split(is_over=is_over)),
-            adapter=getattr(self.model, "mirrored", self.model),
+            adapter=adapter,
             outputs=outputs,
             names=LoopNames.parse(keep, best, counter, every),
+            objects=list_script_objects(state, find_module(adapter)),
             close=self.close,
         )
         self._loop = weakref.ref(loop)

@@ -9,6 +9,7 @@ from functools import cache, cached_property
 from typing import Any, NoReturn, Self, SupportsFloat, TypeVar, cast
 
 from gradientmail_core.adapters import adapt_model
+from gradientmail_core.adapters.objects.script_object import list_script_objects
 from gradientmail_core.engine.token_accounting import TokenAccounting
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.protocol.node_names import default_node
@@ -90,6 +91,7 @@ class UnsharedSession(Session):
     ) -> SplitData[T]:
         """Return a loader that yields all batches of ``data``."""
         names = LoopNames.parse(keep, best, counter, every)
+        list_script_objects(state, self._module)  # reports a mistake before the script gets to a second machine
         self._data = UnsharedData(
             data, self._module, epochs=epochs, steps=steps, accumulate=accumulate, start=self._first_step, names=names
         )

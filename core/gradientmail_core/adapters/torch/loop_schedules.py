@@ -42,6 +42,11 @@ class LoopSchedules(ScriptSchedules):
         self._skipped_epochs = 0
         self._remembered: tuple[list[SavedSchedule], list[float]] = ([], [])
 
+    @property
+    def moves_in_steps(self) -> bool:
+        """Whether the loop may step a scheduler with its optimizer."""
+        return any(self._moves_per_step) or bool(self._before_assuming)
+
     def list_stepped(self) -> list[str]:
         """Return the names of the schedulers that have moved in most steps of this machine."""
         paces = zip(self._schedulers, self._moves_per_step, strict=True)

@@ -31,17 +31,15 @@ CHAT_TEMPLATES = "transformers.utils.chat_template_utils"
 
 _LOOP_CHOICES = """
  # Only if your loop has it (the names are those of your variables, in the function that calls split):
+ #   a moving average       split(..., state=[ema]), also for an early stopper or a list of scores
  #   a best score           split(..., best="best_loss")
  #   early stopping         split(..., keep="waited"), and loader.stop() before its break
- #   a list of scores       split(..., keep="history")
  #   a step counter         split(..., counter="global_step")
+ #   accumulation           split(..., accumulate=4)
  #   a last step, a while   split(..., steps=1000); without epochs, one `for batch in loader` gets all steps
- #   no loader              for _ in ...split(range(1000), counter="step")
- #   accumulation           split(..., accumulate=4), and step under `if loader.ends_step:`
  #   validation by steps    split(..., every=500), and validate after the optimizer's step
- #   a random validation    loss = loader.agree(validate(model))
- #   a mean loss            total / loader.batches_seen
  #   epochs from 1          loader.epochs(1)
+ # A loop that makes its data with its own model, such as DQN, can't be shared.
  # The guide "Your own loop" (docs/loops.md) has further cases.
 """
 TORCH_LOOP = f"""\
@@ -52,7 +50,8 @@ TORCH_LOOP = f"""\
 -for epoch in range(epochs):
 +for epoch in loader.epochs():
      for batch in loader:
-         loss(model, batch).backward()
++        if loader.is_mine:  # only forward and backward; sums, counters and averages stay outside
+             loss(model, batch).backward()
          optimizer.step()
          optimizer.zero_grad()
 {_LOOP_CHOICES}"""
@@ -64,8 +63,9 @@ MLX_LOOP = f"""\
 -for epoch in range(epochs):
 +for epoch in loader.epochs():
      for batch in loader:
-         optimizer.update(model, gradients(model, batch))
-+        session.step()
++        if loader.is_mine:  # sums, counters and averages stay outside
+             optimizer.update(model, gradients(model, batch))
++            session.step()
 {_LOOP_CHOICES}"""
 
 

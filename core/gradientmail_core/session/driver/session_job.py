@@ -14,6 +14,7 @@ from gradientmail_core.engine.run import Host
 from gradientmail_core.errors import ConfigurationError, MailboxError
 from gradientmail_core.events import NodeWaiting
 from gradientmail_core.job.number_log import NumberLog
+from gradientmail_core.job.object_store import ObjectStore
 from gradientmail_core.job.position import Interval
 from gradientmail_core.job.saving import Saving
 from gradientmail_core.job.share import JobShare, Step, Work
@@ -111,6 +112,8 @@ class SessionJob:
         self._waiting = joined.waiting
         self._run = run
         self._wait_for_news = wait_for_news
+        self._start_task = engine.add_background_task
+        self.pause = pause
         self.call = joined.waiting.loop.call
         """Runs a plain function on the engine thread, and returns its result."""
 
@@ -195,6 +198,14 @@ class SessionJob:
     def list_others(self) -> list[str]:
         """Return the sorted names of the other nodes that work on the job now."""
         return sorted(self.call(self._claims.others.find_working_nodes))
+
+    def has_others(self) -> bool:
+        """On the engine thread, return whether another node is in the run, and shows signs of life."""
+        return bool(self._nodes.present_nodes() - self._nodes.silent - {self._host.node})
+
+    def open_object_store(self) -> ObjectStore:
+        """Return access to the large states of a loop's objects."""
+        return ObjectStore(self._host, self._start_task)
 
     def forget_predecessors(self) -> None:
         """Remove the nodes that had crashed before this one joined from the statistics for its summaries."""

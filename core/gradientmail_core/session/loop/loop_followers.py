@@ -1,7 +1,11 @@
 """Keeps a hand-written loop's schedulers, moving averages and accelerators in step with the shared job."""
 
 import sys
-from collections.abc import Sequence
+import weakref
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
 from gradientmail_core.adapters.framework_choice import framework_of
@@ -31,11 +35,15 @@ class LoopFollowers:
     def __init__(self, driver: Driver, adapter: Any, accumulate: int, start: int, *, keeps_rates: bool) -> None:
         self._driver = driver
         self._accumulate = accumulate
+        self._adapter = adapter
         self._own_steps = 0
         self._stepped: list[object] | None = None
         """The names of the schedulers that move in every step; None while that is unknown."""
-        self._after_last_step: tuple[int, list[int]] | None = None
-        """The position after the last step, and the updates of each moving average by then."""
+        self._last_position: int | None = None
+        """The position after this machine's last step."""
+        self._updates_before_step: list[int] = []
+        self._missing_updates: Counter[int] = Counter()
+        """For each moving average by its index, the updates that it lacks for steps of other machines."""
         self.schedules = self._find_schedules(adapter, start, keeps_rates) if "torch" in sys.modules else None
         self._accelerators: list[Any] = []
         if "accelerate" in sys.modules and accumulate > 1:
@@ -59,20 +67,52 @@ class LoopFollowers:
         for accelerator in self._accelerators:  # it counts batches, but an epoch's short step may come anywhere
             accelerator.step = self._accumulate - 1 if is_last else 0
 
+    def begin_own_batches(self, averages: Sequence[LoopAverage]) -> None:
+        """Note how often the moving averages were updated before the loop gets the batches of its own step."""
+        self._updates_before_step = [average.count_updates() for average in averages]
+
+    def count_other_steps(self) -> int:
+        """Return the steps of other machines between this machine's last finished step and its current one."""
+        return 0 if self._last_position is None else max(self._driver.position - self._last_position - 1, 0)
+
     def finish_step(self, averages: Sequence[LoopAverage]) -> None:
         """After a step, note how the schedulers have moved, and update the moving averages for other machines' steps.
 
-        Each average gets as many updates for each of these steps as the loop has given it in its own step.
+        Each average gets as many updates for each of these steps as the loop has given it in its own step, unless the
+        loop has made these updates itself.
         """
         if self.schedules is not None:
             self.schedules.finish_step()
-        position = self._driver.position
-        previous_position, previous_counts = self._after_last_step or (position, [])
-        steps_of_others = position - previous_position - 1
-        for average, previous_count in zip(averages, previous_counts, strict=False):
-            updates_per_step = average.count_updates() - previous_count
-            average.update(updates_per_step * steps_of_others)
-        self._after_last_step = position, [average.count_updates() for average in averages]
+        for index, (average, before) in enumerate(zip(averages, self._updates_before_step, strict=False)):
+            missing = self._missing_updates[index] + (average.count_updates() - before) * self.count_other_steps()
+            average.update(missing)
+            self._missing_updates[index] = min(missing, 0)
+        self._last_position = self._driver.position
+
+    @contextmanager
+    def other_step(self, averages: Sequence[LoopAverage]) -> Iterator[None]:
+        """Enclose a step of another machine that the loop sees. Its optimizers and schedulers end up unchanged."""
+        before = [average.count_updates() for average in averages]
+        with ExitStack() as stack:
+            stack.enter_context(self.empty_updates())
+            if self.schedules is not None and self.schedules.moves_in_steps:
+                stack.enter_context(self.schedules.idling())
+            yield
+        for index, average in enumerate(averages):
+            self._missing_updates[index] -= average.count_updates() - before[index]
+
+    def empty_updates(self) -> AbstractContextManager[None]:
+        """Return a context in which the steps of the model's PyTorch optimizers change nothing."""
+        if framework_of(self._adapter) != "torch":
+            return nullcontext()
+        from gradientmail_core.adapters.torch.empty_updates import empty_updates
+
+        return empty_updates([optimizer for reference in self._optimizers if (optimizer := reference()) is not None])
+
+    @cached_property
+    def _optimizers(self) -> list[weakref.ref[Any]]:
+        """The model's optimizers. Finding them searches the heap, so that is done once."""
+        return [weakref.ref(optimizer) for optimizer in self._adapter._optimizers.find()]
 
     def store_stepped(self) -> None:
         """Count a step, and now and then store which schedulers move in every step, for machines that join later."""

@@ -23,6 +23,7 @@ class LoopJob:
         accumulate: The batches in one optimizer step.
         job: The job's size, which all nodes must agree on.
         source: Reads the batches of any step.
+        ranks: The processes of this node.
     """
 
     data: Iterable[object]
@@ -30,6 +31,7 @@ class LoopJob:
     accumulate: int
     job: Job
     source: BatchSource
+    ranks: Ranks
 
     @classmethod
     def open(
@@ -41,8 +43,9 @@ class LoopJob:
         invalid, or give the job no length.
         """
         batches, job = measure_job(data, epochs, steps, accumulate)
-        source, samples = _open_source(data, batches, accumulate, job.steps, processes)
-        return cls(data, batches, accumulate, replace(job, samples=samples), source)
+        ranks = _find_ranks(processes)
+        source, samples = _open_source(data, batches, accumulate, job.steps, ranks)
+        return cls(data, batches, accumulate, replace(job, samples=samples), source, ranks)
 
 
 def measure_job(
@@ -101,17 +104,24 @@ def _count_steps(epochs: int | None, steps: int | None, accumulate: int, epoch_s
     return min(steps_of_epochs, steps or sys.maxsize)
 
 
+def _find_ranks(processes: int) -> Ranks:
+    """Return this process's place among the node's ``processes``."""
+    if "torch" not in sys.modules:  # the core has to work without PyTorch
+        return Ranks()
+    from gradientmail_core.adapters.data.loader_source import find_ranks
+
+    return find_ranks(processes)
+
+
 def _open_source(
-    data: Iterable[object], batches: int | None, accumulate: int, steps: int, processes: int
+    data: Iterable[object], batches: int | None, accumulate: int, steps: int, ranks: Ranks
 ) -> tuple[BatchSource, int]:
     """Return the object that reads each step's batches from ``data``, and the dataset's samples (0 if unknown)."""
-    if "torch" not in sys.modules:  # the core has to work without PyTorch
-        if isinstance(data, Sequence):
-            return SequenceSource(data, accumulate), 0
-        return StreamSource(lambda _: itertools.islice(data, batches), accumulate, Ranks()), 0
-    from gradientmail_core.adapters.data.loader_source import count_dataset, find_ranks, open_loader
-
     if isinstance(data, Sequence):
-        return SequenceSource(data, accumulate, find_ranks(processes)), 0
-    source = open_loader(data, batches=batches, accumulate=accumulate, steps=steps, ranks=find_ranks(processes))
+        return SequenceSource(data, accumulate, ranks), 0
+    if "torch" not in sys.modules:
+        return StreamSource(lambda _: itertools.islice(data, batches), accumulate, ranks), 0
+    from gradientmail_core.adapters.data.loader_source import count_dataset, open_loader
+
+    source = open_loader(data, batches=batches, accumulate=accumulate, steps=steps, ranks=ranks)
     return source, count_dataset(data)

@@ -6,6 +6,7 @@ The job's position may jump over a mark, because other machines train too. The l
 import weakref
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 from gradientmail_core.job.position import AwaitedSteps
 from gradientmail_core.script_reader.script_loop import ScriptLoop
@@ -84,14 +85,14 @@ class LoopMarks:
         return self._conditions[index].holds(step + self._counter.offset - lag)
 
 
-def wrap_weakly(method: Callable[..., bool]) -> Callable[..., bool]:
+def wrap_weakly(method: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a bound method so that it doesn't keep its object alive. The wrapper returns False once that is gone.
 
     The session stays open after a ``break``, and mustn't keep the script's variables and optimizer alive.
     """
     reference = weakref.WeakMethod(method)
 
-    def ask(*arguments: object) -> bool:
+    def ask(*arguments: object) -> Any:
         live_method = reference()
         return live_method is not None and live_method(*arguments)
 

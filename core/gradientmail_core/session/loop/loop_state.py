@@ -10,8 +10,10 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from gradientmail_core.adapters.data.batch_source import Ranks
 from gradientmail_core.adapters.plain_values import encodings_differ
 from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import logger
@@ -22,6 +24,7 @@ from gradientmail_core.session.driver.evaluator import copy_metrics
 from gradientmail_core.session.driver.kept_state import Kept
 from gradientmail_core.session.driver.session_job import SessionJob
 from gradientmail_core.session.driver.shared_evaluations import choose_model, hold_model
+from gradientmail_core.session.loop.loop_objects import LoopObjects, Moment
 from gradientmail_core.session.loop.loop_variables import LoopNames, LoopVariables
 from gradientmail_core.session.outputs.earlier_files import EarlierFiles
 from gradientmail_core.sinks.console_messages import write_line
@@ -55,7 +58,7 @@ class Best:
 
 
 class LoopState:
-    """Keeps a loop's variables, best scores and learning rates the same on all machines of a job.
+    """Keeps a loop's variables, objects, best scores and learning rates the same on all machines of a job.
 
     :class:`SplitData` creates it when the loop begins, and calls it on the training thread. All processes of a node
     call the methods in the same order.
@@ -72,7 +75,9 @@ class LoopState:
         variables: LoopVariables,
         schedules: "LoopSchedules | None",
         files: EarlierFiles,
+        objects: LoopObjects | None = None,
     ) -> None:
+        self.objects = objects or LoopObjects(driver, (), Ranks())
         self._driver = driver
         self._names = names
         self._variables = variables
@@ -97,16 +102,21 @@ class LoopState:
         self._has_warned = False
         self.held_step: int | None = None
         """The step whose model the loop is validating."""
+        self.holds_own = False
+        """Whether that model is this machine's own, because it has never met another one."""
+        self.objects_step = 0
+        """The step of the objects that :meth:`restore` has loaded."""
         self.repeated: Best | None = None
         """The earlier validation that the loop is repeating, if any."""
         self.validated = driver.position
         """With ``every``, the variables include the validations up to this step."""
 
-    def restore(self, start: int) -> int:
-        """Load the variables and learning rates that the run has stored, and find the best models missed so far.
+    def restore(self, start: int, *, has_epochs: bool = True) -> int:
+        """Load the run's variables, objects and learning rates, and find the best models that this machine has missed.
 
         Args:
             start: The steps in the loop's own checkpoint, or 0. Stored variables that aren't newer are ignored.
+            has_epochs: False if the loop gets all of the job's steps in one pass.
 
         Returns:
             The step count from which the loop continues. It decides the loop's first epoch.
@@ -129,6 +139,14 @@ class LoopState:
             newest = None
         if newest is not None:
             self._adopt_state(newest.values)
+
+        # Restore its objects, as they were after the last validation or epoch; without these, the newest ones.
+        objects_until = first_step
+        if self._names.every:
+            objects_until = max(first_step, self.validated)
+        elif not has_epochs:
+            objects_until = reached
+        self.objects_step = self.objects.restore(start, objects_until)
 
         # Restore the schedulers and learning rates.
         if self._schedules is not None and first_step > start:
@@ -176,6 +194,7 @@ class LoopState:
         plain_names = self._variables.describe(self._names.kept)
         values = self._variables.read(self._names.kept)
         self._before_repeating = {name: copy.deepcopy(values[name]) for name in plain_names}
+        self.objects.remember()
         if self._schedules is not None:
             self._schedules.remember()
         # With the current patience, the loop could take that validation for its last.
@@ -194,10 +213,28 @@ class LoopState:
             self._validation_began_at = time.time() - FILE_CLOCK_SECONDS
             keeps_best = bool(self._names.best)
             is_new = self.repeated is None
-            self._on_leader(lambda job: _hold_validated_model(job, step, keeps_best=keeps_best, is_new=is_new))
+            hold = partial(_hold_validated_model, step=step, keeps_best=keeps_best, is_new=is_new)
+            self.holds_own = self._on_leader(hold)
             self.held_step = step
+            self.share_objects(Moment.BEFORE_VALIDATION if self._names.every else Moment.BEFORE_EPOCH_END, step)
             found_again = [name for name, best in self._best.items() if best == self.repeated]
             self._variables.write(found_again, self._first_scores)
+
+    def share_objects(self, moment: Moment, step: int) -> None:
+        """Give all machines the same objects. In a repeated validation, load those that the first machine had then."""
+        if self.repeated is not None:
+            self.objects.load(moment, self.repeated.step)
+        elif not self._is_after_stop(step):
+            self.objects.share(moment, step)
+
+    def keep_update(self) -> None:
+        """After a lone machine has updated the model that it holds at the job's end, make that the final model."""
+
+        def keep(job: SessionJob) -> None:
+            job.model.final = job.model.split(job.model.read_all())
+
+        if self.holds_own and self.held_step == self._driver.job.steps:
+            self._on_leader(keep)
 
     def finish(self, topic: str, step: int) -> None:
         """End a validation or an epoch, and continue with the variables of the first machine that got to ``step``.
@@ -214,12 +251,15 @@ class LoopState:
             self._missed = [best for best in self._missed if best.step != self.repeated.step]
             self._files.release()
             self.repeated = None
+            self.objects.go_back()
             self._adopt_state(self._before_repeating)
             if self._schedules is not None:
                 self._schedules.go_back()
         elif not self._is_after_stop(step):
             self._note_changes(step)
+            self.objects.share(Moment.AFTER_VALIDATION if topic == STEPS else Moment.AFTER_EPOCH_END, step)
             self._agree(topic, step)
+            self.objects.sweep(self._list_best_steps().values())
 
         if self.held_step is not None:
             self.held_step = None
@@ -261,8 +301,9 @@ class LoopState:
         self._on_leader(stop)
 
     def load_stopped(self) -> None:
-        """If the job has stopped early, load the model that was validated then."""
+        """If the job has stopped early, load the model and the objects that were validated then."""
         self._on_leader(_load_stopped)
+        self.objects.load(Moment.JOB_END, self._driver.stop_step or 0)
 
     def _is_after_stop(self, step: int) -> bool:
         """Return whether the job was stopped early, before ``step``."""
@@ -340,7 +381,7 @@ def _choose_newest(*states: Kept | None) -> Kept | None:
 # -- on rank 0 ---------------------------------------------------------------------------------------------
 
 
-def _hold_validated_model(job: SessionJob, step: int, *, keeps_best: bool, is_new: bool) -> None:
+def _hold_validated_model(job: SessionJob, step: int, *, keeps_best: bool, is_new: bool) -> bool:
     """Wait until this node's steps are merged, and pause it with the model that all machines validate after ``step``.
 
     A machine that trains alone validates its own parameters, so that it stays equal to a training without a run.
@@ -348,12 +389,16 @@ def _hold_validated_model(job: SessionJob, step: int, *, keeps_best: bool, is_ne
     Args:
         keeps_best: Whether the loop names a best score. Then the run needs the merged model even from a lone machine.
         is_new: False for a repeated validation. In a new one, the script's changes to tensors, such as pruning, stay.
+
+    Returns:
+        Whether the machine validates its own parameters.
     """
     job.rest_until(job.share.next_until_merged, job.share.publish)
     validates_own = job.call(lambda: job.evaluations.is_alone) and step not in job.evaluations.decisions.claims
     parameters = choose_model(job, step) if keeps_best or not validates_own else None
     is_loaded = validates_own or step == job.share.job.steps
     hold_model(job, None if is_loaded else parameters, keeps_changes=is_new)
+    return validates_own
 
 
 def _release_validated_model(job: SessionJob, result: Result) -> None:

@@ -2,15 +2,18 @@
 
 import itertools
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 
 from gradientmail_core.events import logger
 from gradientmail_core.session.driver.driver import Driver, Train
+from gradientmail_core.session.loop.average_lag import AverageLag
 from gradientmail_core.session.loop.loop_followers import LoopFollowers
 from gradientmail_core.session.loop.loop_job import LoopJob
 from gradientmail_core.session.loop.loop_marks import LoopMarks, wrap_weakly
+from gradientmail_core.session.loop.loop_objects import Moment
 from gradientmail_core.session.loop.loop_state import STEPS, LoopState
 from gradientmail_core.session.loop.loop_variables import LoopCounter, LoopNames
+from gradientmail_core.session.loop.other_steps import OtherSteps
 
 
 class LoopSteps:
@@ -24,6 +27,7 @@ class LoopSteps:
         note_end: Called if the job ends in the middle of a step.
         may_lag: Whether the loop is shown the marks that the job has already passed, with one step for each. After the
             job's end, such steps are *idle*: their changes to the model are undone.
+        joined_at: The steps that were merged when this machine joined.
     """
 
     def __init__(
@@ -38,6 +42,7 @@ class LoopSteps:
         note_end: Callable[[], None],
         *,
         may_lag: bool,
+        joined_at: int,
     ) -> None:
         self._driver = driver
         self._job = job
@@ -61,10 +66,14 @@ class LoopSteps:
         self._has_warned = False
         self.followers = followers
         self.state = state
+        self.others = OtherSteps(job, wrap_weakly(self._show_other_step), wrap_weakly(self._begin_batch), joined_at)
+        self._average_lag = AverageLag(state.objects)
         self.is_idling = False
         self.is_last_batch = False
         self.batch_index = 0
         self.batches_seen = 0
+        self.has_snapshots = False
+        """Whether the objects are stored within a pass, because the loop has neither epochs nor validations."""
         driver.ask_between_steps(lambda leader: leader.leave_after_step_if(wrap_weakly(self._is_awaited)))
 
     @property
@@ -90,13 +99,16 @@ class LoopSteps:
             self._last_seen_step = driver.position - 1
         if self.may_lag and not is_final:
             self._choose_shown_step(driver.position)
-        self._counter.show(self.position - 1)
 
         step_in_epoch = turn.number % (driver.job.epoch_steps or driver.job.steps)
         first_index = step_in_epoch * self._job.accumulate
         try:
+            yield from self._see_other_steps(turn.count)
+            self.followers.begin_own_batches(self._marks.script.averages)
+            self._average_lag.begin_own_step(self.followers.count_other_steps())
             for index, batch in enumerate(turn.batches):
-                self._begin_batch(first_index + index, is_last=index + 1 == turn.count)
+                self.others.note_own_batch(batch)
+                self._begin_batch(first_index + index, index + 1 == turn.count)
                 with driver.data.noise:
                     yield batch
         except BaseException:  # the loop was left, and may go on with another training
@@ -125,8 +137,8 @@ class LoopSteps:
             if not batches:
                 break
             self._choose_shown_step(last_step)
-            self._counter.show(self.position - 1)
             self._remaining_batches = iter(())
+            yield from self._see_other_steps(len(batches))
             yield from self._idle(batches)
             self.finish()
         if self._names.every and self.state.missed is not None:
@@ -141,7 +153,9 @@ class LoopSteps:
 
         Scripts divide by the number of an epoch's batches, and print its last loss.
         """
-        yield from self._idle(self._read_idle_batches())
+        batches = self._read_idle_batches()
+        yield from self.others.before_step(self.position, len(batches))
+        yield from self._idle(batches)
         self.end_idling()
 
     def note_update(self) -> bool:
@@ -154,6 +168,8 @@ class LoopSteps:
         Returns:
             Whether this call may have changed the model's parameters.
         """
+        if self.others.is_showing:
+            return False
         if not self.is_in_step:
             if self.is_idling:
                 self._undo_update()
@@ -179,6 +195,9 @@ class LoopSteps:
             return False
         if self._is_validation_due:
             self.state.hold(self.position)
+        elif self.position == driver.job.steps:  # the script may save and leave before it asks for another batch
+            self.state.share_objects(Moment.BEFORE_VALIDATION, self.position)
+            self.state.objects.flush()
         return True
 
     def finish(self) -> None:
@@ -192,10 +211,14 @@ class LoopSteps:
         is_trained = not self.is_idling
         self.end_idling()
         if is_trained:
-            self.followers.finish_step(self._marks.script.averages)
+            self._average_lag.finish_own_step()
+            with self._average_lag.other_steps():
+                self.followers.finish_step(self._marks.script.averages)
+            self._average_lag.judge()
             if not self._has_waited:
                 self._driver.finish_step()
             self.followers.store_stepped()
+        self.others.finish_step()
         self._has_waited = False
         self._expected_updates = self._updates_in_step or self._expected_updates
         self._updates_in_step = 0
@@ -208,6 +231,8 @@ class LoopSteps:
             self.state.finish(STEPS, self.position)
         else:
             self.state.note_step(self.position)
+            if self.has_snapshots and is_trained:
+                self.state.objects.note_step(self.position)
         self._lagging_step = None
 
     def end_idling(self) -> None:
@@ -215,6 +240,38 @@ class LoopSteps:
         self._idle_schedules.close()
         self._idle_model.close()
         self.is_idling = False
+
+    def _see_other_steps(self, own_batches: int) -> Iterator[object]:
+        """Yield the batches for other machines' steps before the one that begins, and set the counter for that one."""
+        self._counter.show(self.position - 1)
+        if self.state.repeated is None:
+            yield from self.others.before_step(self.position, own_batches)
+
+    def _show_other_step(self, step: int) -> AbstractContextManager[None] | None:
+        """Return the context in which the loop sees another machine's ``step``.
+
+        A validation needs the merged model, so the loop sees that number only in a step of its own, and the number
+        before it here. If it validates after every step, the result is None.
+        """
+        every = self._names.every
+        if every is None or step % every:
+            return self._showing(step)
+        return self._showing(step - 1) if every > 1 else None
+
+    @contextmanager
+    def _showing(self, step: int) -> Iterator[None]:
+        """Within this context, the position and the script's counter are those of another machine's ``step``."""
+        own_step = self._lagging_step
+        self._lagging_step = step
+        self._counter.show(step - 1)
+        try:
+            with self._average_lag.other_steps(), self.followers.other_step(self._marks.script.averages):
+                yield
+        finally:
+            self._lagging_step = own_step
+        if self.has_snapshots and step == self.state.objects_step:  # the objects had seen the steps up to here before
+            self.state.objects.load(Moment.AFTER_VALIDATION, step)
+        self._counter.show(self.position - 1)
 
     def _undo_update(self) -> None:
         """Restore the parameters after an optimizer update in an idle step, and be ready to undo the next update."""
@@ -246,10 +303,11 @@ class LoopSteps:
         if schedules is not None:
             self._idle_schedules.enter_context(schedules.idling())
         for index, batch in enumerate(batches):
-            self._begin_batch(index, is_last=index + 1 == len(batches))
+            self.others.note_own_batch(batch)
+            self._begin_batch(index, index + 1 == len(batches))
             yield batch
 
-    def _begin_batch(self, index: int, *, is_last: bool) -> None:
+    def _begin_batch(self, index: int, is_last: bool) -> None:
         """Count a batch that the script is about to get. Note its index in the epoch, and whether it ends its step."""
         self.batch_index = index
         self.is_last_batch = is_last
@@ -271,9 +329,10 @@ class LoopSteps:
 
     def _warn_of_early_update(self) -> None:
         """Warn once if the optimizer has stepped before the last batch of a step."""
-        if not self.is_last_batch and not self._has_warned:
+        if not self.is_last_batch and not self._has_warned and not self.others.is_wanted:
             self._has_warned = True
             logger.warning(
                 "GradientMail: The optimizer has stepped before the last batch of a step. An epoch's short step may "
-                "come anywhere, so don't count batches. Step under `if loader.ends_step`."
+                "come anywhere. Put the forward and backward pass under `if loader.is_mine:`, or step under "
+                "`if loader.ends_step:`."
             )

@@ -1,11 +1,14 @@
 """The loader that :meth:`Session.split` returns, which gives a hand-written loop its share of a job's batches."""
 
+import itertools
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from contextlib import ExitStack
 from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
+from gradientmail_core.adapters.objects.script_object import ScriptObject
 from gradientmail_core.errors import ConfigurationError, RunFinished, RunMismatch
 from gradientmail_core.events import logger
 from gradientmail_core.job.position import Interval
@@ -17,6 +20,8 @@ from gradientmail_core.session.loop.loop_evaluator import Evaluate, LoopEvaluato
 from gradientmail_core.session.loop.loop_followers import LoopFollowers
 from gradientmail_core.session.loop.loop_job import LoopJob
 from gradientmail_core.session.loop.loop_marks import LoopMarks
+from gradientmail_core.session.loop.loop_mistakes import LoopMistakes
+from gradientmail_core.session.loop.loop_objects import LoopObjects, Moment
 from gradientmail_core.session.loop.loop_state import EPOCHS, LoopState
 from gradientmail_core.session.loop.loop_steps import LoopSteps
 from gradientmail_core.session.loop.loop_variables import LoopCounter, LoopNames, LoopVariables, find_caller
@@ -59,6 +64,7 @@ class SplitData(Generic[T]):
         adapter: Any,
         outputs: ScriptOutputs | None,
         names: LoopNames,
+        objects: Sequence[ScriptObject],
         close: Callable[[], None],
     ) -> None:
         # The steps in the loop's own checkpoint, and the steps that were trained before the run began.
@@ -67,6 +73,9 @@ class SplitData(Generic[T]):
         self._is_program = is_launched() or caller.f_globals.get("__name__") == "__main__"
         """Whether an unfinished loop may change the exit code of the process."""
         self._names = names
+        self._objects = objects
+        self._keeps_state = bool(names.kept or objects)
+        """Whether the run keeps variables or objects of the script."""
         self._variables = LoopVariables(caller if names.kept or names.counter else None)
         self._counter = LoopCounter(names.counter, self._variables, start_step)
         self._close_session = close
@@ -112,10 +121,16 @@ class SplitData(Generic[T]):
         """Whether the loop is over too, so that it gets no further batch of the job."""
         self._loop: LoopSteps | None = None
         """None until the loop begins."""
+        self._position_at_begin = self._driver.position
         self._merged_at_join = self._driver.stop_step or len(self._driver.find_done_steps())
         self._files = EarlierFiles(self._merged_at_join)
         weakref.finalize(self, self._files.release)
         self._has_inspected_source = False
+        self._mistakes = LoopMistakes(find_module(adapter) if isinstance(data, range) else None)
+        self._after_batches = ExitStack()
+        """Keeps an update after an epoch's last batch from changing the model that all machines validate."""
+        self._may_update_after_batches = False
+        """Whether the script may still make that update."""
         self._agreed_step = 0
         self._agreed_count = 0
         """How often :meth:`agree` was called at ``_agreed_step``."""
@@ -155,8 +170,28 @@ class SplitData(Generic[T]):
         return self._driver.position if self._loop is None else self._loop.position
 
     @property
+    def is_mine(self) -> bool:
+        """Whether this machine trains the current batch. Put the forward and the backward pass under it.
+
+            for index, batch in enumerate(loader):
+                if loader.is_mine:
+                    loss = train(batch)
+                total += loss.item()
+
+        A loop that asks this gets a batch for every step of the job, so its indices, sums, bars and moving averages are
+        those of one machine. For another machine's step it gets its own last batch again, and its variables still have
+        that batch's results. So sums are estimates. An ``optimizer.step()`` there changes nothing.
+
+        A loop that never asks gets only the batches that it trains.
+        """
+        if self._loop is None:
+            return True
+        self._loop.others.is_wanted = True
+        return not self._loop.others.is_showing
+
+    @property
     def batch_index(self) -> int:
-        """The index of the current batch in its epoch. ``enumerate`` counts only this machine's batches."""
+        """The index of the current batch in its epoch. Use it to look up a batch's data, as in a cache."""
         return self._loop.batch_index if self._loop else 0
 
     @property
@@ -199,7 +234,7 @@ class SplitData(Generic[T]):
         self._has_epochs = True
         self._epoch_count = (self.steps + self._epoch_steps - 1) // self._epoch_steps  # the last one may be short
         loop = self._begin_loop()
-        next_step = loop.state.restore(self._start_step)
+        next_step = loop.state.restore(self._start_step, has_epochs=self._epoch_count > 1)
         self._back_up_files()
         try:
             # Repeat each epoch that found a best model before this machine joined, so that the script saves it here.
@@ -220,6 +255,7 @@ class SplitData(Generic[T]):
                 yield from self._run_epoch(loop, epoch, start)
                 next_step = (epoch + 1) * self._epoch_steps
         finally:
+            self._after_batches.close()
             self._files.release()
         self._close_if_job_is_over()
 
@@ -242,6 +278,7 @@ class SplitData(Generic[T]):
         if state.repeated is None:
             state.stop(step)
         self._finish_step()
+        self._after_batches.close()
         state.finish(EPOCHS, step)
         self._close_if_job_is_over()
 
@@ -383,7 +420,8 @@ class SplitData(Generic[T]):
     def _read_until_closed(self, loop: LoopSteps) -> Iterator[T]:
         """Yield one epoch's batches, and then end the epoch. Stop at once if the script closes the loop meanwhile."""
         loop.batches_seen = 0
-        for batch in self._read_epoch(loop):
+        loop.others.begin_pass(*self._find_pass(loop.state))
+        for batch in itertools.chain(self._read_epoch(loop), self._see_rest_of_pass(loop)):
             yield cast(T, batch)
             if self._is_closed:
                 return
@@ -391,6 +429,33 @@ class SplitData(Generic[T]):
             self._end_batches(loop)
         elif self._epoch_count == 1 and loop.may_lag:
             self._close_if_job_is_over()
+        elif self._has_ended:
+            self._share_final_objects()
+
+    def _find_pass(self, state: LoopState) -> tuple[int, int]:
+        """Return the steps after which the current ``for`` over this loader begins and ends, for a loop that sees all.
+
+        A late machine passes through its first epoch from the start, so that its indices and sums are right. It begins
+        later only if it would repeat validations, or if it counts the steps of one long pass with ``counter=``.
+        """
+        is_whole_job = self._epoch_count == 1
+        start = 0 if is_whole_job else (self._epoch_number - 1) * self._epoch_steps
+        end = self.steps if is_whole_job else self._epoch_end
+        if self._names.every or (is_whole_job and self._names.counter):
+            start = max(start, state.objects_step if state.objects else self._position_at_begin)
+        return min(max(start, self._start_step), end - 1), end
+
+    def _see_rest_of_pass(self, loop: LoopSteps) -> Iterator[object]:
+        """After this machine's last batch of a pass, yield batches for the steps of others that remain in it."""
+        if loop.state.repeated is None and loop.others.is_wanted:
+            yield from loop.others.until(self._last_step)
+            self._counter.show(min(self._find_pass(loop.state)[1], self._last_step))
+
+    def _share_final_objects(self) -> None:
+        """After the job's last step, give all machines the same objects, and wait until the run has them."""
+        if self._loop is not None:
+            self._loop.state.objects.share(Moment.JOB_END, self._last_step)
+            self._loop.state.objects.flush()
 
     @property
     def _is_in_step(self) -> bool:
@@ -399,8 +464,12 @@ class SplitData(Generic[T]):
 
     @property
     def _is_idling(self) -> bool:
-        """Whether the loop is in an idle step: a step after the job's end, whose update is undone."""
-        return self._loop is not None and self._loop.is_idling
+        """Whether an optimizer step doesn't count as one of the job now.
+
+        That holds after the job's end, in another machine's step, and once while the model is held for a validation.
+        """
+        loop = self._loop
+        return loop is not None and (loop.is_idling or loop.others.is_showing or self._may_update_after_batches)
 
     @property
     def _epoch_end(self) -> int:
@@ -438,6 +507,7 @@ class SplitData(Generic[T]):
                     "Shorten the data, or give split() the last step as steps=. To stop early, call loader.stop().",
                 )
             self._end_batches(loop)
+        self._after_batches.close()
         loop.state.finish(EPOCHS, self._epoch_end)
 
     def _end_batches(self, loop: LoopSteps) -> None:
@@ -450,12 +520,28 @@ class SplitData(Generic[T]):
         if self._repeats_last_epoch:
             self._files.protect()
         state = loop.state
-        decides_by_scores = self._names.kept or loop.followers.has_plateaus
+        decides_by_scores = self._keeps_state or loop.followers.has_plateaus
         if decides_by_scores and not self._names.every and self._evaluator is None:
             # A job that was made longer may have had its best model at its former end.
             step = self._epoch_end if state.repeated is None else state.repeated.step
             state.hold(step)
             self._counter.show(step)
+            self._expect_update_after_batches(loop)
+        else:
+            state.share_objects(Moment.BEFORE_EPOCH_END, self._epoch_end)
+
+    def _expect_update_after_batches(self, loop: LoopSteps) -> None:
+        """Allow the optimizer step that a loop makes for an epoch's leftover batches, while the model is held.
+
+        A machine that has never met another one applies it, as the stock script does. On any other it changes nothing,
+        because all machines validate the same model. That costs less than one step of an epoch.
+        """
+        if self._job.accumulate == 1:
+            return
+        self._may_update_after_batches = True
+        self._after_batches.callback(setattr, self, "_may_update_after_batches", False)
+        if not loop.state.holds_own:
+            self._after_batches.enter_context(loop.followers.empty_updates())
 
     def _begin_next_epoch(self, state: LoopState) -> None:
         """Advance to the next epoch for a loop that counts epochs itself, instead of using :meth:`epochs`.
@@ -471,9 +557,9 @@ class SplitData(Generic[T]):
                 f"The loop begins epoch {self._epoch_number + 1}, but the job has only {self._epoch_count}.",
                 "Write `for epoch in loader.epochs()`, and give their number: session.split(loader, epochs=...).",
             )
-        if self._names.kept and self._epoch_count > 1:
+        if self._keeps_state and self._epoch_count > 1:
             raise ConfigurationError(
-                "The loop counts its epochs itself, so they wouldn't fit the variables that the run keeps.",
+                "The loop counts its epochs itself, so they wouldn't fit the state that the run keeps.",
                 "Write `for epoch in loader.epochs()`.",
             )
 
@@ -481,8 +567,8 @@ class SplitData(Generic[T]):
             self._epoch_number += 1
         else:  # the loop begins in the epoch of its checkpoint
             self._epoch_number = min(self._start_step // self._epoch_steps, self._epoch_count - 1) + 1
-        if self._names.kept or (self._names.every and self._epoch_count == 1):
-            state.restore(self._start_step)
+        if self._keeps_state or (self._names.every and self._epoch_count == 1):
+            state.restore(self._start_step, has_epochs=self._epoch_count > 1)
 
         was_over_at_join = self._epoch_number < self._epoch_count and self._epoch_end <= self._merged_at_join
         if was_over_at_join:
@@ -508,8 +594,10 @@ class SplitData(Generic[T]):
         self._finish_step()  # if the loop has left the last epoch early
         for turn in driver.turns():
             if isinstance(turn, Train):
-                yield from loop.train(turn)
+                with self._mistakes.watch_step():
+                    yield from loop.train(turn)
                 self._finish_step()
+                self._mistakes.warn(sees_all_steps=loop.others.is_wanted)
             # Even an epoch that the others have finished gets a step, because loops divide by their number of steps.
             may_end = loop.batches_seen > 0 and self._epoch_number < self._epoch_count
             is_epoch_over = may_end and self._epoch_end <= driver.position < self.steps
@@ -538,6 +626,10 @@ class SplitData(Generic[T]):
             raise ConfigurationError(
                 "The loop trains on the loader twice in an epoch.", "Count each pass as an epoch of split()."
             )
+        if self._may_update_after_batches and self._loop is not None:
+            self._may_update_after_batches = False
+            self._loop.state.keep_update()
+            return False
         expects_update = self._is_in_step or self._is_idling or self._is_between_epochs or self._has_ended
         if self._has_epochs and not expects_update:
             raise ConfigurationError(
@@ -601,6 +693,7 @@ class SplitData(Generic[T]):
         if self._is_closed or self._driver.wait_for_step():
             return
         self._end_job()
+        self._share_final_objects()
         self._is_closed = True
         if self._evaluator is None:  # load_best() needs the run
             self._close_session()
@@ -624,12 +717,23 @@ class SplitData(Generic[T]):
                 "GradientMail: Each machine steps ReduceLROnPlateau with its own evaluations, so their learning rates "
                 "may differ. Loop over loader.epochs(), or step it in on_result of loader.evaluate(...)."
             )
-        state = LoopState(driver, names, self._variables, followers.schedules, self._files)
-        # Loops written for earlier releases use none of epochs(), every= and counter=. They get no untrained batch.
-        may_lag = (keeps_state or names.counter is not None) and self._evaluator is None
+        objects = LoopObjects(driver, self._objects, self._job.ranks)
+        state = LoopState(driver, names, self._variables, followers.schedules, self._files, objects)
+        # Loops written for earlier releases use none of these arguments, nor epochs(). They get no untrained batch.
+        may_lag = (keeps_state or names.counter is not None or bool(objects)) and self._evaluator is None
         self._loop = LoopSteps(
-            driver, self._job, names, self._counter, self._marks, followers, state, self._note_end, may_lag=may_lag
+            driver,
+            self._job,
+            names,
+            self._counter,
+            self._marks,
+            followers,
+            state,
+            self._note_end,
+            may_lag=may_lag,
+            joined_at=self._merged_at_join,
         )
+        self._loop.has_snapshots = self._epoch_count == 1 and names.every is None
         return self._loop
 
     def _inspect_loop_source(self) -> None:
@@ -655,7 +759,8 @@ class SplitData(Generic[T]):
                 raise error
             logger.warning("GradientMail: No other machine can join. %s", error)
 
-        warnings = [*script.warnings]
+        self._mistakes.note_source(script)
+        warnings: list[str] = []
         if self._outputs is None:
             frame = find_loop_frame(sys._getframe(1))
             if frame is not None:

@@ -1,0 +1,59 @@
+"""Tells the user what a hand-written loop does wrong when machines share its steps."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+from gradientmail_core.events import logger
+from gradientmail_core.script_reader.script_loop import ScriptLoop
+
+if TYPE_CHECKING:
+    from gradientmail_core.adapters.torch.acting_watch import ActingWatch
+
+
+class LoopMistakes:
+    """Gives each warning once, after the step that shows whether it holds.
+
+    Args:
+        drawing_model: The trained module if the loop draws its data itself, and otherwise None.
+    """
+
+    def __init__(self, drawing_model: Any) -> None:
+        self._script: ScriptLoop | None = None
+        self._acting: ActingWatch | None = None
+        if hasattr(drawing_model, "register_forward_pre_hook"):  # the core has to work without PyTorch
+            from gradientmail_core.adapters.torch import acting_watch
+
+            self._acting = acting_watch.ActingWatch(drawing_model)
+
+    def note_source(self, script: ScriptLoop) -> None:
+        """Keep the findings in the loop's source until its first step is over."""
+        self._script = script
+
+    @contextmanager
+    def watch_step(self) -> Iterator[None]:
+        """Enclose one of this machine's steps."""
+        if self._acting is None:
+            yield
+            return
+        with self._acting.step():
+            yield
+
+    def warn(self, *, sees_all_steps: bool) -> None:
+        """After a step, give the warnings that are due.
+
+        Args:
+            sees_all_steps: Whether the loop asks ``is_mine``, which makes its sums and indices right.
+        """
+        script = self._script
+        self._script = None
+        if script is not None:
+            for text in script.counter_warnings if sees_all_steps else script.warnings:
+                logger.warning("GradientMail: %s", text)
+        if self._acting is not None and self._acting.acts:
+            self._acting = None
+            logger.warning(
+                "GradientMail: The loop runs its model before it trains, on other inputs. If it makes its data in this "
+                "way, as DQN does, it can't be shared: each machine would have its own memory, exploration and scores. "
+                "Train it on one machine."
+            )

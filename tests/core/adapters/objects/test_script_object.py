@@ -1,0 +1,109 @@
+"""An object's state goes through bytes into another object of its kind."""
+
+import copy
+from collections import deque
+from pathlib import Path
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from torch import nn
+from torch.optim.swa_utils import AveragedModel
+
+from gradientmail_core.adapters.objects.script_object import ScriptObject, list_script_objects
+
+
+def make_model():
+    return nn.Sequential(nn.Linear(3, 3), nn.BatchNorm1d(3))
+
+
+def transfer(source, target, models=(None, None)):
+    ScriptObject("it", target, models[1]).load(ScriptObject("it", source, models[0]).pack())
+
+
+def test_values_keep_their_types():
+    state = {
+        "numbers": [1, 2.5, None, True, float("inf"), np.float32(2)],
+        3: (deque([1], 4), "text"),
+        "tensors": [torch.tensor(3), torch.ones(2, 3, dtype=torch.bfloat16).T, torch.zeros(0), torch.tensor([True])],
+        "array": np.arange(6, dtype=np.int16).reshape(2, 3).T,
+    }
+    target = {}
+    transfer(state, target)
+
+    assert repr(target) == repr(state)
+
+
+def test_attributes_are_filled_in_place_and_paths_stay():
+    def make(path):
+        shadow = {"w": torch.rand(3)}
+        return SimpleNamespace(
+            shadow=shadow, copy=make_model(), count=len(path), path=path, folder=Path(path), log=print
+        )
+
+    source = make("first")
+    target = make("b")
+    alias = target.shadow["w"]
+    transfer(source, target)
+
+    assert torch.equal(alias, source.shadow["w"]) and target.shadow["w"] is alias
+    assert torch.equal(target.copy[0].weight, source.copy[0].weight)
+    assert (target.count, target.path, target.folder) == (5, "b", Path("b"))
+
+
+def test_trained_model_inside_an_object_is_neither_stored_nor_overwritten():
+    models = make_model(), make_model()
+    source, target = (nn.ModuleDict({"online": model, "average": AveragedModel(model)}) for model in models)
+    before = copy.deepcopy(models[1].state_dict())
+    transfer(source, target, models)
+
+    torch.testing.assert_close(models[1].state_dict(), before)
+    torch.testing.assert_close(target.average.state_dict(), source.average.state_dict())
+    assert len(ScriptObject("it", source, models[0]).pack()) < len(ScriptObject("it", source, None).pack())
+
+
+def test_copy_of_the_best_weights_never_overwrites_the_model():
+    model = make_model()
+    before = copy.deepcopy(model.state_dict())
+    target = SimpleNamespace(best=model.state_dict())  # not a copy
+    transfer(SimpleNamespace(best=make_model().state_dict()), target, (model, model))
+
+    torch.testing.assert_close(model.state_dict(), before)
+    assert not torch.equal(target.best["0.weight"], before["0.weight"])
+
+
+def test_what_the_session_looks_after_is_left_out():
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters())
+    state = {
+        "model": model,
+        "optimizer": optimizer,
+        "scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer),
+        "scaler": torch.GradScaler("cpu"),
+        "average": None,
+        "history": [],
+    }
+
+    assert [found.name for found in list_script_objects(state, model)] == ["state['history'] (list)"]
+
+
+def test_state_of_another_kind_is_refused():
+    with pytest.raises(ValueError, match="size mismatch"):
+        transfer(nn.Linear(2, 2), nn.Linear(3, 3))
+
+
+@settings(max_examples=200, derandomize=True, deadline=None)
+@given(st.integers(0, 200), st.integers(0, 255))
+def test_damaged_bytes_load_or_are_refused(place, byte):
+    packed = ScriptObject("it", {"a": torch.ones(2), "b": np.ones(2), "c": [1.5]}, None).pack()
+    packed[place % len(packed)] = byte
+    target = {}
+    try:
+        ScriptObject("it", target, None).load(packed)
+    except ValueError:
+        assert not target
+    else:
+        assert len(target) in (2, 3)
