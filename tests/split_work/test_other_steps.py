@@ -2,6 +2,7 @@
 
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from hypothesis import strategies as st
 from torch.optim.lr_scheduler import OneCycleLR
 from torch.optim.swa_utils import AveragedModel
 
-from gradientmail_core import Session
+from gradientmail_core import ConfigurationError, Session
 from gradientmail_core.session.loop.other_steps import Pass
 from tests.split_work.test_loop_lines import Machine
 
@@ -62,6 +63,39 @@ def test_two_machines_each_see_whole_epochs_and_train_a_part(tmp_path, batches, 
         assert machine.sums == pytest.approx([1, 1, 1], abs=0.21)  # a long step may come after the short one
         assert len(set(machine.seen)) == 1
     assert machines[0].weight == machines[1].weight
+
+
+def test_late_machine_that_begins_with_a_short_step_loses_no_gradient(tmp_path):
+    def loop(machine):
+        loader = machine.session.split("abcde", epochs=2, accumulate=2)
+        for _ in loader.epochs():
+            for index, batch in enumerate(loader):
+                if loader.is_mine:
+                    machine.seen.append((index, batch))
+                if index % 2 or index == 4:
+                    machine.step(loader)
+
+    Machine(tmp_path, leaves_at=2).run(loop)
+    late = Machine(tmp_path).run(loop)
+
+    assert late.seen == [(0, "e"), (1, "e"), *enumerate("abcde")]
+    assert late.weight == pytest.approx(-6, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    "updates", [lambda index: index % 2, lambda index: index % 8 < 7], ids=["accumulates", "skips"]
+)
+def test_loop_that_accumulates_without_saying_so_is_refused(tmp_path, updates):
+    def loop(machine):
+        loader = machine.session.split(range(32))
+        for index in loader:
+            if loader.is_mine:
+                machine.model.weight.sum().backward()
+            if updates(index):
+                machine.step(loader)
+
+    with nullcontext() if updates(0) else pytest.raises(ConfigurationError, match="Set accumulate="):
+        assert len(Machine(tmp_path).run(loop).rates) == 28
 
 
 def saving(machine):

@@ -1,5 +1,6 @@
 """Lets a script call ``optimizer.step()`` where no update may happen."""
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -35,6 +36,13 @@ def empty_updates(optimizers: Sequence[Any]) -> Iterator[None]:
             stack.enter_context(optimizer.register_step_post_hook(show_gradients))
             stack.enter_context(_with_some_gradient(_list_parameters(optimizer)))
         yield
+
+
+def has_pending_gradients(optimizers: Sequence[Any]) -> bool:
+    """Return whether an update would use gradients: they are finite, and not all zero. This waits for the GPU."""
+    parameters = [parameter for optimizer in optimizers for parameter in _list_parameters(optimizer)]
+    gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+    return 0 < sum(float(gradient.abs().sum()) for gradient in gradients) < math.inf
 
 
 @contextmanager

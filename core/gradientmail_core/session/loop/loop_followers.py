@@ -107,7 +107,18 @@ class LoopFollowers:
             return nullcontext()
         from gradientmail_core.adapters.torch.empty_updates import empty_updates
 
-        return empty_updates([optimizer for reference in self._optimizers if (optimizer := reference()) is not None])
+        return empty_updates(self._list_optimizers())
+
+    def has_pending_gradients(self) -> bool:
+        """Return whether a PyTorch model has gradients that an update could use."""
+        if framework_of(self._adapter) != "torch":
+            return False
+        from gradientmail_core.adapters.torch.empty_updates import has_pending_gradients
+
+        return has_pending_gradients(self._list_optimizers())
+
+    def _list_optimizers(self) -> list[Any]:
+        return [optimizer for reference in self._optimizers if (optimizer := reference()) is not None]
 
     @cached_property
     def _optimizers(self) -> list[weakref.ref[Any]]:

@@ -3,7 +3,9 @@
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Final
 
+from gradientmail_core.errors import ConfigurationError
 from gradientmail_core.events import logger
 from gradientmail_core.session.driver.driver import Driver, Train
 from gradientmail_core.session.loop.average_lag import AverageLag
@@ -14,6 +16,9 @@ from gradientmail_core.session.loop.loop_objects import Moment
 from gradientmail_core.session.loop.loop_state import STEPS, LoopState
 from gradientmail_core.session.loop.loop_variables import LoopCounter, LoopNames
 from gradientmail_core.session.loop.other_steps import OtherSteps
+
+UNUSED_STEPS: Final = 3
+"""A loop is refused after three steps without an update, if they are a third of all. It may skip a bad batch."""
 
 
 class LoopSteps:
@@ -64,6 +69,9 @@ class LoopSteps:
         self._has_waited = False
         """Whether :meth:`note_update` has already finished this step in the driver."""
         self._has_warned = False
+        self._checked_steps = 0
+        self._unused_steps = 0
+        """How many of the checked steps have left gradients without an update."""
         self.followers = followers
         self.state = state
         self.others = OtherSteps(job, wrap_weakly(self._show_other_step), wrap_weakly(self._begin_batch), joined_at)
@@ -85,6 +93,11 @@ class LoopSteps:
     def is_in_step(self) -> bool:
         """Whether a step has begun, and :meth:`finish` hasn't been called for it."""
         return self._remaining_batches is not None
+
+    @property
+    def may_see_others(self) -> bool:
+        """False while a loop with a counter repeats a validation, where it would log and save under old numbers."""
+        return self.state.repeated is None or self._names.counter is None
 
     def train(self, turn: Train) -> Iterator[object]:
         """Set the script's counter and schedulers for one step, and yield its batches. Then call :meth:`finish`."""
@@ -111,6 +124,11 @@ class LoopSteps:
                 self._begin_batch(first_index + index, index + 1 == turn.count)
                 with driver.data.noise:
                     yield batch
+            for batch in () if self._updates_in_step else self.others.fill_own_step():
+                self._begin_batch(self.batch_index, True)
+                yield batch
+            if self.others.is_wanted and turn.count == self._job.accumulate:
+                self._check_update()
         except BaseException:  # the loop was left, and may go on with another training
             driver.step_rates.end_step(is_last=True)
             raise
@@ -244,7 +262,7 @@ class LoopSteps:
     def _see_other_steps(self, own_batches: int) -> Iterator[object]:
         """Yield the batches for other machines' steps before the one that begins, and set the counter for that one."""
         self._counter.show(self.position - 1)
-        if self.state.repeated is None:
+        if self.may_see_others:
             yield from self.others.before_step(self.position, own_batches)
 
     def _show_other_step(self, step: int) -> AbstractContextManager[None] | None:
@@ -272,6 +290,23 @@ class LoopSteps:
         if self.has_snapshots and step == self.state.objects_step:  # the objects had seen the steps up to here before
             self.state.objects.load(Moment.AFTER_VALIDATION, step)
         self._counter.show(self.position - 1)
+
+    def _check_update(self) -> None:
+        """After a full step of a loop that sees all steps, check that it has used its gradients.
+
+        Raises:
+            ConfigurationError: The loop accumulates more batches than it has said. Most of its updates would then fall
+                into the steps of other machines, where they change nothing.
+        """
+        self._checked_steps += 1
+        if self._updates_in_step or not any(self._job.ranks.gather(self.followers.has_pending_gradients())):
+            return
+        self._unused_steps += 1
+        if self._unused_steps >= max(UNUSED_STEPS, self._checked_steps / UNUSED_STEPS):
+            raise ConfigurationError(
+                f"split() has accumulate={self._job.accumulate}, but the optimizer steps less often.",
+                "Set accumulate= to the batches of a step. Of several optimizers, attach one that steps every time.",
+            )
 
     def _undo_update(self) -> None:
         """Restore the parameters after an optimizer update in an idle step, and be ready to undo the next update."""

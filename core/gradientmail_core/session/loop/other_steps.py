@@ -99,6 +99,8 @@ class OtherSteps:
         self._pass = Pass.between(0, job.job.steps, job)
         self._last_batch: list[object] = []
         """The machine's last batch in this pass, if it has had one and may need it."""
+        self._lacking = 0
+        """How many batches the machine's current step has fewer than the loop expects."""
         self._has_finished_step = False
         self.is_wanted = False
         self.is_showing = False
@@ -117,13 +119,24 @@ class OtherSteps:
         """Yield the batches that the loop sees before it trains ``own`` batches as the job's ``step``."""
         while self._may_show and not self._pass.is_own_next(step, own):
             yield from self._yield_step()
-        if self._may_show:  # an epoch's short step may come anywhere
-            yield from self._yield_batches(step, self._pass.next_batches - own, ends_step=False)
+        self._lacking = self._pass.next_batches - own  # an epoch's short step may come anywhere
+        if self._may_show:
+            yield from self._yield_batches(step, self._lacking, ends_step=False)
+            self._lacking = 0
         self._pass = self._pass.after_step()
+
+    def fill_own_step(self) -> Iterator[object]:
+        """Yield the last batch again, to be trained, until the loop's index makes an update.
+
+        That is needed if a pass begins with a short step. Before its first batch, the loop had no loss to count.
+        """
+        for _ in range(self._lacking if self._may_show else 0):
+            yield _copy_container(self._last_batch[0])
 
     def finish_step(self) -> None:
         """Note that the loop has ended a step of its own."""
         self._has_finished_step = True
+        self._lacking = 0
         if not self.is_wanted:
             self._last_batch = []
 

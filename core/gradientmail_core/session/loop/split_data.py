@@ -447,7 +447,7 @@ class SplitData(Generic[T]):
 
     def _see_rest_of_pass(self, loop: LoopSteps) -> Iterator[object]:
         """After this machine's last batch of a pass, yield batches for the steps of others that remain in it."""
-        if loop.state.repeated is None and loop.others.is_wanted:
+        if loop.may_see_others and loop.others.is_wanted:
             yield from loop.others.until(self._last_step)
             self._counter.show(min(self._find_pass(loop.state)[1], self._last_step))
 
