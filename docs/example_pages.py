@@ -10,8 +10,15 @@ from pathlib import Path
 
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 TUTORIALS = ("plain_loop", "lightning_text", "hf_text", "hf_sft_lora", "mlx_text")
-MAILBOX = "sys.argv[1]"
-NOTEBOOK_MAILBOX = '"/tmp/my-run"  # on several machines, a bucket such as "s3://my-bucket/run-1"'
+IN_NOTEBOOKS = {
+    "on=sys.argv[1:] or None": 'mailbox="/tmp/my-run", split_work=True',
+    "sys.argv[1]": '"/tmp/my-run"',
+}
+"""A notebook has no command line, and no script that ``on=`` could send. So two notebooks share a directory."""
+NOTEBOOK_NOTE = (
+    "`on=` needs a script, so this notebook names a directory instead. Run two copies of it at the same time. "
+    "On several machines, replace `/tmp/my-run` by a bucket, such as `s3://my-bucket/run-1`."
+)
 _CELL = re.compile(r"^# %%(?P<markdown> \[markdown\])?\n", re.MULTILINE)
 _RELATIVE_LINK = re.compile(r"\[([^\]]+)\]\((?!https?:)[^)]*\)")
 
@@ -51,12 +58,15 @@ def render_page(name: str) -> str:
 def render_notebook(name: str) -> str:
     """The example as a notebook, which trains through a local directory unless the reader changes it."""
     cells: list[dict[str, object]] = []
-    for number, cell in enumerate(read_cells(name)):
+    introduction, *rest = read_cells(name)
+    for number, cell in enumerate([introduction, Cell(is_markdown=True, text=NOTEBOOK_NOTE), *rest]):
         common = {"id": f"cell-{number}", "metadata": {}}
         if cell.is_markdown:
             cells.append({**common, "cell_type": "markdown", "source": _RELATIVE_LINK.sub(r"\1", cell.text)})
         else:
-            source = cell.text.replace(MAILBOX, NOTEBOOK_MAILBOX)
+            source = cell.text
+            for in_script, in_notebook in IN_NOTEBOOKS.items():
+                source = source.replace(in_script, in_notebook)
             cells.append({**common, "cell_type": "code", "source": source, "execution_count": None, "outputs": []})
     metadata = {"language_info": {"name": "python"}}
     return json.dumps({"nbformat": 4, "nbformat_minor": 5, "metadata": metadata, "cells": cells}, indent=1) + "\n"

@@ -1,8 +1,8 @@
 """A small flow-matching model with a moving average, in a loop like those of diffusers. It has no line of ours.
 
-    gradientmail run file:///shared/run -- python examples/accelerate_diffusion.py
+    gradientmail run --on gpu-2 -- python examples/accelerate_diffusion.py
 
-Run this command on every machine. The model learns to turn noise into points on a circle of radius 2.
+The model learns to turn noise into points on a circle of radius 2.
 With ``--prodigy``, it needs no learning rate (``pip install prodigyopt``).
 """
 

@@ -1,11 +1,7 @@
 """A training loop with Hugging Face Accelerate on several machines.
 
-    accelerate launch --num_processes 2 examples/accelerate_loop.py file:///shared/run
-
-Run this command on every machine, with the same directory or bucket.
+gradientmail run --on gpu-2 -- accelerate launch --num_processes 2 examples/accelerate_loop.py
 """
-
-import sys
 
 import torch
 from accelerate import Accelerator
@@ -13,13 +9,13 @@ from accelerate import Accelerator
 from gradientmail_hf.accelerate import SharedLoop
 
 
-def main(mailbox: str) -> None:
+def main() -> None:
     torch.manual_seed(0)
     accelerator = Accelerator()
     model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
     loader = torch.utils.data.DataLoader(torch.randn(6400, 16), batch_size=32, shuffle=True)
     model, optimizer, loader = accelerator.prepare(model, torch.optim.AdamW(model.parameters(), lr=1e-2), loader)
-    for _, epoch in (loop := SharedLoop(accelerator, loader, range(3), mailbox=mailbox)):
+    for _, epoch in (loop := SharedLoop(accelerator, loader, range(3))):
         for step, _, inputs in loop.enumerate(loader):
             for _ in loop.accumulate(model):  # only in this machine's steps
                 loss = (model(inputs) - inputs.sin().sum(1, keepdim=True)).pow(2).mean()
@@ -34,4 +30,4 @@ def main(mailbox: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main()

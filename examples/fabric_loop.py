@@ -1,11 +1,9 @@
 """A training loop with Lightning Fabric on several machines.
 
-    fabric run --devices 2 examples/fabric_loop.py file:///shared/run
+    gradientmail run --on gpu-2 -- fabric run --devices 2 examples/fabric_loop.py
 
-Run this command on every machine, with the same directory or bucket. Open the session after ``fabric.setup()``.
+Open the session after ``fabric.setup()``.
 """
-
-import sys
 
 import torch
 from lightning.fabric import Fabric
@@ -16,12 +14,12 @@ STEPS = 300
 BATCH = 32
 
 
-def main(mailbox: str) -> None:
+def main() -> None:
     fabric = Fabric()
     fabric.launch()
     model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
     model, optimizer = fabric.setup(model, torch.optim.AdamW(model.parameters(), lr=1e-2))
-    with gm.Session(model, mailbox=mailbox, split_work=True) as session:
+    with gm.Session(model) as session:
         for step in session.split(range(STEPS)):
             inputs = torch.randn(BATCH, 16, device=fabric.device)
             loss = (model(inputs) - inputs.sin().sum(1, keepdim=True)).pow(2).mean()
@@ -34,4 +32,4 @@ def main(mailbox: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main()

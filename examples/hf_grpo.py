@@ -1,6 +1,6 @@
 """Reinforcement learning with TRL's GRPO on several machines.
 
-    python examples/hf_grpo.py file:///shared/run
+    python examples/hf_grpo.py gpu-2
 
 Each machine generates its own completions and learns from their rewards. Here, a tiny Llama is rewarded for writing
 vowels.
@@ -36,7 +36,7 @@ def vowel_reward(completions: list[str], **rest: object) -> list[float]:
     return [sum(letter in VOWELS for letter in text) / max(len(text), 1) for text in completions]
 
 
-def main(mailbox: str) -> None:
+def main(hosts: list[str] | None) -> None:
     tokenizer = letter_tokenizer()
     torch.manual_seed(0)
     sizes = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 4}
@@ -58,10 +58,10 @@ def main(mailbox: str) -> None:
         ),
         train_dataset=Dataset.from_list([{"prompt": letter} for letter in LETTERS]),
         processing_class=tokenizer,
-        callbacks=[GradientMailCallback(mailbox, split_work=True)],
+        callbacks=[GradientMailCallback(on=hosts)],
     )
     trainer.train()
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1:] or None)

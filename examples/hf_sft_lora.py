@@ -4,14 +4,19 @@
 # This fine-tunes a model on several machines. Only the LoRA adapters are exchanged, so a merge of a model with billions
 # of parameters takes seconds, even over a home connection.
 #
-# Try it with two terminals on one computer. Start this in both:
+# Start it with the name of a machine that you reach with ssh:
 #
 # ```bash
-# python examples/hf_sft_lora.py /tmp/my-run
+# python examples/hf_sft_lora.py gpu-2
 # ```
 #
-# On two machines, use a bucket instead, such as `s3://my-bucket/run-1`. This training is so short that it waits for the
-# second machine (`min_nodes=2`). Usually, machines start and join whenever they are ready.
+# If you have no second machine, start this in two terminals of one computer instead:
+#
+# ```bash
+# gradientmail run /tmp/my-run -- python examples/hf_sft_lora.py
+# ```
+#
+# The training is so short that it waits for the second machine (`min_nodes=2`). Leave that out of your own script.
 
 # %%
 import sys
@@ -25,8 +30,6 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 from trl import SFTConfig, SFTTrainer
 
 from gradientmail_hf import GradientMailCallback
-
-mailbox = sys.argv[1]
 
 # %% [markdown]
 # ## The base model
@@ -53,6 +56,8 @@ model = LlamaForCausalLM(LlamaConfig(vocab_size=len(words), **sizes))
 
 # %% [markdown]
 # ## Train
+#
+# `on=` names the other machines, here those on the command line. They get this script, and share its 80 steps.
 
 # %%
 sums = [(a, b) for a in range(20) for b in range(20)]
@@ -71,10 +76,10 @@ trainer = SFTTrainer(
     train_dataset=Dataset.from_list([{"prompt": f"{a} + {b} =", "completion": f" {a + b}"} for a, b in sums]),
     processing_class=tokenizer,
     peft_config=LoraConfig(r=8, lora_alpha=16, target_modules=["q_proj", "v_proj"]),
-    callbacks=[GradientMailCallback(mailbox=mailbox, split_work=True, min_nodes=2)],
+    callbacks=[GradientMailCallback(on=sys.argv[1:] or None, min_nodes=2)],
 )
 trainer.train()
 
 # %% [markdown]
-# After `train`, the adapters are the merged ones. [Hugging Face](../huggingface.md) describes data, evaluation and
-# checkpoints, and `examples/hf_grpo.py` trains with GRPO.
+# After `train`, the adapters are the merged ones. The guide for [Hugging Face](../huggingface.md) covers checkpoints,
+# the Hub and GRPO.

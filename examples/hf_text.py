@@ -4,14 +4,19 @@
 # This trains a small Llama from scratch on the source code of Python's standard library. The callback is the only
 # difference to training on one machine.
 #
-# Try it with two terminals on one computer. Start this in both:
+# Start it with the name of a machine that you reach with ssh:
 #
 # ```bash
-# python examples/hf_text.py /tmp/my-run
+# python examples/hf_text.py gpu-2
 # ```
 #
-# On two machines, use a bucket instead, such as `s3://my-bucket/run-1`. This training is so short that it waits for the
-# second machine (`min_nodes=2`). Usually, machines start and join whenever they are ready.
+# If you have no second machine, start this in two terminals of one computer instead:
+#
+# ```bash
+# gradientmail run /tmp/my-run -- python examples/hf_text.py
+# ```
+#
+# The training is so short that it waits for the second machine (`min_nodes=2`). Leave that out of your own script.
 
 # %%
 import os
@@ -31,8 +36,6 @@ from transformers import (
 )
 
 from gradientmail_hf import GradientMailCallback
-
-mailbox = sys.argv[1]
 
 # %% [markdown]
 # ## A tokenizer, a dataset and a model
@@ -55,6 +58,8 @@ model = LlamaForCausalLM(LlamaConfig(vocab_size=len(tokenizer), tie_word_embeddi
 
 # %% [markdown]
 # ## Train
+#
+# `on=` names the other machines, here those on the command line. They get this script, and share its 120 steps.
 
 # %%
 trainer = Trainer(
@@ -70,11 +75,11 @@ trainer = Trainer(
     ),
     train_dataset=dataset,
     data_collator=DataCollatorForLanguageModeling(tokenizer, mlm=False),
-    callbacks=[GradientMailCallback(mailbox=mailbox, split_work=True, min_nodes=2)],
+    callbacks=[GradientMailCallback(on=sys.argv[1:] or None, min_nodes=2)],
 )
 trainer.train()
 
 # %% [markdown]
 # After `train`, the model holds the merged parameters. `save_pretrained` and `push_to_hub` work as always. If a
 # machine has several GPUs, start the script with `torchrun`.
-# [Hugging Face](../huggingface.md) describes data, evaluation and checkpoints.
+# The guide for [Hugging Face](../huggingface.md) covers LoRA, checkpoints and the Hub.

@@ -1,9 +1,8 @@
 """Image classification with BatchNorm in Lightning, trained on several machines.
 
-    python examples/lightning_digits.py file:///shared/run
+    python examples/lightning_digits.py gpu-2
 
-``buffers="mean"`` also merges the statistics of BatchNorm. With ``evaluate="global"``, all machines evaluate the merged
-model and report the same accuracy.
+The statistics of BatchNorm are merged with the weights, so all machines end with the same model.
 """
 
 import sys
@@ -50,17 +49,12 @@ class Digits(LightningModule):
         return torch.optim.SGD(self.parameters(), lr=0.05, momentum=0.9)
 
 
-def main(mailbox: str) -> None:
+def main(hosts: list[str] | None) -> None:
     digits = load_digits()
     images = torch.tensor(digits.images, dtype=torch.float32).unsqueeze(1) / 16
     data = TensorDataset(images, torch.tensor(digits.target))
     train, test = random_split(data, [0.8, 0.2], torch.Generator().manual_seed(0))
-    strategy = GradientMailStrategy(
-        mailbox=mailbox,
-        split_work=True,
-        buffers="mean",
-        evaluate="global",
-    )
+    strategy = GradientMailStrategy(on=hosts)
     trainer = Trainer(strategy=strategy, max_steps=STEPS, max_epochs=-1, logger=False, enable_checkpointing=False)
     model = Digits()
     trainer.fit(model, DataLoader(train, batch_size=32, shuffle=True))
@@ -70,4 +64,4 @@ def main(mailbox: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1:] or None)

@@ -1,6 +1,6 @@
 """A GAN in Lightning with manual optimization and two optimizers, trained on several machines.
 
-    python examples/lightning_gan.py file:///shared/run
+    python examples/lightning_gan.py gpu-2
 
 The generator learns to place points on a circle. Both networks are merged. Each batch counts as one step of the run,
 although two optimizers take a step.
@@ -59,11 +59,11 @@ class Circle(LightningModule):
         ]
 
 
-def main(mailbox: str) -> None:
+def main(hosts: list[str] | None) -> None:
     torch.manual_seed(0)  # the same data on every machine
     angles = torch.rand(4096) * 2 * math.pi
     data = TensorDataset(torch.stack([angles.cos(), angles.sin()], dim=1))
-    strategy = GradientMailStrategy(mailbox=mailbox, split_work=True)
+    strategy = GradientMailStrategy(on=hosts)
     max_steps = 2 * STEPS  # Lightning counts the steps of both optimizers
     trainer = Trainer(strategy=strategy, max_steps=max_steps, max_epochs=-1, logger=False, enable_checkpointing=False)
     model = Circle()
@@ -74,4 +74,4 @@ def main(mailbox: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1:] or None)

@@ -1,6 +1,6 @@
 """LoRA fine-tuning with Lightning and PEFT on several machines. Only the adapters are exchanged.
 
-    python examples/lightning_lora.py file:///shared/run
+    python examples/lightning_lora.py gpu-2
 
 To use a real model, replace ``base_model`` with ``AutoModelForCausalLM.from_pretrained(...)``. All machines must load
 the same base model; this is checked when a machine joins.
@@ -59,11 +59,11 @@ class FineTuning(LightningModule):
         return torch.optim.AdamW((value for value in self.parameters() if value.requires_grad), lr=1e-2)
 
 
-def main(mailbox: str) -> None:
-    strategy = GradientMailStrategy(mailbox=mailbox, split_work=True)
+def main(hosts: list[str] | None) -> None:
+    strategy = GradientMailStrategy(on=hosts)
     trainer = Trainer(strategy=strategy, max_steps=STEPS, logger=False, enable_checkpointing=False)
     trainer.fit(FineTuning(), DataLoader(CountingDataset(), batch_size=8, shuffle=True))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1:] or None)

@@ -4,14 +4,19 @@
 # This trains a small language model on the source code of PyTorch. The strategy is the only difference to training on
 # one machine.
 #
-# Try it with two terminals on one computer. Start this in both:
+# Start it with the name of a machine that you reach with ssh:
 #
 # ```bash
-# python examples/lightning_text.py /tmp/my-run
+# python examples/lightning_text.py gpu-2
 # ```
 #
-# On two machines, use a bucket instead, such as `s3://my-bucket/run-1`. This training is so short that it waits for the
-# second machine (`min_nodes=2`). Usually, machines start and join whenever they are ready.
+# If you have no second machine, start this in two terminals of one computer instead:
+#
+# ```bash
+# gradientmail run /tmp/my-run -- python examples/lightning_text.py
+# ```
+#
+# The training is so short that it waits for the second machine (`min_nodes=2`). Leave that out of your own script.
 
 # %%
 import sys
@@ -24,8 +29,6 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from gradientmail_lightning import GradientMailStrategy
-
-mailbox = sys.argv[1]
 
 # %% [markdown]
 # ## A model and its data
@@ -59,12 +62,12 @@ loader = DataLoader(TensorDataset(windows.long()), batch_size=16, shuffle=True)
 # %% [markdown]
 # ## Train
 #
-# The first machine creates the run. Others join whenever they start, with the current model. With `split_work=True`,
-# they make the 240 steps together, and each batch goes to one of them.
+# `on=` names the other machines, here those on the command line. They get this script, and the machines make the 240
+# steps together. Each batch goes to one of them.
 
 # %%
 trainer = Trainer(
-    strategy=GradientMailStrategy(mailbox=mailbox, split_work=True, min_nodes=2),
+    strategy=GradientMailStrategy(on=sys.argv[1:] or None, min_nodes=2),
     max_steps=240,
     logger=False,
     enable_checkpointing=False,
@@ -72,5 +75,5 @@ trainer = Trainer(
 trainer.fit(NextByte(), loader)
 
 # %% [markdown]
-# After `fit`, the module holds the merged parameters. To get them on another computer, run
-# `gradientmail export URL model.safetensors`. [Lightning](../lightning.md) describes data, validation and checkpoints.
+# After `fit`, the module holds the merged parameters. Save it as always. The guide for
+# [Lightning](../lightning.md) covers several GPUs, checkpoints and `LightningCLI`.

@@ -4,14 +4,19 @@
 # This trains a small Llama from scratch with mlx-lm, on a Mac or on Linux. A Hugging Face `Trainer` with the same
 # model, rows, batch size and steps [can take part](../mlx.md#with-pytorch-machines).
 #
-# Try it with two terminals on one computer. Start this in both:
+# Start it with the name of a machine that you reach with ssh:
 #
 # ```bash
-# python examples/mlx_text.py /tmp/my-run
+# python examples/mlx_text.py mac-2
 # ```
 #
-# On two machines, use a bucket instead, such as `s3://my-bucket/run-1`. This training is so short that it waits for the
-# second machine (`min_nodes=2`). Usually, machines start and join whenever they are ready.
+# If you have no second machine, start this in two terminals of one computer instead:
+#
+# ```bash
+# gradientmail run /tmp/my-run -- python examples/mlx_text.py
+# ```
+#
+# The training is so short that it waits for the second machine (`min_nodes=2`). Leave that out of your own script.
 
 # %%
 import sys
@@ -24,8 +29,6 @@ from mlx_lm.models import llama
 from mlx_lm.tuner import TrainingArgs
 
 from gradientmail_mlx import train
-
-mailbox = sys.argv[1]
 
 # %% [markdown]
 # ## A model and its data
@@ -44,7 +47,8 @@ model = llama.Model(llama.ModelArgs(model_type="llama", **sizes))
 # %% [markdown]
 # ## Train
 #
-# `gradientmail_mlx.train` takes the arguments of mlx-lm's own `train`, and the mailbox.
+# `gradientmail_mlx.train` takes the arguments of mlx-lm's own `train`. `on=` names the other machines, here those on
+# the command line.
 
 # %%
 args = TrainingArgs(batch_size=16, iters=120, val_batches=4, adapter_file=f"{tempfile.mkdtemp()}/model.safetensors")
@@ -54,8 +58,7 @@ train(
     rows[64:],
     rows[:64],
     args=args,
-    mailbox=mailbox,
-    split_work=True,
+    on=sys.argv[1:] or None,
     min_nodes=2,
 )
 

@@ -1,8 +1,8 @@
 """A loop that counts its steps itself, as the scripts of diffusers do.
 
-    python examples/own_counter.py file:///shared/run
+    python examples/own_counter.py gpu-2
 
-Run this command on every machine. The marked lines differ from the script for one machine.
+The marked lines differ from the script for one machine.
 """
 
 import math
@@ -17,14 +17,14 @@ MAX_TRAIN_STEPS = 250
 CHECKPOINTING_STEPS = 100
 
 
-def main(mailbox: str) -> None:
+def main(hosts: list[str] | None) -> None:
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 16))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     images = DataLoader(torch.utils.data.TensorDataset(torch.randn(3200, 16).sign()), batch_size=32, shuffle=True)
     epochs = math.ceil(MAX_TRAIN_STEPS / len(images))
 
-    session = gm.Session(model, mailbox=mailbox, split_work=True).attach(optimizer)  # added
+    session = gm.Session(model, on=hosts).attach(optimizer)  # added
     global_step = 0
     loader = session.split(images, epochs=epochs, steps=MAX_TRAIN_STEPS, counter="global_step")  # added
     for epoch in loader.epochs():  # instead of `range(epochs)`
@@ -41,9 +41,9 @@ def main(mailbox: str) -> None:
                 print(f"checkpoint at step {global_step}")
         if losses:
             print(f"epoch {epoch}: loss {sum(losses) / len(losses):.3f}")  # instead of `/ len(loader)`
-    if gm.is_first("publish", mailbox=mailbox):  # added
+    if gm.is_first("publish", mailbox=session.mailbox_url):  # added
         print(f"this machine publishes the model of step {loader.position}")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(sys.argv[1:] or None)

@@ -1,5 +1,5 @@
 # An ordinary configuration of TRL. It teaches a small model to rewrite dates, in a few minutes on a CPU.
-# In the repository's folder: gradientmail run /tmp/run-1 -- trl sft --config examples/sft.yaml
+# In the repository's folder: gradientmail run --on gpu-2 -- trl sft --config examples/sft.yaml
 model_name_or_path: EleutherAI/pythia-14m
 dtype: float32
 use_peft: true

@@ -1,13 +1,11 @@
 """Your own PyTorch training loop on several machines with several GPUs each.
 
-    torchrun --nproc-per-node 2 examples/torchrun_loop.py file:///shared/run
+    gradientmail run --on gpu-2 -- torchrun --nproc-per-node 2 examples/torchrun_loop.py
 
-Run this command on every machine, with the same directory or bucket. The processes of a machine average their gradients
-in each step, as always. For the other machines they are one node.
+The processes of a machine average their gradients in each step, as always. For the other machines they are one node.
 """
 
 import os
-import sys
 
 import torch
 import torch.distributed as dist
@@ -19,13 +17,13 @@ STEPS = 300
 BATCH = 32
 
 
-def main(mailbox: str) -> None:
+def main() -> None:
     dist.init_process_group()
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"])) if torch.cuda.is_available() else torch.device("cpu")
     model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1)).to(device)
     model = DistributedDataParallel(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-    with gm.Session(model, mailbox=mailbox, split_work=True) as session:
+    with gm.Session(model) as session:
         for step in session.split(range(STEPS)):
             inputs = torch.randn(BATCH, 16, device=device)
             loss = (model(inputs) - inputs.sin().sum(1, keepdim=True)).pow(2).mean()
@@ -39,4 +37,4 @@ def main(mailbox: str) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main()

@@ -67,7 +67,7 @@ def test_every_error_is_listed() -> None:
 def test_tutorials_become_notebooks(name: str) -> None:
     notebook = nbformat.reads(render_notebook(name), as_version=4)
     nbformat.validate(notebook)
-    assert "sys.argv[1]" not in render_notebook(name)
+    assert "sys.argv" not in render_notebook(name)
     assert read_cells(name)[0].text.startswith("# ")
     for cell in notebook.cells:
         if cell.cell_type == "code":

@@ -75,8 +75,9 @@ def test_sigterm_is_sent_without_pthread_kill(monkeypatch):
 
 @pytest.mark.soak
 def test_example_of_the_readme_runs_twice_at_once(tmp_path):
-    command = [sys.executable, "-c", WITHOUT_MPS, str(ROOT / "examples" / "lightning_text.py"), str(tmp_path / "run")]
-    nodes = [subprocess.Popen(command, cwd=tmp_path) for _ in range(2)]
+    command = [sys.executable, "-c", WITHOUT_MPS, str(ROOT / "examples" / "lightning_text.py")]
+    variables = {**os.environ, "GRADIENTMAIL_MAILBOX": str(tmp_path / "run"), "GRADIENTMAIL_SPLIT_WORK": "1"}
+    nodes = [subprocess.Popen(command, cwd=tmp_path, env=variables) for _ in range(2)]
     try:
         assert [node.wait() for node in nodes] == [0, 0]
     finally:

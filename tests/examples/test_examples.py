@@ -38,11 +38,18 @@ ENVIRONMENT = {
 }
 
 
+def name_mailbox(example: Path, mailbox: Path) -> tuple[list[str], dict[str, str]]:
+    """The arguments and variables that give an example its mailbox. Those of earlier releases take an argument."""
+    if "sys.argv[1]" in example.read_text(encoding="utf-8"):
+        return [mailbox.as_uri()], {}
+    return [], {"GRADIENTMAIL_MAILBOX": mailbox.as_uri(), "GRADIENTMAIL_SPLIT_WORK": "1"}
+
+
 def run(command: list[str], folder: Path, nodes: int = 1, ranks: int | None = None) -> str:
     """Run an example with a mailbox in ``folder`` as ``nodes`` nodes, and return the output of the last one."""
-    line = [*command, (folder / "run").as_uri()]
-    options: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "env": ENVIRONMENT, "ranks": ranks}
-    processes = [ForkedPython(line, **options) for _ in range(nodes)]
+    arguments, variables = name_mailbox(Path(command[-1]), folder / "run")
+    options: dict[str, Any] = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "ranks": ranks}
+    processes = [ForkedPython([*command, *arguments], env=ENVIRONMENT | variables, **options) for _ in range(nodes)]
     printed = ""
     for process in processes:
         printed, errors = process.communicate(timeout=280)

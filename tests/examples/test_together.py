@@ -17,7 +17,7 @@ import pytest
 from gradientmail_core.mailbox import DirectoryMailbox
 from gradientmail_core.protocol.keys import HeartbeatKey, commit_key, parse_live_key
 from gradientmail_core.tools.sim.stored_run import read_commit_log
-from tests.examples.test_examples import ENVIRONMENT, EXAMPLES, SEVERAL_PROCESSES, UNCHANGED
+from tests.examples.test_examples import ENVIRONMENT, EXAMPLES, SEVERAL_PROCESSES, UNCHANGED, name_mailbox
 
 POLL_SECONDS = 0.05
 MERGES_IN_PROGRESS = 3
@@ -60,11 +60,14 @@ def train_twice(name: str, folder: Path) -> tuple[list[int], list[int]]:
     mailbox, nodes = folder / "run", list[subprocess.Popen[bytes]]()
     if name == UNCHANGED:
         launcher = ["-m", "gradientmail_core.tools.cli.main", "run", mailbox.as_uri(), "--", sys.executable]
+    arguments, variables = name_mailbox(EXAMPLES / name, mailbox)
     observer = Observer(mailbox)
     for number in range(2):
         with (folder / f"{number}.log").open("w") as log:
-            command = [sys.executable, *launcher, str(EXAMPLES / name), mailbox.as_uri()]
-            nodes.append(subprocess.Popen(command, stdout=log, stderr=log, env=NODE_ENVIRONMENT, cwd=folder))
+            command = [sys.executable, *launcher, str(EXAMPLES / name), *arguments]
+            nodes.append(
+                subprocess.Popen(command, stdout=log, stderr=log, env=NODE_ENVIRONMENT | variables, cwd=folder)
+            )
     observer.watch_until(lambda: all(node.poll() is not None for node in nodes))
     assert [node.returncode for node in nodes] == [0, 0], (folder / "1.log").read_text()[-2000:]
     records = asyncio.run(read_commit_log(DirectoryMailbox(mailbox)))
