@@ -1,5 +1,5 @@
 site_name: GradientMail
-site_description: Train one model on several machines that share only a bucket or a directory.
+site_description: Finish a training sooner, on machines that share only ssh, a bucket or a directory.
 docs_dir: docs
 site_dir: build/site
 use_directory_urls: false
@@ -77,66 +77,56 @@ nav:
   - Home: index.md
   - Get started:
       - get-started.md
-      - Add machines with ssh: hosts.md
       - concepts.md
+      - compare.md
+      - results.md
       - Tutorials:
           - tutorials/index.md
-          - tutorials/plain_loop.md
           - tutorials/lightning_text.md
           - tutorials/hf_text.md
           - tutorials/hf_sft_lora.md
           - tutorials/mlx_text.md
+          - tutorials/plain_loop.md
   - Trainers:
-      - run.md
-      - compare.md
-      - huggingface.md
       - lightning.md
+      - huggingface.md
       - mlx.md
+      - run.md
       - accelerate.md
       - loops.md
-      - devices.md
   - Guides:
-      - Before a run:
-          - how-to/cost.md
-          - stores.md
-          - security.md
-          - how-to/providers.md
+      - Machines:
+          - hosts.md
+          - how-to/spot-machines.md
           - how-to/launch.md
-      - The job:
-          - split-work.md
-          - trainings.md
-          - contract.md
+          - stores.md
+          - how-to/cost.md
+          - security.md
+          - devices.md
+      - Training:
           - how-to/data.md
           - how-to/evaluation.md
-          - how-to/grpo.md
-          - how-to/prodigy.md
-      - During and after it:
+          - contract.md
+          - trainings.md
           - how-to/monitoring.md
-          - how-to/spot-machines.md
           - how-to/export.md
           - troubleshooting.md
       - Other modes:
           - other-modes/separate-steps.md
           - other-modes/presets.md
-          - performance/gossip.md
   - Reference:
-      - reference/arguments.md
-      - reference/environment.md
-      - reference/command-line.md
       - reference/api.md
+      - reference/command-line.md
+      - reference/environment.md
       - events.md
       - reference/messages.md
+      - reference/special-cases.md
       - reference/same-model.md
       - reference/patches.md
       - reference/limits.md
       - reference/public.md
       - reference/deprecated.md
       - glossary.md
-  - Evidence:
-      - time-to-finish.md
-      - compatibility.md
-      - performance/overhead.md
-      - performance/peer.md
   - Project:
       - architecture.md
       - job-rules.md

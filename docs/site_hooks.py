@@ -4,9 +4,11 @@ Pages that MkDocs finds in ``docs/`` link to files of the repository, so that th
 browsed. The home page is the README.
 """
 
+import inspect
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import get_args
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
@@ -16,7 +18,10 @@ from mkdocs.utils import get_relative_url
 
 from docs.example_pages import EXAMPLES, TUTORIALS, render_notebook, render_page
 from docs.messages import find_messages, read_error_classes
+from docs.special_cases import render_special_cases
 from gradientmail_core.compat import deprecated, old_members
+from gradientmail_core.events import REFUSAL_EXPLANATIONS, Event
+from gradientmail_core.sinks.exported_metrics import METRICS
 from gradientmail_core.tools.cli.main import build_app
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -56,6 +61,25 @@ def render_messages() -> str:
             "",
         ]
     )
+
+
+def render_events() -> str:
+    """Return the Markdown tables of the metrics, the events, and the reasons for which a snapshot is refused."""
+    metrics = [f"| `gradientmail.{each.name}` | {each.kind} | {each.unit} | {each.description} |" for each in METRICS]
+    events = [f"| `{kind.__name__}` | {_summarize(kind)} |" for kind in get_args(Event)]
+    reasons = [f"| `{reason}` | {meaning} |" for reason, meaning in REFUSAL_EXPLANATIONS.items()]
+    tables = {
+        "Metrics of the sinks": ["| metric | kind | unit | meaning |", "|---|---|---|---|", *metrics],
+        "Events": ["| event | meaning |", "|---|---|", *events],
+        "Why a snapshot was not merged": ["| reason | meaning |", "|---|---|", *reasons],
+    }
+    return "\n\n".join(f"## {title}\n\n" + "\n".join(rows) for title, rows in tables.items())
+
+
+def _summarize(kind: type) -> str:
+    """Return the first paragraph of a class's docstring, as one line of Markdown."""
+    paragraph = inspect.cleandoc(kind.__doc__ or "").split("\n\n")[0]
+    return " ".join(paragraph.split()).replace("``", "`")
 
 
 def render_deprecated() -> str:
@@ -99,7 +123,10 @@ def read_root_file(name: str) -> Callable[[], str]:
     def read() -> str:
         text = (ROOT / name).read_text(encoding="utf-8")
         text = text.replace("](docs/", "](").replace("](CONTRIBUTING.md)", "](contributing.md)")
-        return re.sub(r"\[([^\]]+)\]\((?!https?:|#)(?!\w[\w/-]*\.(?:md|png|svg))([^)]*)\)", _map_root_link, text)
+        text = text.replace("](CHANGELOG.md)", "](changelog.md)")
+        return re.sub(
+            r"\[([^\]]+)\]\((?!https?:|#)(?!(?!benchmarks/)\w[\w/-]*\.(?:md|png|svg))([^)]*)\)", _map_root_link, text
+        )
 
     return read
 
@@ -117,6 +144,11 @@ GENERATED: Mapping[str, Callable[[], str]] = {
     "reference/deprecated.md": render_deprecated,
     "reference/messages.md": render_messages,
 }
+INSERTED: Mapping[str, Callable[[], str]] = {
+    "<!-- generated: events -->": render_events,
+    "<!-- generated: special cases -->": render_special_cases,
+}
+"""The parts of written pages that come from the code, by the comment that they replace."""
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -132,7 +164,10 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, config: MkDocsConfig, files: Files) -> str:
-    """Point links to files outside of ``docs/`` to their pages, or keep only their text."""
+    """Insert the generated parts. Point links to files outside of ``docs/`` to their pages, or keep only their text."""
+    for comment, render in INSERTED.items():
+        if comment in markdown:
+            markdown = markdown.replace(comment, render())
 
     def map_link(link: re.Match[str]) -> str:
         target = (Path(page.file.src_uri).parent / link[2]).as_posix()

@@ -1,52 +1,61 @@
-"""The table of the plugins' arguments says what their signatures say."""
+"""The plugins have the same arguments, and the docstrings of the API's page explain each of them."""
 
 import ast
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parent.parent
-PAGE = ROOT / "docs" / "reference" / "arguments.md"
-PLACES = {
-    "Session": ("core/gradientmail_core/session/session.py", "Session.__init__"),
-    "Lightning": ("gradientmail_lightning/strategy.py", "GradientMailMixin.__init__"),
-    "Trainer": ("gradientmail_hf/callback.py", "GradientMailCallback.__init__"),
+SESSION = ("core/gradientmail_core/session/session.py", "Session")
+SHARED_OPTIONS = ("core/gradientmail_core/plugin/options.py", "TrainerOptions")
+PLUGINS = {
+    "Lightning": ("gradientmail_lightning/strategy.py", "GradientMailMixin"),
+    "Trainer": ("gradientmail_hf/callback.py", "GradientMailCallback"),
     "mlx-lm": ("gradientmail_mlx/training.py", "train"),
 }
+OF_MLX_LM = {
+    "model",
+    "optimizer",
+    "train_dataset",
+    "val_dataset",
+    "args",
+    "loss",
+    "iterate_batches",
+    "training_callback",
+}
+MISSING_OPTIONS = {"mlx-lm": {"follow_run"}}  # its new nodes follow the run whenever others train
 
 
-def arguments(path: str, name: str) -> set[str]:
-    """What the function of that name takes, but ``self`` and ``**rest``."""
-    body: list[ast.stmt] = ast.parse((ROOT / path).read_text("utf-8")).body
-    *classes, function = name.split(".")
-    for owner in classes:
-        body = next(node.body for node in body if isinstance(node, ast.ClassDef) and node.name == owner)
-    found = next(node for node in body if isinstance(node, ast.FunctionDef) and node.name == function)
-    names = {argument.arg for argument in (*found.args.args, *found.args.kwonlyargs)}
-    return names - {"self"}
+def find_definition(path: str, name: str) -> ast.ClassDef | ast.FunctionDef:
+    body = ast.parse((ROOT / path).read_text("utf-8")).body
+    return next(node for node in body if isinstance(node, ast.ClassDef | ast.FunctionDef) and node.name == name)
 
 
-def told() -> dict[str, dict[str, bool]]:
-    """By argument, in which column the table has it."""
-    page = PAGE.read_text("utf-8")
-    lines = [line.strip("|").split("|") for line in page.split("\n\n")[2].splitlines()]
-    head = [cell.strip().strip("`") for cell in lines[0]]
-    assert head[1:5] == list(PLACES)
-    rows: dict[str, dict[str, bool]] = {}
-    for names, *cells in lines[2:]:
-        marks = {place: cell.strip() == "yes" for place, cell in zip(PLACES, cells, strict=False)}
-        assert cells[4].strip() or all(marks.values()), f"{names} is missing somewhere, and nothing says why"
-        rows.update(dict.fromkeys(re.findall(r"`(\w+)`", names), marks))
-    return rows
+def list_arguments(path: str, name: str) -> set[str]:
+    """What the function or the class's constructor takes, but ``self`` and ``**rest``."""
+    found = find_definition(path, name)
+    if isinstance(found, ast.ClassDef):
+        found = next(node for node in found.body if isinstance(node, ast.FunctionDef) and node.name == "__init__")
+    return {argument.arg for argument in (*found.args.args, *found.args.kwonlyargs)} - {"self"}
 
 
-def test_the_table_is_what_the_signatures_are() -> None:
-    takes = {place: arguments(*where) for place, where in PLACES.items()}
-    every = set().union(*takes.values())
-    assert told() == {name: {place: name in names for place, names in takes.items()} for name in every}
+def list_explained(path: str, name: str) -> set[str]:
+    """The names that begin an item of the docstring, in a list or below ``Args:``."""
+    docstring = ast.get_docstring(find_definition(path, name)) or ""
+    return set(re.findall(r"^(?:\* ``|    )(\w+)(?:``)?: ", docstring, re.MULTILINE))
 
 
-def test_every_argument_is_explained() -> None:
-    section = PAGE.read_text("utf-8").split("## What they do")[1].split("\n## ")[0]
-    cells = [line.split("|")[1] for line in section.splitlines() if line.startswith("| `")]
-    of_mlx = {"optimizer", "train_dataset", "val_dataset", "args", "loss", "iterate_batches", "training_callback"}
-    assert {name for cell in cells for name in re.findall(r"`(\w+)`", cell)} == told().keys() - of_mlx
+@pytest.mark.parametrize("plugin", PLUGINS)
+def test_plugin_takes_the_shared_options(plugin: str) -> None:
+    assert list_explained(*SHARED_OPTIONS) - list_arguments(*PLUGINS[plugin]) == MISSING_OPTIONS.get(plugin, set())
+
+
+@pytest.mark.parametrize("plugin", PLUGINS)
+def test_every_argument_of_a_plugin_is_explained(plugin: str) -> None:
+    explained = list_explained(*PLUGINS[plugin]) | list_explained(*SHARED_OPTIONS)
+    assert list_arguments(*PLUGINS[plugin]) - explained - OF_MLX_LM == set()
+
+
+def test_every_argument_of_a_session_is_explained() -> None:
+    assert list_arguments(*SESSION) - list_explained(*SESSION) == set()

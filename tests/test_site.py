@@ -7,12 +7,16 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from typing import get_args
 
 import nbformat
 import pytest
 
 from docs.example_pages import TUTORIALS, read_cells, render_notebook
 from docs.messages import PACKAGES, find_messages, read_error_classes
+from docs.special_cases import find_special_cases
+from gradientmail_core.events import REFUSAL_EXPLANATIONS, Event
+from gradientmail_core.sinks.exported_metrics import METRICS
 from gradientmail_core.tools.cli.main import COMMANDS
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -37,6 +41,23 @@ def test_pages_from_the_code(site: Path) -> None:
     assert "Another process runs as node" in index, "error messages can be searched"
     assert (site / "tutorials" / "plain_loop.py").exists()
     assert "(get-started.md.txt)" in (site / "llms.txt").read_text(encoding="utf-8")
+
+
+def test_events_and_special_cases_come_from_the_code(site: Path) -> None:
+    events = (site / "events.html").read_text(encoding="utf-8")
+    names = [kind.__name__ for kind in get_args(Event)] + [f"gradientmail.{metric.name}" for metric in METRICS]
+    assert [name for name in (*names, *REFUSAL_EXPLANATIONS) if f"<td><code>{name}</code></td>" not in events] == []
+    assert "<code>--include .git</code>" in (site / "reference" / "special-cases.html").read_text(encoding="utf-8")
+
+
+def test_every_topic_has_special_cases() -> None:
+    assert [topic for topic, cases in find_special_cases().items() if not cases] == []
+
+
+def test_special_cases_of_an_unknown_topic_are_reported(tmp_path: Path) -> None:
+    (tmp_path / "module.py").write_text('"""Does a thing.\n\nSpecial cases (Hots):\n\n* A case.\n"""\n')
+    with pytest.raises(ValueError, match=r"module\.py.*Hosts"):
+        find_special_cases([tmp_path])
 
 
 def test_site_loads_nothing_from_other_servers(site: Path) -> None:

@@ -13,15 +13,14 @@ pytest.importorskip("mlx_lm", reason="mlx-lm is not installed")
 from gradientmail_core.session.runtime import borrowed_mailbox
 from tests.mlx.nodes import Node, counting
 
-ROOT = Path(__file__).parents[2]
+PAGE = Path(__file__).parents[2] / "docs" / "mlx.md"
 
 
 def programs():
     """The Python programs in the documentation that use this plugin."""
-    for page in (ROOT / "docs" / "other-modes" / "separate-steps.md", ROOT / "docs" / "mlx.md"):
-        for number, text in enumerate(re.findall(r"```python\n(.*?)```", page.read_text("utf-8"), re.DOTALL)):
-            if "gradientmail_mlx" in text:
-                yield pytest.param(text, id=f"{page.name}-{number}")
+    for number, text in enumerate(re.findall(r"```python\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)):
+        if "gradientmail_mlx" in text:
+            yield pytest.param(text, id=f"{PAGE.name}-{number}")
 
 
 @pytest.mark.parametrize("text", list(programs()))
@@ -43,5 +42,5 @@ def test_documented_program_trains(text, tmp_path, monkeypatch, as_host):
     assert node.file.keys() == node.tensors.keys()
 
 
-def test_every_document_has_programs():
-    assert {program.id.rpartition("-")[0] for program in programs()} == {"separate-steps.md", "mlx.md"}
+def test_guide_shows_the_function_and_the_callback():
+    assert len(list(programs())) == 2

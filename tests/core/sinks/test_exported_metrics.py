@@ -1,14 +1,10 @@
-"""Every measurement has a declared metric, every metric has a source, and docs/events.md lists them all."""
+"""Every measurement has a declared metric, and every metric has a source."""
 
-import inspect
-import re
-from pathlib import Path
 from typing import Any, get_args
 
 import pytest
 
 from gradientmail_core.events import (
-    REFUSAL_EXPLANATIONS,
     Event,
     FragmentAligned,
     NodeGone,
@@ -17,7 +13,6 @@ from gradientmail_core.events import (
 )
 from gradientmail_core.sinks.exported_metrics import METRICS, METRICS_BY_NAME, Measurement, measure_event
 
-DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "events.md"
 VALUES: dict[str, Any] = {
     "int": 3, "float": 0.5, "str": "a", "bool": True, "float | None": 0.25, "int | None": 3,
     "tuple[str, str]": ("a", "b"), "tuple[float, float]": (8.0, 8192.0),
@@ -57,18 +52,3 @@ def test_unknown_values_are_not_measured() -> None:
     measured = measure_event(FragmentAligned(0, 9, 40, 1, 80, True, None))
     assert "rounds.cosine" not in {measurement.name for measurement in measured}
     assert list(measure_event(NodeGone("b", left=True))) == [Measurement("nodes.gone", 1.0)]
-
-
-def first_paragraph(kind: type) -> str:
-    """The first paragraph of a class's docstring, as Markdown."""
-    return " ".join(inspect.cleandoc(kind.__doc__ or "").split("\n\n")[0].split()).replace("``", "`")
-
-
-def test_documentation_matches_the_code() -> None:
-    page = DOCUMENT.read_text(encoding="utf-8")
-    metrics = re.findall(r"^\| `gradientmail\.([\w.]+)` \| (\w+) \| (\S+) \| (.+) \|$", page, re.MULTILINE)
-    assert metrics == [(metric.name, metric.kind, metric.unit, metric.description) for metric in METRICS]
-    events = re.findall(r"^\| `([A-Z]\w+)` \| (.+) \|$", page, re.MULTILINE)
-    assert events == [(kind.__name__, first_paragraph(kind)) for kind in get_args(Event)]
-    reasons = re.findall(r"^\| `([a-z_]+)` \| (.+) \|$", page, re.MULTILINE)
-    assert dict(reasons) == REFUSAL_EXPLANATIONS
