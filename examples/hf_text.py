@@ -16,7 +16,8 @@
 # gradientmail run /tmp/my-run -- python examples/hf_text.py
 # ```
 #
-# The training is so short that it waits for the second machine (`min_nodes=2`). Leave that out of your own script.
+# This training is too short to finish sooner on two machines. It even has to wait for the second one, with
+# `min_nodes=2`, which your own script does not need.
 
 # %%
 import os

@@ -58,4 +58,5 @@ def test_every_argument_of_a_plugin_is_explained(plugin: str) -> None:
 
 
 def test_every_argument_of_a_session_is_explained() -> None:
-    assert list_arguments(*SESSION) - list_explained(*SESSION) == set()
+    docstring = ast.get_docstring(find_definition(*SESSION)) or ""
+    assert [name for name in list_arguments(*SESSION) if not re.search(rf"``{name}``|\b{name}: ", docstring)] == []
