@@ -80,13 +80,13 @@ PLANTED = {
         "learning rate",
     ),
     "another base model continues": (
-        "from gradientmail_core.session.trainings import same_training as m; m.compare_weights = lambda *_: 'same'",
+        "from gradientmail_core.session.trainings import same_training as m; m.compare_weights = lambda *_: 'equal'",
         Example(Script("loop"), IN_TURNS, Restart("base_model", is_edit=True)),
         "optimizer steps",
     ),
     "another output folder begins again": (
         "from gradientmail_core.session.trainings.same_training import Comparison\n"
-        "if 'disk-late' in os.getcwd(): Comparison.find_differences = lambda *_, **__: ['--output_dir']",
+        "if 'disk-late' in os.getcwd(): Comparison.select = lambda *_, **__: ['--output_dir']",
         Example(Script("loop"), Fleet(False, "SIGTERM", keeps_disk=False), Restart("output_dir")),
         "restart",
     ),

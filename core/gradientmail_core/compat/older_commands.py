@@ -64,7 +64,7 @@ def _split_name(name: str) -> list[str]:
     return re.findall(r"[a-z0-9]+", name.lower()) or [""]
 
 
-def complete_command(stored: Command, own: Command, *, is_unchanged: bool) -> tuple[Command, list[str]]:
+def complete_command(stored: Command, own: Command, is_unchanged: bool) -> tuple[Command, list[str]]:
     """Return a stored command of format 11 as it would be stored today, with the values of ``own`` where it has none.
 
     Args:
@@ -73,8 +73,10 @@ def complete_command(stored: Command, own: Command, *, is_unchanged: bool) -> tu
         is_unchanged: Whether the digests of the whole command lines are equal.
 
     Returns:
-        The command, and the options whose stored values are unknown.
+        The command, and the options whose stored values are unknown. A newer command is returned unchanged.
     """
+    if stored.has_all_options:
+        return stored, []
     options = {
         label: value
         for label, value in stored.options.items()

@@ -9,7 +9,7 @@ description with those records, by this rule:
 4. A change that may be harmless, such as an edited script, continues a training, but gets no finished model.
 5. While machines train, a command that differs only in options without a visible effect joins them, with a warning.
 
-Read ``same_training.py`` first, which compares two descriptions, with ``command_changes.py`` for their commands.
-``training_choice.py`` applies that to all records, ``run_finder.py`` acts on the result, and ``route.py`` leads a
-session there.
+Read ``same_training.py`` first: it has a section for each sentence, and gives each difference a weight.
+``training_choice.py`` picks a record by these weights, ``run_finder.py`` records the choice, ``run_entry.py`` finds the
+chosen training's run, and ``route.py`` leads a session there.
 """

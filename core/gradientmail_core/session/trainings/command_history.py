@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple
 
 from gradientmail_core.events import logger
 from gradientmail_core.mailbox import Mailbox
@@ -98,15 +97,6 @@ def _find_file(key: str) -> Path | None:
     return Path(f"{mark}-trainings", digest(socket.gethostname() + key)) if mark else None
 
 
-class _RetryDistance(NamedTuple):
-    """How far a training is from an earlier visit that it may repeat. Fields are compared in order; less is nearer."""
-
-    other_settings: int
-    other_differences: int
-    is_inside_process: bool
-    """Whether the visit isn't the first one of a failed process."""
-
-
 def rewind(visits: Sequence[Visit], own: Identity, process: int) -> list[Visit]:
     """Return the trainings that a command has behind it, without those that it now repeats after a failure.
 
@@ -121,18 +111,16 @@ def rewind(visits: Sequence[Visit], own: Identity, process: int) -> list[Visit]:
     if not visits or visits[-1].has_ended:
         return [*visits]
     is_restarted = visits[-1].process != process
-    process_starts = []
-    if is_restarted:
-        process_starts = [n for n, visit in enumerate(visits) if n == 0 or visit.process != visits[n - 1].process]
+    process_starts = [n for n, visit in enumerate(visits) if n == 0 or visit.process != visits[n - 1].process]
 
     distances = {}
-    for index in (len(visits) - 1, *reversed(process_starts)):
+    for index in (*reversed(process_starts if is_restarted else []), len(visits) - 1):  # the first wins a tie
         comparison = Comparison(own, visits[index].record.identity)
         settings = comparison.compare_settings()
         minor = comparison.compare_minor()
         unexplained = comparison.drop_restored(minor)
         is_near = unexplained in ([], [COMMAND]) or (is_restarted and COMMAND not in unexplained)
         if is_near and not comparison.drop_restored(settings):
-            distances[index] = _RetryDistance(len(settings), len(minor), index not in process_starts)
+            distances[index] = (len(settings), len(minor))
     repeated = min(distances, key=distances.__getitem__, default=None)
     return [*visits[:repeated]]

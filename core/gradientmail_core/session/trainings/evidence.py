@@ -1,8 +1,9 @@
 """Adds the command, the weights, the data and the kind of machine to a training's description."""
 
+import itertools
 import platform
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -13,6 +14,7 @@ from gradientmail_core.protocol.training_records import Command, Evidence, Ident
 from gradientmail_core.session.runtime.notebook_reruns import find_module
 from gradientmail_core.session.trainings.command_history import find_command_start
 from gradientmail_core.session.trainings.command_line import describe_command, digest_command
+from gradientmail_core.session.trainings.same_training import NO_FILES
 from gradientmail_core.utils.launch_environment import is_launched
 
 _LIBRARIES: Final = ("torch", "transformers", "trl", "peft", "diffusers", "lightning", "pytorch_lightning", "mlx_lm")
@@ -63,6 +65,22 @@ def add_data(own: Identity, data: object) -> Identity:
     A description without ``evidence`` is returned unchanged.
     """
     return own if own.evidence is None else replace(own, evidence=replace(own.evidence, data=probe_data(data)))
+
+
+def mark_outputs(own: Identity, stored: Iterable[Identity]) -> Identity:
+    """Return ``own`` with those paths marked as outputs at which one of the ``stored`` trainings has found nothing.
+
+    In a sweep, only the first training finds its output folder empty.
+    """
+    if own.evidence is None:
+        return own
+    command = own.evidence.command
+    earlier = [other.evidence.command for other in stored if other.evidence and other.evidence.command.has_all_options]
+    paths = dict(command.paths)
+    for other, label in itertools.product(earlier, paths):
+        if other.options.get(label) == command.options[label] and other.paths.get(label, NO_FILES).is_output:
+            paths[label] = replace(paths[label], is_output=True)
+    return replace(own, evidence=replace(own.evidence, command=replace(command, paths=paths)))
 
 
 def _describe_machine() -> str:

@@ -19,7 +19,7 @@ MAX_OPTIONS: Final = 512
 _MAX_DEPTH: Final = 5
 """How deep sections are followed. LightningCLI's options are four deep. A configuration may refer to itself."""
 _NUMBER: Final = r"[-+]?(\d+\.?\d*|\.\d+)(e[-+]?\d+)?"
-_PATH: Final = rf"(?!{_NUMBER}$).*"
+_PATH: Final = rf"(?!({_NUMBER}|true|false)$).*"
 
 BATCH_FACTORS: Final = (
     "batch_size batchsize train_batch_size micro_batch_size batch_size_per_gpu per_device_train_batch_size "
@@ -34,7 +34,7 @@ _NAMES_BY_VALUE: Final = {
     r"[-\d.,\[\] ]*|true|false|none|auto": (
         f"{BATCH_FACTORS} eval_batch_size val_batch_size workers num_workers preprocessing_num_workers num_proc "
         "num_threads pin_memory persistent_workers prefetch_factor gpu gpus num_gpus gpu_id gpu_ids cuda no_cuda cpu "
-        "local_rank node_rank world_size master_port min_nodes amp use_amp compile log_interval log_every print_freq "
+        "local_rank node_rank world_size master_port min_nodes use_amp compile log_interval log_every print_freq "
         "save_interval save_freq checkpointing_steps checkpoints_total_limit with_tracking use_wandb verbose "
         # PyTorch's optimizers
         "fused foreach capturable "
@@ -53,13 +53,14 @@ _NAMES_BY_VALUE: Final = {
         "devices num_nodes log_every_n_steps enable_progress_bar enable_model_summary "
         "grad_checkpoint steps_per_report save_every clear_cache_threshold"
     ),
+    r"true|false|none|auto|0|1": "amp",  # another number is an amplitude
     _PATH: (
         "output_dir out_dir outdir output_path save_dir save_path log_dir logdir log_file cache_dir "
-        "logging_dir default_root_dir dirpath"
+        "logging_dir default_root_dir dirpath project"
     ),
     r".*": (
         f"{CHECKPOINTS} "
-        "device node mailbox master_addr dist_url dist_backend run_name project project_name wandb_project "
+        "device node mailbox master_addr dist_url dist_backend run_name project_name wandb_project "
         "wandb_entity wandb_run_name hf_token report_to log_level log_level_replica logging_strategy save_strategy "
         "hub_token hub_model_id hub_strategy hub_revision trackio_space_id trackio_bucket_id trackio_static_space_id "
         "ddp_backend fsdp torch_compile_backend torch_compile_mode dataloader_multiprocessing_context "
@@ -70,8 +71,8 @@ _NAMES_BY_VALUE: Final = {
 }
 """The machine's options, by the pattern of their values."""
 _VALUES: Final = {name: pattern for pattern, names in _NAMES_BY_VALUE.items() for name in names.split()}
-_TOP_LEVEL_VALUES: Final = {"out": _PATH, "output": _PATH}
-"""In a section, these say too little: think of ``model.output``."""
+_TOP_LEVEL_VALUES: Final = dict.fromkeys(("out", "output"), r".*(/|\.[a-z]).*")
+"""These say too little in a section, or with a bare word: think of ``model.output`` and ``--output sigmoid``."""
 _SECTIONS: Final = (
     "logger wandb hydra deepspeed fsdp_config device_map max_memory liger_kernel_config trainer.strategy "
     "gradient_checkpointing_kwargs activation_checkpointing_kwargs"

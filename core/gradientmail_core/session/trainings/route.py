@@ -1,10 +1,12 @@
 """The life cycle of a shared job: find its run, join that, follow it to a checkpoint, and note its end."""
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import astuple
 from typing import TypeVar
 
+from gradientmail_core.engine.min_nodes import NEXT_JOB_WAIT_SECONDS
 from gradientmail_core.protocol.training_records import Beginning
 from gradientmail_core.session.runtime.arrival import Arrival
 from gradientmail_core.session.trainings.run_finder import Destination, Request, RunFinder
@@ -118,7 +120,9 @@ class Route(ABC):
         destination = Destination(Stage(*stage), beginning and Beginning(*beginning), *flags)
         can_move = self.request is not None and self.request.can_move
         self.destination = destination
-        self._arrival = Arrival(destination.patience, can_move=can_move, is_ahead=destination.is_left_behind)
+        # Only the mailbox's first run waits for min_nodes without a limit.
+        patience = NEXT_JOB_WAIT_SECONDS if destination.stage.number else math.inf
+        self._arrival = Arrival(patience, can_move=can_move, is_ahead=destination.is_left_behind)
         self._enter(self._arrival)
         if self.is_replaced():
             self.move()

@@ -6,11 +6,9 @@ A stored training is *elsewhere* if its place differs from that of the training 
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from typing import Final
 
-from gradientmail_core.protocol.training_records import Evidence, Identity, TrainingRecord
-from gradientmail_core.session.trainings.command_changes import Change
-from gradientmail_core.session.trainings.command_line import name_files
+from gradientmail_core.protocol.training_records import Identity, TrainingRecord
 from gradientmail_core.session.trainings.same_training import (
     ADAPTER,
     BATCH,
@@ -18,7 +16,7 @@ from gradientmail_core.session.trainings.same_training import (
     DATA,
     SIZE,
     TRAINER,
-    WEIGHTS,
+    Change,
     Comparison,
     are_mixed,
 )
@@ -31,7 +29,7 @@ class Progress:
     """How far a stored training is.
 
     Attributes:
-        is_active: Whether machines work on it. A training that has no run yet counts as active, too.
+        is_active: Whether it isn't over, and machines work on it. A training that has no run yet counts as active, too.
         is_over: Whether all its steps are merged, or it was stopped early.
         is_stopped: Whether it was stopped early.
         reached: The number of steps that nodes have merged or claimed.
@@ -46,33 +44,10 @@ class Progress:
     is_empty: bool = False
     pulse: frozenset[tuple[str, int]] = frozenset()
 
-
-class _Distance(NamedTuple):
-    """How far a stored training is from this machine's. Fields are compared in order, and the smallest is tried first.
-
-    Attributes:
-        is_abandoned: It has neither machines nor progress. Used only if both have evidence.
-        data_differs: The digests of the data differ. Used only if evidence is missing.
-        details_differ: A minor hyperparameter differs. Used only if evidence is missing.
-        is_elsewhere: It has another place in its command.
-        command_differs: Its command is another one.
-        minor_differences: The number of differences beside the main settings. Used only if evidence is missing.
-    """
-
-    is_abandoned: bool = False
-    data_differs: bool = False
-    details_differ: bool = False
-    is_elsewhere: bool = False
-    command_differs: bool = False
-    minor_differences: int = 0
-
-
-class _RivalRank(NamedTuple):
-    """Orders the trainings in whose place a new one would begin. Fields are compared in order; the smallest wins."""
-
-    is_idle: bool
-    is_empty: bool
-    differences: int
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the training has neither machines nor any progress to lose."""
+        return self.is_empty and not self.is_active
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +59,8 @@ class TrainingChoice:
         find_progress: Returns how far the training with an id is.
         own: The description of the training that begins.
         after: The id of the training that this command has been through last, or None if this is its first.
-        passed: The ids of all trainings that the command has been through. They are never chosen again.
+        passed: The ids of all trainings that the command has been through. They are never chosen again, so two equal
+            trainings of one command are two.
         has_other_model: Returns whether the run of a record trains another model than this machine has.
     """
 
@@ -105,19 +81,60 @@ class TrainingChoice:
         same = next((record for record in candidates if not self.find_differences(record)), None)
         return same or next(filter(self._is_resumed, candidates), None)
 
+    def find_differences(self, record: TrainingRecord) -> list[str]:
+        """Return the names of the differences that make ``record`` another training. Empty if it is the same.
+
+        Model, data and options must always be equal. What may be harmless counts where a wrong match would cost more,
+        or a new training less. At last, the training's run must accept the model.
+        """
+        if are_mixed(self.own, record.identity) and not self._is_under_way(record):
+            return [TRAINER]  # too little can be compared to hand out the model of another framework
+        comparison = Comparison(self.own, record.identity)
+        if self.own.evidence is None:
+            return self._find_differences_unlaunched(comparison, record)
+
+        progress = self.find_progress(record.training)
+        names = comparison.select(Change.OTHER)
+        # A job that hasn't merged a step yet moves to the adapter of a machine, as to a checkpoint.
+        may_move = self.own.is_resumed > record.identity.is_resumed and progress.is_empty and self._is_under_way(record)
+        if names and not (names == [ADAPTER] and may_move):
+            return names
+
+        is_elsewhere = record.after != self.after
+        is_finished = self.is_finished(record)
+        counts = {
+            Change.EDIT: is_finished or progress.is_abandoned,
+            Change.CHANCE: is_finished or is_elsewhere,
+            Change.FILES: not self._is_under_way(record),
+            Change.PRODUCT: is_elsewhere and None not in (record.after, self.after),  # others have made their inputs
+        }
+        names = comparison.select(*filter(counts.get, counts))
+        if progress.is_abandoned or (is_elsewhere and not comparison.has_evidence):
+            names = list(dict.fromkeys(names + comparison.compare_minor()))
+        return [MODEL] if not names and self.has_other_model(record) else names
+
+    def may_try_joining(self, record: TrainingRecord) -> bool:
+        """Return whether this node may join ``record`` although it differs, because machines work on it.
+
+        It may differ in options without a visible effect, which may be the machine's. It may also differ in what the
+        run checks anyway when a node joins, since those checks name the cause more exactly: the model, the batch size
+        and the data.
+        """
+        names = set(self.find_differences(record))
+        joinable = {MODEL, BATCH, SIZE, *Comparison(self.own, record.identity).list_joinable()}
+        if BATCH in names:
+            joinable.add("length")
+        return names <= joinable and self.find_progress(record.training).is_active
+
     def find_rival(self) -> TrainingRecord | None:
         """Return the stored training that a new one would displace, because it has the same place in its command.
 
         Among several, one with machines wins, then one with progress, then the most similar. None if there is none.
         """
 
-        def rank(record: TrainingRecord) -> _RivalRank:
-            differences = Comparison(self.own, record.identity).find_differences()
-            return _RivalRank(
-                is_idle=not self.is_active(record),
-                is_empty=self.find_progress(record.training).is_empty,
-                differences=len(differences),
-            )
+        def rank(record: TrainingRecord) -> tuple[bool, bool, int]:
+            differences = Comparison(self.own, record.identity).select(Change.OTHER)
+            return not self.is_active(record), self.find_progress(record.training).is_empty, len(differences)
 
         return min(self._list_candidates_here(), key=rank, default=None)
 
@@ -145,75 +162,6 @@ class TrainingChoice:
         displaced = (record for record in self._list_candidates() if record.training == same.instead_of)
         return same if self.is_active(same) else next(displaced, same)
 
-    def find_differences(self, record: TrainingRecord) -> list[str]:
-        """Return the names of the differences that make ``record`` another training. Empty if it is the same.
-
-        Model, data and settings must always be equal. More must be equal if a wrong match would cost more, or a new
-        training less:
-
-        * If it is finished, with all trainings after it in its command: also what may differ by chance, and what may be
-          harmless.
-        * If it has another place in the command: also what may differ by chance, and all files.
-        * If it is over, but a training after it isn't: also all files that may be inputs.
-        * If it has neither machines nor progress: everything.
-
-        At last, its run must accept the model. A script that isn't launched has other rules, see
-        :meth:`_find_differences_unlaunched`.
-        """
-        comparison = Comparison(self.own, record.identity)
-        if self._is_closed_to_framework(record):
-            return [TRAINER]
-        if self.own.evidence is None:
-            return self._find_differences_unlaunched(comparison, record)
-        chain = self.find_chain_progress(record)
-        names = comparison.find_differences()
-        # A job that hasn't merged a step yet moves to the adapter of a machine, as to a checkpoint.
-        may_move = self.own.is_resumed and not record.identity.is_resumed and chain[0].is_active and chain[0].is_empty
-        if names and not (names == [ADAPTER] and may_move):
-            return names
-
-        names = []
-        is_finished = self.is_finished(record)
-        is_elsewhere = record.after != self.after
-        if is_finished or is_elsewhere:
-            names += comparison.find_differences(is_strict=True)
-        if is_finished:
-            names += comparison.list_doubts()
-        elif chain[0].is_over or is_elsewhere:
-            names += comparison.list_changes(Change.FILES)
-        if is_elsewhere and None not in (record.after, self.after):  # other trainings have made their inputs
-            names += comparison.list_changes(Change.PRODUCT)
-        if is_elsewhere and record.identity.evidence is None:
-            names += comparison.compare_minor()
-        if self._is_abandoned(record):
-            names += comparison.compare_minor() + comparison.list_doubts()
-
-        if not names and self.has_other_model(record):
-            return [MODEL]
-        return list(dict.fromkeys(names))
-
-    def describe_differences(self, record: TrainingRecord) -> str:
-        """Return a phrase for a message that says how ``record`` differs from this training, with each change once."""
-        return Comparison(self.own, record.identity).describe(name_files(self.find_differences(record)))
-
-    def may_try_joining(self, record: TrainingRecord) -> bool:
-        """Return whether this node may join ``record`` although it differs, because machines work on it.
-
-        It may differ in options without a visible effect, which may be the machine's. It may also differ in what the
-        run checks anyway when a node joins, since those checks name the cause more exactly: the model, the batch size
-        and the data.
-        """
-        comparison = Comparison(self.own, record.identity)
-        checked = {MODEL, BATCH, SIZE, *comparison.list_unexplained_options()}
-        if not comparison.is_edited:
-            checked.add(DATA)  # each machine may have data of its own
-            if not any((record.identity.evidence or Evidence()).weights.adapter):
-                checked.add(ADAPTER)  # the script has found what it has saved since
-        names = set(self.find_differences(record))
-        if BATCH in names:
-            checked.add("length")
-        return names <= checked and self.find_progress(record.training).is_active
-
     def is_active(self, record: TrainingRecord) -> bool:
         """Return whether machines work on a training, or on one that follows it in their command."""
         return any(progress.is_active for progress in self.find_chain_progress(record))
@@ -228,42 +176,23 @@ class TrainingChoice:
         If several trainings follow the same one, the one with machines counts, or else the newest.
         """
         chain = [record.training]
-        while True:
-            later = [
-                other.training for other in self.records if other.after == chain[-1] and other.training not in chain
-            ]
-            if not later:
-                return [self.find_progress(training) for training in chain]
+        while later := [new.training for new in self.records if new.after == chain[-1] and new.training not in chain]:
             chain.append(max(reversed(later), key=lambda training: self.find_progress(training).is_active))
+        return list(map(self.find_progress, chain))
+
+    def _is_under_way(self, record: TrainingRecord) -> bool:
+        """Return whether a stored training has this place in its command, and is neither over nor abandoned."""
+        progress = self.find_progress(record.training)
+        return record.after == self.after and not progress.is_over and not progress.is_abandoned
 
     def _is_resumed(self, record: TrainingRecord) -> bool:
-        """Return whether ``record`` is this command's unfinished training, and a checkpoint explains all differences.
+        """Return whether ``record`` is under way, and a checkpoint explains all differences.
 
         The models aren't compared here, because the run does that at the join.
         """
         comparison = Comparison(self.own, record.identity)
-        if record.after != self.after or not comparison.is_restored:
-            return False
-        if self.find_progress(record.training).is_over or self._is_abandoned(record):
-            return False
-        return not comparison.drop_restored(comparison.find_differences())
-
-    def _is_closed_to_framework(self, record: TrainingRecord) -> bool:
-        """Return whether ``record`` is from the other framework (mlx-lm or PyTorch), and this node may not join it.
-
-        That is so if it is finished, abandoned, or has another place in the command. Too little can be compared to hand
-        out its model.
-        """
-        if not are_mixed(self.own, record.identity):
-            return False
-        progress = self.find_progress(record.training)
-        is_finished = progress.is_over and not progress.is_active
-        return is_finished or record.after != self.after or self._is_abandoned(record)
-
-    def _is_abandoned(self, record: TrainingRecord) -> bool:
-        """Return whether a stored training has neither machines nor any progress to lose."""
-        progress = self.find_progress(record.training)
-        return progress.is_empty and not progress.is_active
+        unexplained = comparison.drop_restored(comparison.select(Change.OTHER))
+        return comparison.is_restored and not unexplained and self._is_under_way(record)
 
     def _list_candidates_here(self) -> list[TrainingRecord]:
         """Return the candidates that have this training's place in their command, nearest first."""
@@ -271,49 +200,35 @@ class TrainingChoice:
 
     def _list_candidates(self) -> list[TrainingRecord]:
         """Return the records that this training may match, nearest first, and among equally near ones newest first."""
-
-        def measure_detail(record: TrainingRecord) -> tuple[bool, bool, bool]:
-            evidence = record.identity.evidence
-            has_all_options = evidence is not None and evidence.command.has_all_options
-            return evidence is not None, "length" in record.identity.settings, has_all_options
-
-        # A record that says less would match more: one of an earlier version, or of a loop before its split(). One of
-        # the other framework says least, so it counts only until a node of this one has described the training.
-        described = {record.training for record in self.records if not are_mixed(self.own, record.identity)}
-        records = [
-            record
-            for record in self.records
-            if (record.training not in described or not are_mixed(self.own, record.identity))
-            and not (record.is_guest and self.is_finished(record))
-        ]
-        most_detail = {record.training: measure_detail(record) for record in sorted(records, key=measure_detail)}
-        if self.own.evidence is not None:
-            records = [record for record in records if measure_detail(record) == most_detail[record.training]]
-
         # A training that never created its run has lost its folder to the next one.
         owners = {(record.beginning.stage, record.beginning.tag): record.training for record in self.records}
-        candidates = [
+        trainings = set(owners.values()).difference(self.passed)
+        records = [
             record
-            for record in reversed(records)
-            if record.training not in self.passed and record.training in owners.values()
+            for record in reversed(self.records)
+            if record.training in trainings and not (record.is_guest and self.is_finished(record))
         ]
-        return sorted(candidates, key=self._measure_distance)
 
-    def _measure_distance(self, record: TrainingRecord) -> _Distance:
+        def measure(record: TrainingRecord) -> tuple[bool, ...]:
+            return measure_detail(self.own, record.identity)
+
+        # A record that says less would match more, so only a training's most detailed ones count.
+        most_detail = {record.training: measure(record) for record in sorted(records, key=measure)}
+        detailed = [record for record in records if measure(record) == most_detail[record.training]]
+        return sorted(detailed, key=self._measure_distance)
+
+    def _measure_distance(self, record: TrainingRecord) -> tuple[int, ...]:
         """Return the key by which a record is sorted among the candidates. A smaller one is nearer to this training."""
         comparison = Comparison(self.own, record.identity)
-        is_elsewhere = record.after != self.after
-        if self.own.evidence is not None and record.identity.evidence is not None:
-            return _Distance(
-                is_abandoned=self._is_abandoned(record), is_elsewhere=is_elsewhere, command_differs=comparison.is_edited
-            )
-        minor = comparison.compare_minor()
-        return _Distance(
-            data_differs=DATA in minor,
-            details_differ=bool(comparison.compare_details()),
-            is_elsewhere=is_elsewhere,
-            command_differs=COMMAND in minor,
-            minor_differences=len(minor),
+        # Without evidence, trainings that differ in these may all count as the same.
+        minor = [] if comparison.has_evidence else comparison.compare_minor()
+        return (
+            comparison.has_evidence and self.find_progress(record.training).is_abandoned,
+            DATA in minor,
+            not self.own.details.keys().isdisjoint(minor),
+            record.after != self.after,
+            comparison.is_edited,
+            len(minor),
         )
 
     def _find_differences_unlaunched(self, comparison: Comparison, record: TrainingRecord) -> list[str]:
@@ -326,22 +241,29 @@ class TrainingChoice:
             return names
 
         # In another place of the command, a minor difference is excused only in two cases.
-        chain = self.find_chain_progress(record)
+        progress, *later = self.find_chain_progress(record)
         minor = comparison.compare_minor()
-        if not is_here and minor:
-            is_under_way = minor == [COMMAND] and chain[0].is_active
-            is_only_circumstance = not (COMMAND in minor or chain[0].is_over or comparison.compare_details())
-            if not (is_under_way or is_only_circumstance):
-                return minor
+        is_under_way = minor == [COMMAND] and progress.is_active
+        is_only_circumstance = not (comparison.is_edited or progress.is_over or comparison.compare_details())
+        if minor and not (is_here or is_under_way or is_only_circumstance):
+            return minor
 
         if not self.is_finished(record):
             return []
-
-        # The stored training is finished.
-        names = comparison.find_differences(is_strict=True)
-        if chain[0].is_stopped:
-            return names
         is_extended = bool(comparison.compare_settings())  # only a greater length has got this far
-        if is_extended or COMMAND not in minor:
+        if not progress.is_stopped and (is_extended or not comparison.is_edited):
             return []
-        return [name for name in names if name != WEIGHTS]
+        names = comparison.select(Change.OTHER, Change.CHANCE)
+        # Other finished trainings raise RunFinished, but these would give their model.
+        return names or (comparison.select(Change.EDIT) if progress.is_stopped or later else [])
+
+
+def measure_detail(own: Identity, other: Identity) -> tuple[bool, ...]:
+    """Return how much the description ``other`` shows to a machine with the description ``own``. More is greater.
+
+    Little is shown by one of the other framework, of an earlier version, or of a loop before its ``split()``.
+    """
+    is_comparable = not are_mixed(own, other)
+    if own.evidence is None or other.evidence is None:
+        return (is_comparable,)
+    return is_comparable, "length" in other.settings, other.evidence.command.has_all_options

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
+from typing import Final
 
 from gradientmail_core.engine.run import Host
 from gradientmail_core.engine.run_lookup import FoundRun, find_run
@@ -13,7 +14,7 @@ from gradientmail_core.inspect.kept_lookup import find_newest_model
 from gradientmail_core.mailbox import Mailbox
 from gradientmail_core.mailbox.access import find_access
 from gradientmail_core.mailbox.retries_and_timeouts import RetryingMailbox, RetryPolicy
-from gradientmail_core.protocol.create_once import Created, bounded_get, create_once
+from gradientmail_core.protocol.create_once import Created, create_once
 from gradientmail_core.protocol.decision_log import read_decisions
 from gradientmail_core.protocol.heartbeats_and_node_timeouts import Timeouts
 from gradientmail_core.protocol.strict_json import canonical_json
@@ -26,6 +27,10 @@ from gradientmail_core.session.trainings.stage import StoredStage
 from gradientmail_core.session.trainings.stored_trainings import StoredTrainings
 from gradientmail_core.session.trainings.training_choice import Progress
 from gradientmail_core.utils.clock import SystemClock
+from gradientmail_core.utils.polling import LISTING
+
+LONGEST_PAUSE: Final = 2.0
+"""The most seconds between two looks of a machine that waits. It may wait for minutes, and trains nothing meanwhile."""
 
 
 class TrainingLog:
@@ -50,6 +55,7 @@ class TrainingLog:
         self.find_beginning = self._stored.find_beginning
         self.first_run: FoundRun | None = None
         self._progress: dict[str, Progress] = {}
+        self.read()
 
     def read(self) -> None:
         """Fetch the new records and the first run, and forget the cached stages and progress."""
@@ -58,15 +64,27 @@ class TrainingLog:
         self.first_run = self.run(find_run(self.host))
         self.run(self._stored.read())
 
-    def get(self, key: str, limit: int) -> bytes | None:
-        """Return the object at ``key``, or None if it doesn't exist. ``limit`` is the most bytes that are read."""
-        return self.run(bounded_get(self.host.mailbox, key, limit))
+    def poll(self) -> Iterator[float]:
+        """Yield the seconds that have passed, beginning with 0, without end. In between, pause and read again."""
+        clock = self.host.clock
+        started_at = clock.now()
+        yield 0.0
+        while True:
+            self.run(clock.sleep(LISTING.pause(clock.now() - started_at, LONGEST_PAUSE)))
+            self.read()
+            yield clock.now() - started_at
 
     def append(self, record: TrainingRecord) -> bool:
-        """Store ``record`` as the next one. Return False if another node has done so since the last :meth:`read`."""
-        host = self.host
+        """Store ``record`` as the next one, and read again. Return False if another node has come first."""
         key = training_key(self._stored.next_number)
-        return isinstance(self.run(create_once(host.mailbox, host.clock, key, canonical_json(record))), Created)
+        result = self.run(create_once(self.host.mailbox, self.host.clock, key, canonical_json(record)))
+        self.read()
+        return isinstance(result, Created)
+
+    def append_again(self, record: TrainingRecord) -> None:
+        """Store a further record of a training, with its current beginning, however many nodes come first."""
+        while not self.append(replace(record, beginning=self.find_beginning(record.training))):
+            pass
 
     @cached_property
     def stages(self) -> list[StoredStage]:

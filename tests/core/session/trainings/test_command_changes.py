@@ -12,9 +12,9 @@ import pytest
 
 from gradientmail_core.protocol.strict_json import canonical_json
 from gradientmail_core.protocol.training_records import Beginning, TrainingRecord, parse_training
-from gradientmail_core.session.trainings.command_changes import mark_outputs
 from gradientmail_core.session.trainings.command_line import describe_command, name_files
-from gradientmail_core.session.trainings.same_training import OWN_SAVE, Comparison
+from gradientmail_core.session.trainings.evidence import mark_outputs
+from gradientmail_core.session.trainings.same_training import OWN_SAVE, Change, Comparison
 from gradientmail_core.session.trainings.training_choice import Progress, TrainingChoice
 from gradientmail_core.utils.process_start import find_process_start
 from tests.core.session.trainings.test_same_training import (
@@ -34,6 +34,7 @@ from tests.core.session.trainings.test_same_training import (
 SAME = ["a", "a", "a"]
 ONLY_CONTINUES = ["a", "a", None]
 OTHER = [None, None, None]
+IGNORED = (Change.MACHINE, Change.PRODUCT, Change.CHANCE)
 STREAM = {"data": "a stream"}
 
 
@@ -58,6 +59,9 @@ def with_command(identity, command):
         ("--drop_path 0.1", "--drop_path 0.5"),
         ("--negatives_per_batch 4", "--negatives_per_batch 8"),
         ("--output 10", "--output 20"),
+        ("--output sigmoid", "--output tanh"),
+        ("--amp 0.5", "--amp 2"),
+        ("--project true", "--project false"),
         ("experiment=small", "experiment=large"),
         ("model.output=sigmoid", "model.output=tanh"),
         ("--strategy auto", "--strategy greedy"),
@@ -138,8 +142,7 @@ def test_output_folder_with_earlier_results_may_grow():
 
 def test_output_is_known_from_the_trainer_or_an_earlier_training():
     def start():
-        own = make("--keep_in ./a --also b", outputs=["./a"])
-        return with_command(own, mark_outputs(own.evidence.command, [earlier.evidence.command]))
+        return mark_outputs(make("--keep_in ./a --also b", outputs=["./a"]), [earlier])
 
     earlier = make("--also b --lr 1")
     write({"a/last.pt": "first", "b/last.pt": "first"})
@@ -193,15 +196,15 @@ def test_edited_module_is_named_in_any_folder(tmp_path, monkeypatch):
     stored = start("weight = 1")
     own = start("weight = 2")
     assert find_in_each_state(own, stored) == ONLY_CONTINUES
-    assert name_files(Comparison(own, stored).list_doubts()) == ["gradientmail_demo/losses.py"]
+    assert name_files(Comparison(own, stored).select(Change.EDIT)) == ["gradientmail_demo/losses.py"]
 
 
 def test_each_ignored_difference_is_named():
     write({"a/rows": "rows", "b/rows": "rows"})
     own = make("--data b --num_workers 8 --bf16 --output_dir there", machine="other", seed=1)
-    names = Comparison(own, make("--data a --num_workers 2 --output_dir here")).list_ignored()
+    names = Comparison(own, make("--data a --num_workers 2 --output_dir here")).select(*IGNORED)
     assert names == ["--data", "--num_workers", "--bf16", "--output_dir", "seed", "GPUs or libraries"]
-    assert Comparison(own, own).list_ignored() == []
+    assert Comparison(own, own).select(*IGNORED) == []
 
 
 @pytest.mark.parametrize(

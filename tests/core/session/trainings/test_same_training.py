@@ -24,6 +24,7 @@ from gradientmail_core.protocol.training_records import (
 from gradientmail_core.session.trainings.command_history import Visit, rewind
 from gradientmail_core.session.trainings.command_line import describe_command
 from gradientmail_core.session.trainings.machine_options import select_values
+from gradientmail_core.session.trainings.messages import describe_differences
 from gradientmail_core.session.trainings.training_choice import Progress, TrainingChoice
 
 OVER, ACTIVE, LEFT = Progress(is_over=True), Progress(is_active=True), Progress()
@@ -246,4 +247,4 @@ def test_each_change_is_named_once(change, expected):
         for one in (make(**change), make())
     )
     stored = replace(FIRST, identity=other)
-    assert TrainingChoice([stored], lambda _: LEFT, own, None, set()).describe_differences(stored) == expected
+    assert describe_differences(TrainingChoice([stored], lambda _: LEFT, own), stored) == expected
