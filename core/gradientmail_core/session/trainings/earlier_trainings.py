@@ -5,6 +5,18 @@ So the trainings are remembered for the whole process.
 
 Without ``split_work``, the rule is that only the trained model continues a run. For a new model, a trainer begins a new
 stage, and a plain loop is stopped. Where :mod:`run_finder` chooses a job's run, it only takes facts from here.
+
+What a program does next decides its run:
+
+* It trains the same model again, with the same strategy or callback: a new job in a further run.
+* It does so with a new strategy or callback: it continues the finished job if it is longer and has the same data. With
+  other settings or data, a further run begins.
+* It trains a new or reset model under the same ``node``: a further run from these weights. With remote checkpoints, it
+  needs another mailbox.
+* It resumes the same strategy or callback from before the end of its first training: a further run.
+* It trains again after Ctrl-C: it continues the run, also with a newly created model.
+* It opens a ``Session`` with new weights where it has finished a training: an error, except under ``gradientmail run``.
+  A sharded model or a fixed ``node`` name continues the run unchecked.
 """
 
 import math

@@ -1,4 +1,14 @@
-"""Adds the command, the weights, the data and the kind of machine to a training's description."""
+"""Adds the command, the weights, the data and the kind of machine to a training's description.
+
+These are the facts by which a launched command is compared:
+
+* The model: its layers, its configuration and frozen weights, and some of its initial weights.
+* The data: its size, and up to 2,048 samples without their random augmentation.
+* The options: those of the command, the trainer and the optimizer, and the entries of a YAML, TOML or JSON
+  configuration that the command names.
+* The files that the options name. ``file_contents.py`` says how much of them is read.
+* The code: the script, and the modules of its project that it has imported. A constant in the loss is only an edit.
+"""
 
 import itertools
 import platform

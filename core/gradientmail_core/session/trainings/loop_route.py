@@ -42,7 +42,7 @@ class LoopRoute(Route):
     """Finds and joins the run of a hand-written loop's shared job, among all trainings that the mailbox holds.
 
     The loop's data and length are unknown at the join. So ``Session.split`` calls :meth:`show_data`, which changes to
-    another run if they don't match.
+    another run if they don't match. So a script should copy its model, as for a moving average, after that call.
 
     Args:
         finder: Searches the mailbox's trainings.
@@ -103,7 +103,7 @@ class LoopRoute(Route):
         restore_weights()
         if not self._has_checkpoint:
             parts.model.reset_optimizer()
-        self._find_and_enter(lambda: self.finder.find_again(request))
+        self._find_and_enter(lambda: self.finder.find(request))
 
     def _describe(self) -> Request:
         """Return a description of the loop's training, as far as that is known before the loop shows its data."""

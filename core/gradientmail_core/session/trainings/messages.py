@@ -1,10 +1,9 @@
-"""What the user reads when a command begins a training, continues one, or is refused."""
+"""What the user reads when a command begins a training, or continues one that differs."""
 
 import os
 import shlex
 from typing import Final
 
-from gradientmail_core.errors import RunMismatch
 from gradientmail_core.events import join_names, suggest_url
 from gradientmail_core.mailbox.urls import parse_file_url
 from gradientmail_core.protocol.training_records import HASHED, Evidence, TrainingRecord
@@ -39,10 +38,26 @@ def describe_differences(choice: TrainingChoice, record: TrainingRecord) -> str:
     return join_names(_list_once([name for name in names if not is_implied(name) and _PART_OF.get(name) not in names]))
 
 
-def list_changes(comparison: Comparison, *changes: Change) -> str:
-    """Return a phrase with all differences of these weights. It is empty if there is none."""
-    names = _list_once(comparison.select(*changes))
-    return join_names(names, shown=len(names))
+def describe_continuation(comparison: Comparison, url: str) -> str:
+    """Return the message that names all differences from the training that a machine has joined. It may be empty."""
+
+    def name(*changes: Change) -> str:
+        names = _list_once(comparison.select(*changes))
+        return join_names(names, shown=len(names))
+
+    text = ""
+    if differences := name(Change.OTHER):
+        text = (
+            f"This machine continues the stored training, but differs in: {differences}. If it is meant to be another "
+            f"training, stop it, and {advise_mailbox(url)}."
+        )
+    elif doubts := name(Change.EDIT, Change.FILES):
+        text = (
+            f"This command continues the stored training in spite of a change in: {doubts}. No other model, data or "
+            f"settings were found. To train from the start, {advise_mailbox(url)}."
+        )
+    ignored = name(Change.MACHINE, Change.PRODUCT, Change.CHANCE)
+    return f"{text or 'This is the stored training.'} Ignored differences: {ignored}." if ignored else text
 
 
 def _list_once(names: list[str]) -> list[str]:
@@ -67,15 +82,6 @@ def describe_new_training(choice: TrainingChoice, rival: TrainingRecord | None) 
     return (
         f"{text}outputs. To {goal} instead, {advise_insisting()}. That needs the same layers, and as many samples in "
         "the data and in a step."
-    )
-
-
-def make_refusal(url: str, differences: str) -> RunMismatch:
-    """Return the error for a command whose training differs from that of the machines at ``url``."""
-    return RunMismatch(
-        f"The machines at {url} share a training that differs from this one in: {differences}.",
-        "Start the same command on every machine. For another training, stop them, or use another mailbox. "
-        f"If the difference only concerns this machine, {advise_insisting()}, here and on its replacements.",
     )
 
 

@@ -84,7 +84,8 @@ def find_destination(
 
     If that run doesn't exist, a node that starts at another step waits up to a lease for its creator, and then begins
     the training itself. If this node's checkpoint is further than the training, the training moves to a new run that
-    begins there, and the old runs are marked as replaced. Their nodes drop their steps, and follow.
+    begins there, and the old runs are marked as replaced. Their nodes drop their steps, and follow. A hand-written
+    loop that already trains can't follow, so it stops and asks for a restart.
     """
     own = request.beginning
     for waited in log.poll():

@@ -96,13 +96,14 @@ class RunFinder:
             self._url = log.host.mailbox.url
             if log.first_run is not None and not log.first_run.manifest.splits_work:
                 return Destination(request.next_stage or request.stage)
-            self._passed = self._list_passed(log, request)
+            if self._record is None:  # otherwise a loop has left the wrong run
+                self._passed = self._list_passed(log, request)
             return self._find(log, request)
 
     def complete(self, request: Request) -> bool:
         """Return whether a loop has joined the right run, now that ``request`` also describes its data and length.
 
-        If not, leave that run, and call :meth:`find_again`.
+        If not, leave that run, and call :meth:`find` again.
         """
         assert self._stored is not None, "find comes first"
         training = self._stored.training
@@ -119,11 +120,6 @@ class RunFinder:
             return False
         self._visit(found, choice)
         return True
-
-    def find_again(self, request: Request) -> Destination:
-        """Return the run for a loop that has left the wrong one, after :meth:`complete` returned False."""
-        with self._open_log() as log:
-            return self._find(log, request)
 
     def follow(self, request: Request) -> Destination:
         """Return the run in which the training continues, after it has moved to another machine's checkpoint."""
@@ -145,17 +141,25 @@ class RunFinder:
         It is needed if the run has none, if a restart of this command needs a better one to find the training, or if
         readers such as ``status`` should turn back to this training.
         """
-        if self._record is None or self._stored is None:
+        if (own := self._record) is None or (stored := self._stored) is None:
             return
         with self._open_log() as log:
-            records = [record for record in reversed(log.records) if record.training == self._record.training]
+            records = [record for record in reversed(log.records) if record.training == own.training]
+            original = min([stored, *records], key=lambda record: record.is_guest)  # a guest has other options
+            comparison = Comparison(own.identity, original.identity)
+            if text := messages.describe_continuation(comparison, self._url):
+                self._tell(text)
+            if names := comparison.select(Change.OTHER):
+                report(warning=f"Its training differs from the run's in: {join_names(names)}.")
+
+            says_more = measure_detail(own.identity, own.identity) > measure_detail(own.identity, stored.identity)
             if not records:
-                log.append(self._record)
-            elif self._tell_differences(log, self._record, [self._stored, *records]):
-                log.append_again(_describe_again(self._record, self._stored))
-            elif _must_become_current(log, self._record.training):
-                log.append_again(self._stored)
-        self._report_choices(self._record, is_job_stored=True)
+                log.append(own)
+            elif says_more or _is_insisting() or comparison.select(Change.OTHER, Change.EDIT, Change.FILES):
+                log.append_again(_describe_again(own, stored))
+            elif _must_become_current(log, own.training):
+                log.append_again(stored)
+        self._report_choices(own, is_job_stored=True)
 
     def describe_pass(self) -> str:
         """Return the message that the training has finished before, so that this machine only gets its model."""
@@ -203,8 +207,6 @@ class RunFinder:
         if not log.records:  # a fork, or an older job: its own checks decide
             destination = Destination(request.next_stage or request.stage, may_pass=is_launched())
         else:
-            if not is_launched():
-                self._accept_other_settings(log, record, Comparison(choice.own, stored.identity))
             destination = find_destination(log, request, record, self._tell)
         self._report_choices(record, is_job_stored=False)
         return destination
@@ -258,7 +260,12 @@ class RunFinder:
                 return None  # its first machine never got to the run
             if is_late or any(number > first_pulse[node] for node, number in pulse.items()):
                 if not choice.may_try_joining(rival):
-                    raise messages.make_refusal(self._url, differences)
+                    raise RunMismatch(
+                        f"The machines at {self._url} share a training that differs from this one in: {differences}.",
+                        "Start the same command on every machine. For another training, stop them, or use another "
+                        f"mailbox. If the difference only concerns this machine, {messages.advise_insisting()}, here "
+                        "and on its replacements.",
+                    )
                 break
         self._has_seen_machines = True
         return rival
@@ -291,28 +298,13 @@ class RunFinder:
             self._tell(text)
         return record
 
-    def _accept_other_settings(self, log: TrainingLog, record: TrainingRecord, comparison: Comparison) -> None:
-        """Let a script that isn't launched join a training although main settings differ, such as the length.
-
-        Raises:
-            RunMismatch: The training is one of several of another command.
-        """
-        if not (settings := join_names(comparison.compare_settings())):
-            return
-        is_followed = any(other.after == record.training for other in log.records)
-        if is_followed and comparison.is_edited and not _is_insisting():
-            raise messages.make_refusal(self._url, settings)
-        if log.find_progress(record.training).is_active:
-            self._tell(f"This machine joins the training that is under way, but differs in: {settings}.")
-            if log.find_stages(log.find_beginning(record.training)):
-                return
-        log.append_again(record)  # a restart finds it by these settings, too
-
     def _visit(self, stored: TrainingRecord, choice: TrainingChoice) -> TrainingRecord:
         """Note in this command's history that it takes part in ``stored``. Return that with its own description."""
-        is_guest = stored.is_guest or Comparison(choice.own, stored.identity).has_other_options
+        comparison = Comparison(choice.own, stored.identity)
+        # Without evidence, only the main settings show other options.
+        others = comparison.other_options if comparison.has_evidence else comparison.compare_settings(may_extend=True)
         self._stored = stored
-        self._record = replace(stored, identity=choice.own, is_guest=is_guest)
+        self._record = replace(stored, identity=choice.own, is_guest=stored.is_guest or bool(others))
         write_visits(self._key, [*self._passed, Visit(self._record, os.getpid())])
         return self._record
 
@@ -320,36 +312,6 @@ class RunFinder:
         """Tell the launcher which trainings this command has chosen, and whether the last one's job is stored."""
         passed = {visit.record.training: True for visit in self._passed}
         report(trainings={self._key: passed | {record.training: is_job_stored}})
-
-    def _tell_differences(self, log: TrainingLog, own: TrainingRecord, stored: list[TrainingRecord]) -> bool:
-        """Name all that differs from the training that this machine has joined. Return whether to describe it again.
-
-        Args:
-            log: The mailbox's trainings.
-            own: The record with this machine's description.
-            stored: The training's records, beginning with the matched one. A guest's doesn't say what is trained.
-        """
-        comparison = Comparison(own.identity, min(stored, key=lambda record: record.is_guest).identity)
-        advice = messages.advise_mailbox(self._url)
-        differences = messages.list_changes(comparison, Change.OTHER)
-        doubts = messages.list_changes(comparison, Change.EDIT, Change.FILES)
-        ignored = messages.list_changes(comparison, Change.MACHINE, Change.PRODUCT, Change.CHANCE)
-        if is_launched() and differences:
-            self._tell(
-                f"This machine continues the stored training, but differs in: {differences}. If it is meant to be "
-                f"another training, stop it, and {advice}."
-            )
-            report(warning=f"Its training differs from the run's in: {differences}.")
-        elif is_launched() and doubts:
-            self._tell(
-                f"This command continues the stored training in spite of a change in: {doubts}. No other model, data "
-                f"or settings were found. To train from the start, {advice}."
-            )
-        if ignored and (is_launched() or log.find_progress(own.training).is_over):
-            self._tell(f"This is the stored training. Ignored differences: {ignored}.")
-
-        says_more = measure_detail(own.identity, own.identity) > measure_detail(own.identity, stored[0].identity)
-        return says_more or (is_launched() and bool(differences or doubts or _is_insisting()))
 
     # -- the best model from before the checkpoint -----------------------------------------------------------
 

@@ -81,19 +81,19 @@ class Comparison:
 
     Attributes:
         has_evidence: Whether both have evidence. If not, a command is one digest, and any change in it is an edit.
-        has_other_options: Whether an option that counts has another value, or its files have other content.
+        other_options: The options that count, and have another value or files with other content.
         is_edited: Whether the user has changed an option, an input file or the code.
         is_restored: Whether only a checkpoint separates two equal commands.
     """
 
     def __init__(self, own: Identity, other: Identity) -> None:
         if are_mixed(own, other):
-            own, other = _keep_common(own), _keep_common(other)
+            own, other = map(_keep_common, (own, other))
         self.own = own
         self.other = other
-        self.has_evidence = own.evidence is not None and other.evidence is not None
-        self._here = (other.evidence and own.evidence) or Evidence()
-        self._there = (own.evidence and other.evidence) or Evidence()
+        both = own.evidence and other.evidence and (own.evidence, other.evidence)
+        self.has_evidence = both is not None
+        self._here, self._there = both or (Evidence(), Evidence())
 
         data = (self._here.data, self._there.data)
         # A stream has no samples to compare, so only its files show another dataset.
@@ -104,8 +104,8 @@ class Comparison:
         if not self.has_evidence and own.command != other.command:
             self._edits = [COMMAND]
 
-        self.has_other_options = Change.OTHER in self._options.values()
-        self.is_edited = self.has_other_options or bool(self._edits)
+        self.other_options = [label for label, change in self._options.items() if change is Change.OTHER]
+        self.is_edited = bool(self.other_options or self._edits)
         self._may_have_other_inputs = self.is_edited or Change.FILES in self._options.values()
         self._is_same_start = (own.step, own.is_resumed) == (other.step, other.is_resumed)
         self.is_restored = not self._is_same_start and not self.is_edited
@@ -127,10 +127,11 @@ class Comparison:
             **self._options,
             **dict.fromkeys(self._edits, Change.EDIT),
             **dict.fromkeys(compare_values(self.own.settings, self.other.settings), Change.MACHINE),
-            **{name: self._weigh_circumstance(name) for name in self._circumstances},
+            **dict.fromkeys(self._circumstances, Change.MACHINE),
+            **dict(self._weigh_batch()),
+            **dict(self._weigh_circumstances()),
             **{name: self._weigh_detail(name) for name in self.compare_details()},
             **dict.fromkeys(self.compare_settings(), Change.OTHER),
-            **dict(self._weigh_batch()),
             **dict(self._weigh_data()),
             "initial weights": self._weigh_initial_weights(),
             ADAPTER: self._weigh_adapter(),
@@ -209,7 +210,8 @@ class Comparison:
         other = self._stored
         has_own_data = self._here.data is None and "length" in self.own.settings  # each machine may have other files
         other_files = Change.FILES if has_own_data else Change.OTHER
-        for label in {**own.options, **other.options}:
+        labels = {**own.options, **other.options}
+        for label in labels:
             here = own.paths.get(label, NO_FILES)
             there = other.paths.get(label, NO_FILES)
             if own.options.get(label) == other.options.get(label):
@@ -224,8 +226,7 @@ class Comparison:
                 is_no_input = content is not None and (not content.files or (self.own.is_resumed and content.is_file))
                 yield label, Change.EDIT if is_no_input else Change.OTHER
         for label in {**own.machine_options, **other.machine_options}:
-            is_counted = label in own.options or label in other.options
-            if not is_counted and own.machine_options.get(label) != other.machine_options.get(label):
+            if label not in labels and own.machine_options.get(label) != other.machine_options.get(label):
                 yield label, Change.MACHINE
 
     def _weigh_batch(self) -> Iterator[tuple[str, Change]]:
@@ -283,21 +284,19 @@ class Comparison:
         )
         if kinship == "equal" or not self._is_same_start:
             return None
-        origins = {self._here.weights.origin, self._there.weights.origin}
         is_renamed = "base model" in self._circumstances
+        if kinship == "unknown":
+            return Change.OTHER if is_renamed and self.is_edited else None
+
+        origins = {self._here.weights.origin, self._there.weights.origin}
+        is_loaded = "loaded" in origins or (is_renamed and (kinship == "tuned" or "added" not in origins))
         is_seeded = origins == {"seeded"} and not self._is_other_machine
         is_reproducible = kinship == "tuned" or is_seeded or "trained" in origins
+        if is_loaded or (is_reproducible and self._may_have_other_inputs):
+            return Change.CHANCE if self.own.is_resumed else Change.OTHER
         # A checkpoint that brings no step is just another model.
         names_checkpoint = any(is_among(label.lstrip("-"), CHECKPOINTS) for label in self._options)
-
-        if kinship == "unknown":
-            is_other = is_renamed and self.is_edited
-        else:
-            is_loaded = "loaded" in origins or (is_renamed and (kinship == "tuned" or "added" not in origins))
-            is_other = is_loaded or (is_reproducible and self._may_have_other_inputs)
-        if is_other:
-            return Change.CHANCE if self.own.is_resumed else Change.OTHER
-        return Change.CHANCE if kinship != "unknown" and (is_reproducible or names_checkpoint) else None
+        return Change.CHANCE if is_reproducible or names_checkpoint else None
 
     def _find_kinship(self) -> str:
         """Without evidence, return "tuned" if the few recorded weights are near, but not equal. Otherwise "equal"."""
@@ -340,14 +339,15 @@ class Comparison:
         is_generated_name = self.own.details[name].startswith(2 * HASHED)
         return Change.CHANCE if is_generated_name or is_among(name, _SEEDS) or not self.has_evidence else Change.OTHER
 
-    def _weigh_circumstance(self, name: str) -> Change:
-        """Return the weight of a value that may change with the machine or the day, such as a digest of the layers."""
-        if not self.has_evidence:
-            return Change.OTHER if self.is_edited else Change.MACHINE
-        if name == "layers" and not self._is_other_machine:
-            return Change.OTHER if self.is_edited else Change.CHANCE
-        is_held_out = name == "held-out data" and not self._is_other_machine
-        return Change.OTHER if is_held_out and self._may_have_other_inputs else Change.MACHINE
+    def _weigh_circumstances(self) -> Iterator[tuple[str, Change]]:
+        """Yield the weights of values that may change with the machine, where something else can be the cause."""
+        for name in self._circumstances:
+            if not self.has_evidence:
+                yield name, Change.OTHER if self.is_edited else Change.MACHINE
+            elif name == "layers" and not self._is_other_machine:
+                yield name, Change.OTHER if self.is_edited else Change.CHANCE
+            elif name == "held-out data" and self._may_have_other_inputs and not self._is_other_machine:
+                yield name, Change.OTHER
 
     def drop_restored(self, names: list[str]) -> list[str]:
         """Return the differences ``names`` without those that loading a checkpoint explains.
@@ -367,7 +367,7 @@ class Comparison:
         text or a file may choose another dataset unseen, so only numbers are among them.
         """
         commands = (self._here.command, self._stored)
-        for label in self._options:
+        for label in self.other_options:
             names_files = any(label.removeprefix(CONTENT_OF) in command.paths for command in commands)
             is_text = any(command.options.get(label, "").startswith(HASHED) for command in commands)
             if was_machine_option(label) and not names_files:

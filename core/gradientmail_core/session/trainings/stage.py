@@ -7,6 +7,8 @@ node to get there creates it with its own parameters. ``gradientmail status``, `
 
 A program that has finished a training, and trains again from other parameters, also begins a stage. Joining the
 finished run would overwrite them.
+
+``gradientmail gc`` cleans all stages. A separate syncer and invitations stay with the first one.
 """
 
 import os

@@ -87,8 +87,9 @@ class StoredTrainings:
         stages = await list_stages(self._outer)
         if len(stages) > 1:
             await self.read()
+        trainings: list[str | None] = list(dict.fromkeys(record.training for record in reversed(self.records)))
         has_run = False
-        for training in self._list_trainings() or [None]:  # the newest may not have created its run yet
+        for training in trainings or [None]:  # the newest may not have created its run yet
             for beginning in self._trace_beginnings(training):
                 for number, folder in stages:
                     if self.is_part(beginning, number, folder) and (stage := await self._open(number, folder)):
@@ -111,10 +112,6 @@ class StoredTrainings:
             if self.is_part(beginning, number, folder) and (stage := await self._open(number, folder)):
                 return stage
         return shown
-
-    def _list_trainings(self) -> list[str | None]:
-        """Return the ids of all trainings, beginning with the one that has the newest record."""
-        return list(dict.fromkeys(record.training for record in reversed(self.records)))
 
     def _trace_beginnings(self, training: str | None) -> list[Beginning]:
         """Return the beginnings of a training and of those before it in its command, newest first.

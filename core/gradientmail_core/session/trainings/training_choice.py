@@ -85,7 +85,8 @@ class TrainingChoice:
         """Return the names of the differences that make ``record`` another training. Empty if it is the same.
 
         Model, data and options must always be equal. What may be harmless counts where a wrong match would cost more,
-        or a new training less. At last, the training's run must accept the model.
+        or a new training less: a training without a machine and a merged step gives way to any other command. At last,
+        the training's run must accept the model.
         """
         if are_mixed(self.own, record.identity) and not self._is_under_way(record):
             return [TRAINER]  # too little can be compared to hand out the model of another framework
@@ -141,10 +142,13 @@ class TrainingChoice:
     def find_unfinished(self) -> TrainingRecord | None:
         """Return the nearest stored training in this place that is unfinished or has machines, even if it differs.
 
-        A script that runs without ``gradientmail run`` continues that training. None if there is none.
+        A script that runs without ``gradientmail run`` continues that training. None if there is none, or if it is one
+        of several trainings of another command.
         """
         for record in self._list_candidates_here():
-            if self.is_active(record) or not self.find_progress(record.training).is_over:
+            progress, *later = self.find_chain_progress(record)
+            is_foreign = later and Comparison(self.own, record.identity).is_edited
+            if not is_foreign and (self.is_active(record) or not progress.is_over):
                 return record
         return None
 
@@ -237,21 +241,19 @@ class TrainingChoice:
         Such a script continues an unfinished job that has its main settings, and a finished one if it has more steps.
         """
         is_here = record.after == self.after
-        if names := comparison.compare_settings(may_extend=is_here):
+        progress, *later = self.find_chain_progress(record)
+        if names := comparison.compare_settings(may_extend=is_here and not (later and comparison.is_edited)):
             return names
 
         # In another place of the command, a minor difference is excused only in two cases.
-        progress, *later = self.find_chain_progress(record)
         minor = comparison.compare_minor()
         is_under_way = minor == [COMMAND] and progress.is_active
         is_only_circumstance = not (comparison.is_edited or progress.is_over or comparison.compare_details())
         if minor and not (is_here or is_under_way or is_only_circumstance):
             return minor
 
-        if not self.is_finished(record):
-            return []
         is_extended = bool(comparison.compare_settings())  # only a greater length has got this far
-        if not progress.is_stopped and (is_extended or not comparison.is_edited):
+        if not self.is_finished(record) or (not progress.is_stopped and (is_extended or not comparison.is_edited)):
             return []
         names = comparison.select(Change.OTHER, Change.CHANCE)
         # Other finished trainings raise RunFinished, but these would give their model.
