@@ -13,8 +13,9 @@ A difference is reported by its name, such as ``"learning_rate"``, ``"--seed"`` 
 
 import math
 from collections.abc import Iterator, Mapping
-from enum import Enum, auto
+from enum import IntEnum, auto
 from functools import cached_property
+from itertools import repeat
 from typing import Final
 
 from gradientmail_core.adapters.description.data_probes import find_changed_fields, may_be_same
@@ -49,24 +50,24 @@ DRAWN_TENSORS: Final = 2
 """How many frozen tensors may differ by chance. An added token gets a random row in the embedding and in the head."""
 
 
-class Change(Enum):
-    """The weight of a difference between two trainings.
+class Change(IntEnum):
+    """The weight of a difference between two trainings, from the lightest to the heaviest.
 
     Attributes:
-        OTHER: It makes another training (sentence 1).
         MACHINE: It is known to be the machine's, or another path to equal files. It never counts (sentences 2 and 3).
         PRODUCT: Files differ that the commands have written themselves, for example in an earlier training.
         EDIT: It may be harmless (sentence 4): an edited source file, or another path with nothing to read.
-        FILES: It may be harmless: changed files that may be inputs, or earlier outputs.
         CHANCE: It may be harmless: the script may have drawn the value, or loaded what it had saved itself.
+        FILES: It may be harmless: changed files that may be inputs, or earlier outputs.
+        OTHER: It makes another training (sentence 1).
     """
 
-    OTHER = auto()
     MACHINE = auto()
     PRODUCT = auto()
     EDIT = auto()
-    FILES = auto()
     CHANCE = auto()
+    FILES = auto()
+    OTHER = auto()
 
 
 class Comparison:
@@ -121,23 +122,27 @@ class Comparison:
         return [name for name, change in self._differences.items() if change in changes]
 
     @cached_property
-    def _differences(self) -> dict[str, Change | None]:
-        """The weight of each difference, by its name. None stands for a part that is equal."""
-        return {
-            **self._options,
-            **dict.fromkeys(self._edits, Change.EDIT),
-            **dict.fromkeys(compare_values(self.own.settings, self.other.settings), Change.MACHINE),
-            **dict.fromkeys(self._circumstances, Change.MACHINE),
-            **dict(self._weigh_batch()),
-            **dict(self._weigh_circumstances()),
-            **{name: self._weigh_detail(name) for name in self.compare_details()},
-            **dict.fromkeys(self.compare_settings(), Change.OTHER),
-            **dict(self._weigh_data()),
-            "initial weights": self._weigh_initial_weights(),
-            ADAPTER: self._weigh_adapter(),
-            "GPUs or libraries": Change.MACHINE if self._is_other_machine else None,
-            "checkpoint": None if self._is_same_start else Change.MACHINE,
-        }
+    def _differences(self) -> dict[str, Change]:
+        """The weight of each difference, by its name. If several parts have one name, the heaviest counts."""
+        parts: list[tuple[str, Change | None]] = [
+            *self._options.items(),
+            *zip(self._edits, repeat(Change.EDIT)),
+            *zip(compare_values(self.own.settings, self.other.settings), repeat(Change.MACHINE)),
+            *zip(self.compare_settings(), repeat(Change.OTHER)),
+            *((name, self._weigh_detail(name)) for name in self.compare_details()),
+            *((name, self._weigh_circumstance(name)) for name in self._circumstances),
+            *self._weigh_batch(),
+            *self._weigh_data(),
+            ("initial weights", self._weigh_initial_weights()),
+            (ADAPTER, self._weigh_adapter()),
+            ("GPUs or libraries", Change.MACHINE if self._is_other_machine else None),
+            ("checkpoint", None if self._is_same_start else Change.MACHINE),
+        ]
+        weights: dict[str, Change] = {}
+        for name, change in parts:
+            if change is not None:
+                weights[name] = max(change, weights.get(name, change))
+        return weights
 
     def compare_settings(self, *, may_extend: bool = False) -> list[str]:
         """Return the names of the main settings that differ, such as the length or the learning rate.
@@ -241,7 +246,8 @@ class Comparison:
         if self._is_rescaled:
             change = Change.CHANCE if has_other_product else Change.MACHINE
 
-        if BATCH in self._circumstances and (own.command != other.command or not self._is_other_machine):
+        is_unexplained = own.command != other.command or not self._is_other_machine
+        if BATCH in self._circumstances and is_unexplained and self.has_evidence:
             yield BATCH, change
         elif has_other_product and "length" in own.settings.keys() & other.settings.keys():  # a loop: after split()
             # An option that only one command has may just repeat its default.
@@ -339,15 +345,15 @@ class Comparison:
         is_generated_name = self.own.details[name].startswith(2 * HASHED)
         return Change.CHANCE if is_generated_name or is_among(name, _SEEDS) or not self.has_evidence else Change.OTHER
 
-    def _weigh_circumstances(self) -> Iterator[tuple[str, Change]]:
-        """Yield the weights of values that may change with the machine, where something else can be the cause."""
-        for name in self._circumstances:
-            if not self.has_evidence:
-                yield name, Change.OTHER if self.is_edited else Change.MACHINE
-            elif name == "layers" and not self._is_other_machine:
-                yield name, Change.OTHER if self.is_edited else Change.CHANCE
-            elif name == "held-out data" and self._may_have_other_inputs and not self._is_other_machine:
-                yield name, Change.OTHER
+    def _weigh_circumstance(self, name: str) -> Change:
+        """Return the weight of a value that may change with the machine or the day, such as a digest of the layers."""
+        if not self.has_evidence:
+            return Change.OTHER if self.is_edited else Change.MACHINE
+        if self._is_other_machine:
+            return Change.MACHINE
+        if name == "layers":
+            return Change.OTHER if self.is_edited else Change.CHANCE
+        return Change.OTHER if name == "held-out data" and self._may_have_other_inputs else Change.MACHINE
 
     def drop_restored(self, names: list[str]) -> list[str]:
         """Return the differences ``names`` without those that loading a checkpoint explains.

@@ -131,6 +131,12 @@ def test_mended_bug_or_chance_continues_but_gets_no_finished_model(own):
     assert find_in_each_state(own) == ["a", "a", None]
 
 
+@pytest.mark.parametrize("name", ["checkpoint", "data", "layers", "initial weights"])
+def test_hyperparameter_counts_whatever_its_name(name):
+    own = replace(make(data="reordered"), details={name: "#large"})
+    assert find_in_each_state(own, replace(make(), details={name: "#small"})) == [None] * 3
+
+
 RESUMED = {"step": 7, "is_resumed": True}
 
 
