@@ -80,26 +80,14 @@ class Destination:
 def find_destination(
     log: TrainingLog, request: Request, record: TrainingRecord, tell: Callable[[str], None]
 ) -> Destination:
-    """Return the run in which the training of ``record`` is joined.
+    """Return the run in which the training of ``record`` is joined. This may wait, or move the training.
 
-    If that run doesn't exist, a node that starts at another step waits up to a lease for its creator, and then begins
-    the training itself. If this node's checkpoint is further than the training, the training moves to a new run that
-    begins there, and the old runs are marked as replaced. Their nodes drop their steps, and follow. A hand-written
-    loop that already trains can't follow, so it stops and asks for a restart.
+    After a move, the nodes of the old runs drop their steps, and follow. A hand-written loop that already trains can't
+    do that, so it stops and asks for a restart.
     """
-    own = request.beginning
-    for waited in log.poll():
-        beginning = log.find_beginning(record.training)
-        stages = log.find_stages(beginning)
-        if stages and _is_ahead(log, request, record.training, tell):
-            log.append(replace(record, beginning=log.make_beginning(own)))
-        elif stages or (beginning.step, beginning.is_resumed) == (own.step, own.is_resumed):
-            break
-        elif waited >= log.host.timeouts.lease:
-            tell(f"The machine that began this training is gone, so it starts at step {own.step:,}.")
-            log.append(replace(record, beginning=replace(own, stage=beginning.stage, tag=beginning.tag)))
-        elif beginning.is_resumed and not waited:
-            tell("Waiting for the machine that has the checkpoint.")
+    _agree_on_beginning(log, request, record, tell)
+    beginning = log.find_beginning(record.training)
+    stages = log.find_stages(beginning)
 
     # Tell the nodes in the training's earlier runs to move.
     old_beginnings = {other.beginning for other in log.records if other.training == record.training and not stages}
@@ -114,10 +102,33 @@ def find_destination(
             stage = Stage(later.number, request.stage.first_step, beginning.tag)
             break
 
-    if own.step < beginning.step:
+    if request.identity.step < beginning.step:
         tell(f"The job continues after step {beginning.step:,}, from another machine's checkpoint.")
     has_later_training = any(other.beginning.stage > beginning.stage for other in log.records)
     return Destination(stage, beginning, is_launched() or has_later_training, is_left_behind)
+
+
+def _agree_on_beginning(
+    log: TrainingLog, request: Request, record: TrainingRecord, tell: Callable[[str], None]
+) -> None:
+    """Return once this node can join or create the run at which the training of ``record`` begins.
+
+    If that run doesn't exist, a node that starts at another step waits up to a lease for its creator, and then begins
+    the training itself. If this node's checkpoint is further than the training, the training moves to a new run there.
+    """
+    own = request.beginning
+    for waited in log.poll():
+        beginning = log.find_beginning(record.training)
+        stages = log.find_stages(beginning)
+        if stages and _is_ahead(log, request, record.training, tell):
+            log.append(replace(record, beginning=log.make_beginning(own)))
+        elif stages or (beginning.step, beginning.is_resumed) == (own.step, own.is_resumed):
+            return
+        elif waited >= log.host.timeouts.lease:
+            tell(f"The machine that began this training is gone, so it starts at step {own.step:,}.")
+            log.append(replace(record, beginning=replace(own, stage=beginning.stage, tag=beginning.tag)))
+        elif beginning.is_resumed and not waited:
+            tell("Waiting for the machine that has the checkpoint.")
 
 
 def _is_ahead(log: TrainingLog, request: Request, training: str, tell: Callable[[str], None]) -> bool:

@@ -245,7 +245,7 @@ class RunFinder:
             if (found := _look_up(choice)) is not None:
                 return found
             if (rival := choice.find_rival()) is None or not choice.is_active(rival):
-                return None
+                break
 
             differences = messages.describe_differences(choice, rival)
             if not waited:
@@ -257,7 +257,7 @@ class RunFinder:
             first_pulse = pulse | first_pulse
             is_late = waited > log.host.timeouts.lease
             if is_late and not pulse and all(progress.is_empty for progress in chain if progress.is_active):
-                return None  # its first machine never got to the run
+                break  # its first machine never got to the run
             if is_late or any(number > first_pulse[node] for node, number in pulse.items()):
                 if not choice.may_try_joining(rival):
                     raise RunMismatch(
@@ -266,9 +266,9 @@ class RunFinder:
                         f"mailbox. If the difference only concerns this machine, {messages.advise_insisting()}, here "
                         "and on its replacements.",
                     )
-                break
-        self._has_seen_machines = True
-        return rival
+                self._has_seen_machines = True
+                return rival
+        return None
 
     def _begin(self, log: TrainingLog, request: Request, choice: TrainingChoice) -> TrainingRecord | None:
         """Record a new training, and tell the user how it differs from the previous one.
