@@ -1,8 +1,19 @@
-"""Adds the command, the weights, the data and the kind of machine to a training's description."""
+"""Adds the command, the weights, the data and the kind of machine to a training's description.
 
+These are the facts by which a launched command is compared:
+
+* The model: its layers, its configuration and frozen weights, and some of its initial weights.
+* The data: its size, and up to 2,048 samples without their random augmentation.
+* The options: those of the command, the trainer and the optimizer, and the entries of a YAML, TOML or JSON
+  configuration that the command names.
+* The files that the options name. ``file_contents.py`` says how much of them is read.
+* The code: the script, and the modules of its project that it has imported. A constant in the loss is only an edit.
+"""
+
+import itertools
 import platform
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from typing import Final
 
@@ -13,6 +24,7 @@ from gradientmail_core.protocol.training_records import Command, Evidence, Ident
 from gradientmail_core.session.runtime.notebook_reruns import find_module
 from gradientmail_core.session.trainings.command_history import find_command_start
 from gradientmail_core.session.trainings.command_line import describe_command, digest_command
+from gradientmail_core.session.trainings.same_training import NO_FILES
 from gradientmail_core.utils.launch_environment import is_launched
 
 _LIBRARIES: Final = ("torch", "transformers", "trl", "peft", "diffusers", "lightning", "pytorch_lightning", "mlx_lm")
@@ -63,6 +75,22 @@ def add_data(own: Identity, data: object) -> Identity:
     A description without ``evidence`` is returned unchanged.
     """
     return own if own.evidence is None else replace(own, evidence=replace(own.evidence, data=probe_data(data)))
+
+
+def mark_outputs(own: Identity, stored: Iterable[Identity]) -> Identity:
+    """Return ``own`` with those paths marked as outputs at which one of the ``stored`` trainings has found nothing.
+
+    In a sweep, only the first training finds its output folder empty.
+    """
+    if own.evidence is None:
+        return own
+    command = own.evidence.command
+    earlier = [other.evidence.command for other in stored if other.evidence and other.evidence.command.has_all_options]
+    paths = dict(command.paths)
+    for other, label in itertools.product(earlier, paths):
+        if other.options.get(label) == command.options[label] and other.paths.get(label, NO_FILES).is_output:
+            paths[label] = replace(paths[label], is_output=True)
+    return replace(own, evidence=replace(own.evidence, command=replace(command, paths=paths)))
 
 
 def _describe_machine() -> str:

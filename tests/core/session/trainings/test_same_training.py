@@ -24,6 +24,7 @@ from gradientmail_core.protocol.training_records import (
 from gradientmail_core.session.trainings.command_history import Visit, rewind
 from gradientmail_core.session.trainings.command_line import describe_command
 from gradientmail_core.session.trainings.machine_options import select_values
+from gradientmail_core.session.trainings.messages import describe_differences
 from gradientmail_core.session.trainings.training_choice import Progress, TrainingChoice
 
 OVER, ACTIVE, LEFT = Progress(is_over=True), Progress(is_active=True), Progress()
@@ -128,6 +129,12 @@ def test_other_model_data_or_settings_are_another_training(own):
 )
 def test_mended_bug_or_chance_continues_but_gets_no_finished_model(own):
     assert find_in_each_state(own) == ["a", "a", None]
+
+
+@pytest.mark.parametrize("name", ["checkpoint", "data", "layers", "initial weights"])
+def test_hyperparameter_counts_whatever_its_name(name):
+    own = replace(make(data="reordered"), details={name: "#large"})
+    assert find_in_each_state(own, replace(make(), details={name: "#small"})) == [None] * 3
 
 
 RESUMED = {"step": 7, "is_resumed": True}
@@ -246,4 +253,4 @@ def test_each_change_is_named_once(change, expected):
         for one in (make(**change), make())
     )
     stored = replace(FIRST, identity=other)
-    assert TrainingChoice([stored], lambda _: LEFT, own, None, set()).describe_differences(stored) == expected
+    assert describe_differences(TrainingChoice([stored], lambda _: LEFT, own), stored) == expected
