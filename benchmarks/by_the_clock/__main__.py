@@ -100,7 +100,7 @@ def record(trial: Trial, settings: Settings, options: argparse.Namespace, logs: 
     before = wait_for_quiet(max_load, SAMPLES_BEFORE)
     if before > max_load:
         sys.exit(f"Other work keeps {before:.1f} cores busy, which would change the times. Run this again after it.")
-    commit = subprocess.check_output(["git", "describe", "--always", "--dirty", "--exclude=*"], cwd=ROOT, text=True)
+    commit = subprocess.check_output(["git", "rev-parse", "--short", "HEAD"], cwd=ROOT, text=True)
     result = run_trial(trial, settings, options.data, logs)
     after = wait_for_quiet(max_load, SAMPLES_AFTER)
     if after > max_load:

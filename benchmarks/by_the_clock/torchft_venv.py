@@ -8,7 +8,8 @@ from typing import Final
 
 VENV: Final = Path(__file__).parents[2] / ".venv-torchft"
 TORCHFT: Final = "torchft==0.2.0"
-DEPENDENCIES: Final = ("opentelemetry-sdk", "opentelemetry-exporter-otlp-proto-http")
+DEPENDENCIES: Final = ("opentelemetry-sdk==1.39.*", "opentelemetry-exporter-otlp-proto-http==1.39.*")
+"""torchft imports a class that the newest versions lack. It sends nothing with them unless it is told to."""
 
 
 def prepare_torchft() -> str:
