@@ -40,7 +40,7 @@ def wrap_in_ddp(job: Job, settings: Settings) -> DistributedDataParallel:
     elif method.kind == "fp16":
         ddp.register_comm_hook(None, default_hooks.fp16_compress_hook)
     elif method.kind == "powersgd":
-        state = powerSGD_hook.PowerSGDState(None, method.rank, PLAIN_STEPS, LEAST_COMPRESSION)  # type: ignore[no-untyped-call]
+        state = powerSGD_hook.PowerSGDState(None, method.rank, PLAIN_STEPS, LEAST_COMPRESSION)
         ddp.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return ddp
 
@@ -52,8 +52,8 @@ class _BucketSender:
         self._method = method
         self._step = 0
 
-    def send(self, state: object, bucket: dist.GradBucket) -> Future[Tensor]:
-        buffer = bucket.buffer()
+    def send(self, state: object, bucket: dist.GradBucket) -> Future[Tensor]:  # type: ignore[name-defined]
+        buffer: Tensor = bucket.buffer()
         is_plain = self._method.kind == "powersgd" and self._step < PLAIN_STEPS
         words = len(buffer) if is_plain else count_words(self._method, (one.shape for one in bucket.gradients()))
         if bucket.is_last():

@@ -36,7 +36,7 @@ class RealJob(Job):
     def forward(self, step: int, samples: range) -> Tensor:
         self._step_ends_at = self._step_ends_at or time.monotonic() + self._step_seconds
         batch = self._samples[step * BATCH : (step + 1) * BATCH]
-        tokens = [sum(label != IGNORED for label in sample["labels"]) for sample in batch]
+        tokens: list[int] = [sum(label != IGNORED for label in sample["labels"]) for sample in batch]
         loss = compute_loss(self._loaded, self._loaded.collate(batch[samples.start : samples.stop]))
         return loss * (sum(tokens[samples.start : samples.stop]) / sum(tokens))
 

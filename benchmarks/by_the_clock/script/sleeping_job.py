@@ -68,7 +68,7 @@ class AdamW(torch.optim.AdamW):
         self._gpu = gpu
         self.seed: int | None = None
 
-    def step(self, closure: Any = None) -> None:
+    def step(self, closure: object = None) -> None:  # type: ignore[override]
         if self.seed is not None:
             started_at = time.monotonic()
             (group,) = self.param_groups

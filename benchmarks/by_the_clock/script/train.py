@@ -4,7 +4,7 @@ import contextlib
 import json
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 import torch
@@ -55,7 +55,7 @@ def train_divided_steps(job: Job, settings: Settings, machine: int, marks: list[
 
             stack.enter_context(run_diloco(job, settings, machine))
         else:
-            stack.enter_context(open_process_group())
+            dist.init_process_group("gloo")
             if method.kind == "local":
                 average = make_averager(job, settings)
             else:
@@ -68,13 +68,6 @@ def train_divided_steps(job: Job, settings: Settings, machine: int, marks: list[
             if average and (step + 1) % method.period == 0:
                 average()
             marks.append(time.time())
-
-
-@contextlib.contextmanager
-def open_process_group() -> Iterator[None]:
-    dist.init_process_group("gloo")
-    yield
-    dist.destroy_process_group()
 
 
 def load_job(settings: Settings, speed: float) -> Job:
@@ -92,7 +85,8 @@ def main() -> None:
     job = load_job(settings, float((Path.home() / SPEED).read_text()))
     marks: list[float] = []
     machine = 0  # under GradientMail, an unchanged script saves on every machine
-    if METHODS[settings.method].is_peer:
+    is_peer = METHODS[settings.method].is_peer
+    if is_peer:
         machine = int(os.environ["MACHINE"])
         train_divided_steps(job, settings, machine, marks)
     else:
@@ -100,6 +94,8 @@ def main() -> None:
     (Path.home() / TIMELINE).write_text(json.dumps(marks))
     if machine == 0:
         torch.save({name: parameter.detach() for name, parameter in job.trained.items()}, RESULT)
+    if is_peer:
+        os._exit(0)  # destroying gloo's group can hang: it holds the GIL, and waits for a thread that needs it
 
 
 if __name__ == "__main__":
